@@ -147,7 +147,7 @@ class Communicator:
     def all_to_all(self, x, async_op=False):
         """Return a new tensor whose block r is rank r's block for this rank, or a Work.
 
-        x: size blocks along the first dimension, which size must divide. The MPI library does it.
+        x: size blocks along the first dimension, which size must divide.
         """
         check_one(x, "all_to_all")
         if not x.shape or x.shape[0] % self.size:

@@ -49,11 +49,12 @@ def counts(bounds: Sequence[int]) -> list[int]:
 def rows(way: Way, x: torch.Tensor, splits: Sequence[int], what: str) -> tuple[int, ...]:
     """Return where the rows for each rank begin and end; splits: how many, none for equal parts."""
     rows = x.shape[0] if x.dim() else 1
-    if not splits and rows % way.size or splits and sum(splits) != rows:
+    parts = splits or [rows // way.size] * way.size
+    if len(parts) != way.size or min(parts) < 0 or sum(parts) != rows:
         raise UsageError(f"all_to_all: the {what} has {rows} rows, to be divided as "
                          f"{list(splits) or 'equal parts'} among {way.size} ranks")
     width = x.numel() // rows if rows else 0
-    return (0, *accumulate(count * width for count in splits or [rows // way.size] * way.size))
+    return (0, *accumulate(count * width for count in parts))
 
 
 def divide(whole: torch.Tensor, bounds: Sequence[int], parts: Tensors) -> None:

@@ -27,6 +27,7 @@ from mpitrain.backend.reductions import movable
 from mpitrain.backend.way import Way
 from mpitrain.backend.works import Act, together
 from mpitrain.errors import UsageError
+from mpitrain.executors.engine.blocks import Blocks, Direct, pays
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.library import Call
 
@@ -156,7 +157,19 @@ def all_to_all(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
 
 def _all_to_all(way: Way, output: torch.Tensor, flat: torch.Tensor, received: Sequence[int],
                 sent: Sequence[int], opts: Any) -> Work:
+    what = f"all_to_all {short(flat)}"
+    mine, room = counts(sent)[way.rank], counts(received)[way.rank]
+    if mine != room or flat.element_size() != output.element_size():
+        raise UsageError(f"all_to_all: rank {way.rank} sends itself {mine} of {short(flat)} and "
+                         f"expects {room} of {short(output)}; let input and output agree")
+    if flat.data_ptr() == output.data_ptr():  # what arrives would overwrite what has yet to leave
+        flat = flat.clone()
+    if pays(way.caller.nodes) and flat.is_cpu and output.is_cpu:
+        source, target = (Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
+                          for x, bounds in ((flat, sent), (output, received)))
+        return way.submit(opts, what, lambda work: Direct(way.caller, work, source, target,
+                                                          (flat, output)))
     kind = KINDS[flat.element_size()]
-    return way.library(opts, f"all_to_all {short(flat)}", lambda comm: Call(comm.Ialltoallv(
+    return way.library(opts, what, lambda comm: Call(comm.Ialltoallv(
         [memory(flat), counts(sent), sent[:-1], kind],
         [memory(output), counts(received), received[:-1], kind])), (flat, output))

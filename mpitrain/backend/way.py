@@ -103,8 +103,12 @@ class Way:
 
         what: the same on all ranks. keep: what must live as long as it is under way.
         """
+        return self.submit(opts, what, lambda work: Operation(
+            work, call=lambda: begin(work.lane.comm), keep=keep))
+
+    def submit(self, opts: Any, what: str, operation: Callable[[Work], Operation]) -> Work:
+        """Begin operation(its Work); return that. what: the same on all ranks."""
         lane = self.lane
         work = Work(self._engine, lane, what)
-        operation = Operation(work, call=lambda: begin(lane.comm), keep=keep)
-        (self._engine.run if self._waits(opts) else self._engine.submit)(lane, operation)
+        (self._engine.run if self._waits(opts) else self._engine.submit)(lane, operation(work))
         return work

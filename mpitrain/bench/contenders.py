@@ -14,6 +14,7 @@ from mpitrain.collectives.algorithm import ROOTED
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.communicator import Communicator
 from mpitrain.errors import UsageError
+from mpitrain.executors.engine import blocks
 
 BOUND = "bound"                # auto, bound to its buffer beforehand
 REPRODUCIBLE = "reproducible"  # auto, in fixed order: what mt.init(reproducible=True) does
@@ -119,8 +120,10 @@ def ours(task, name):
     if name == REPRODUCIBLE:
         comm, name = in_fixed_order(comm), "auto"
     if collective == "all_to_all":
-        if name not in ("auto", "library"):
-            raise UsageError("all_to_all is the MPI library's own in this version")
+        direct = blocks.pays(comm.nodes, task.nbytes // comm.size)
+        if name not in ("auto", "direct" if direct else "library"):
+            raise UsageError("all_to_all has one way on these ranks, auto; --peers mpi is the MPI "
+                             "library's own")
         rows = x.reshape(comm.size, -1)
         return Contender(task, name, lambda: comm.all_to_all(rows),
                          lambda result: result.reshape(-1))

@@ -5,7 +5,7 @@
 
 A new algorithm is one new file and one row. It is then proved, priced against its closed form,
 drawn, run by every executor's tests, and a candidate for `choose`, with no other edit. The MPI
-library's own calls are no rows: they are no programs. all_to_all is left to it, because it works
+library's own calls are no rows: they are no programs. Nor is `all_to_all`, because it works
 on two buffers. Standard library only.
 """
 

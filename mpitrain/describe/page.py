@@ -26,7 +26,8 @@ combined. In a drawing each column is a rank and each entry one chunk of its buf
 `mpitrain draw` draws any row for any ranks, `mpitrain prove` proves it, `mpitrain simulate` lets
 the clock run, and `mpitrain bench` measures it.
 
-The MPI library's own call is `algorithm="library"`; `all_to_all` is always that. Among the ranks of
+The MPI library's own call is `algorithm="library"`. `all_to_all` is that, except with MPICH on 3 to
+32 ranks of several nodes: there blocks from 64 KiB on travel all at once. Among the ranks of
 one node `direct` runs through shared slots instead of messages, and is what `auto` takes there, as
 it does for long messages among 3 to 8 nodes of a rank each.
 

@@ -163,7 +163,23 @@ def test_gather_and_scatter(rank, size):
     assert mine.tolist() == [[rank, rank]] * 2
 
 
-def test_all_to_all(rank, size):
+@pytest.fixture(params=["library", "direct"])
+def either_way(request, monkeypatch):
+    """Of an all-to-all: as on one node, and as between nodes."""
+    monkeypatch.setattr("mpitrain.backend.moved.pays", lambda nodes: request.param == "direct")
+
+
+def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_way):
+    x = (torch.arange(size) + 10 * rank).repeat_interleave(50_000)
+    dist.all_to_all_single(x, x, async_op=True).wait()
+    assert torch.equal(x, (10 * torch.arange(size) + rank).repeat_interleave(50_000))
+    got = torch.empty(size * (rank == 0))
+    dist.all_to_all_single(got, torch.tensor([rank + 1.0]), [int(rank == 0)] * size,
+                           [1] + [0] * (size - 1))
+    assert got.tolist() == list(range(1, size + 1)) * (rank == 0)
+
+
+def test_all_to_all(rank, size, either_way):
     received = [torch.empty(rank + 1) for _ in range(size)]
     dist.all_to_all(received, [torch.full((r + 1,), 10.0 * rank + r) for r in range(size)])
     assert [x[0].item() for x in received] == [10 * r + rank for r in range(size)]

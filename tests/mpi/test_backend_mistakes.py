@@ -59,6 +59,10 @@ def test_lengths_that_do_not_fit_are_refused_before_anything_moves(size):
         dist.reduce_scatter_tensor(torch.empty(4), torch.empty(3))
     with pytest.raises(ValueError, match="rows, to be divided"):
         dist.all_to_all_single(torch.empty(size), torch.empty(size), None, [2] * size)
+    with pytest.raises(ValueError, match=f"divided as .{size}. among {size} ranks"):
+        dist.all_to_all_single(torch.empty(size), torch.empty(size), [size])
+    with pytest.raises(ValueError, match="sends itself 2 of float32 and expects 1 of"):
+        dist.all_to_all_single(torch.empty(size), torch.empty(2 * size))
 
 
 def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):

@@ -37,6 +37,13 @@ def test_only_what_is_needed_crosses(comm, device):
         assert (device.copied_in, device.copied_out) == (inward, outward)
 
 
+def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
+    monkeypatch.setattr("mpitrain.executors.engine.blocks.pays", lambda *_: True)
+    x = (torch.arange(comm.size) + 10.0 * comm.rank).repeat_interleave(1001)
+    out = device.read(comm.all_to_all(device.on(x)))
+    assert torch.equal(out, (10.0 * torch.arange(comm.size) + comm.rank).repeat_interleave(1001))
+
+
 def test_what_is_bound_on_a_device_is_no_further_user_of_its_memory(comm, device):
     """Else the arena takes itself for kept by the program, and moves in each step: see `lent`."""
     x = on_device(torch.ones(1000))

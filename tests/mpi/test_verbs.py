@@ -124,6 +124,16 @@ def test_all_gather_v_joins_unequal_lengths(comm):
     np.testing.assert_array_equal(out, expected)
 
 
+def test_all_to_all_between_nodes_in_pieces_and_several_at_once(comm, monkeypatch):
+    monkeypatch.setattr("mpitrain.executors.engine.blocks.pays", lambda *_: True)
+    monkeypatch.setattr(comm._engine, "piece", 1024)
+    every = [torch.arange(comm.size ** 2 * count).view(comm.size, comm.size, count).to(dtype)
+             for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))]
+    works = [comm.all_to_all(x[comm.rank], async_op=True) for x in every]
+    for x, work in zip(every, works, strict=True):
+        assert torch.equal(work.result(), x[:, comm.rank])
+
+
 def test_all_to_all_transposes_the_blocks(comm):
     x = torch.arange(comm.size * 3) + 100 * comm.rank
     out = comm.all_to_all(x)

@@ -17,6 +17,7 @@ from mpitrain.executors.devices import mapped, staging
 from mpitrain.executors.devices.aware import Aware
 from mpitrain.executors.devices.crossing import Crossing
 from mpitrain.executors.devices.gates import gates_of
+from mpitrain.executors.engine import blocks
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.compare import compare
 from mpitrain.executors.engine.lane import Operation, Work
@@ -174,13 +175,10 @@ class Caller:
         return work.crossing.fill(make)
 
     def all_to_all(self, lane, source, target, value, blocking, what=None):
-        """Submit the MPI library's all-to-all from span `source` to `target`; return its Work."""
+        """Submit an all-to-all from span `source` to `target`; return its Work."""
         call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
         work = Work(self.engine, lane, what or call.what, value, call=call.what)
-
-        def operation(source, target):
-            return Operation(work, call=lambda: library.all_to_all(lane.comm, source, target),
-                             keep=(source.owner, target.owner))
+        operation = partial(blocks.even, self, work)
         if self.size == 1:
             work.ended = True
             return work

@@ -56,6 +56,11 @@ def check_rooted(comm, count):
         assert (y == (comm.size if comm.rank == root else 1)).all()
 
 
+def check_all_to_all(comm, count):
+    out = comm.all_to_all(np.repeat(np.arange(comm.size) + 10 * comm.rank, count))
+    assert np.array_equal(out, np.repeat(10 * np.arange(comm.size) + comm.rank, count)), count
+
+
 def main():
     layout = tuple(map(int, sys.argv[1:]))
     comm = mpitrain.init(timeout=60)
@@ -70,6 +75,7 @@ def main():
             check_all_reduce(comm, "hierarchical", count, op, dtype)
         check_scattered(comm, count)
         check_rooted(comm, count)
+        check_all_to_all(comm, count)
     assert comm.all_gather_object(comm.rank) == list(range(comm.size))
     pairs = comm.split(comm.rank % 2)
     check_all_reduce(pairs, "auto", 1000, "sum", np.float32)
