@@ -75,9 +75,14 @@ def _checked(options):
     return options
 
 
+def listed(text):
+    """Return the words between commas, without the spaces around them."""
+    return [word.strip() for word in text.split(",") if word.strip()]
+
+
 def names(what, text, known):
     """Return the names in `text`, a list or words between commas, each one of `known`."""
-    found = [name for name in text.split(",") if name] if isinstance(text, str) else text
+    found = listed(text) if isinstance(text, str) else text
     config.check_names(found, known, what=what)
     return found
 
@@ -87,7 +92,7 @@ def sizes(text):
     if ".." not in text:
         return [nbytes(word) for word in text.split(",")]
     span, _, step = text.partition(":")
-    low, high = (nbytes(word) for word in span.split(".."))
+    low, high = (nbytes(word) for word in span.partition("..")[::2])
     step = nbytes(step) if step else 4
     if low > high or step < 2:
         raise UsageError(f"--sizes={text!r}: give LOW..HIGH, and steps of at least 2")
@@ -100,6 +105,7 @@ def sizes(text):
 
 def nbytes(text):
     """Return the bytes that "4", "64K" or "1M" names."""
+    text = text.strip()
     number, unit = (text[:-1], text[-1].upper()) if text[-1:].isalpha() else (text, "")
     if not number.isdigit() or int(number) < 1 or unit not in UNITS:
         raise UsageError(f"{text!r} is no size: give bytes, or a number and K, M or G")

@@ -17,7 +17,7 @@ import numpy
 from mpitrain import config
 from mpitrain.bench import pauses
 from mpitrain.bench.measure import Wrong
-from mpitrain.bench.options import Parser, names
+from mpitrain.bench.options import Parser, listed, names
 from mpitrain.bench.options import nbytes as bytes_of
 from mpitrain.bench.statistics import interval, median, quartiles, ratios
 from mpitrain.describe import profiles
@@ -75,7 +75,7 @@ def _checked(chosen):
         config.check_choice("--model", chosen.model, MODELS)
     chosen.schedules = names("schedule", ["auto", *SCHEDULES] if chosen.schedule == "all"
                              else chosen.schedule, ("auto", *SCHEDULES))
-    chosen.peers = [word for word in chosen.peers.split(",") if word]
+    chosen.peers = listed(chosen.peers)
     for word in chosen.peers:
         peer, _, size = word.partition(":")
         config.check_names([peer], PEERS, what="peer")

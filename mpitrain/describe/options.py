@@ -41,7 +41,7 @@ def nodes(text, size):
     """Return the node of each of `size` ranks, or None for one node; raises UsageError."""
     if not text:
         return None
-    numbers = text.split(",")
+    numbers = [word.strip() for word in text.split(",")]
     if not all(number.isdigit() for number in numbers) or len(numbers) != size:
         raise UsageError(f"--nodes={text!r}: give {size} numbers, one for each rank")
     return tuple(map(int, numbers))

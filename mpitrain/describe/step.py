@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import accumulate
 
 from mpitrain import config
-from mpitrain.bench.options import Parser, nbytes
+from mpitrain.bench.options import Parser, listed, nbytes
 from mpitrain.describe import bars, clock, links, profiles
 from mpitrain.describe.published import table as published_table
 from mpitrain.errors import UsageError
@@ -59,7 +59,7 @@ def parse(argv):
     add("--plot", default="", metavar="FILE", help="draw the efficiencies; needs matplotlib")
     add("--published", action="store_true", help="compare with a paper's measurements instead")
     chosen = parser.parse(argv)
-    names = list(TABLE) if chosen.schedule == "all" else chosen.schedule.split(",")
+    names = list(TABLE) if chosen.schedule == "all" else listed(chosen.schedule) or [""]
     config.check_names(names, TABLE, what="schedule")
     chosen.schedules = names
     chosen.sizes = sizes(chosen.ranks)

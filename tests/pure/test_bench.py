@@ -40,6 +40,11 @@ def test_paired_ratios_cancel_what_both_suffer():
     assert statistics.interval(statistics.ratios(list(2 * drift), list(drift))) == (2, 2)
 
 
+def test_spaces_may_follow_commas():
+    chosen = options.parse(["all_reduce", "--sizes", "1K, 2K", "--algorithms", "ring, tree"])
+    assert (chosen.sizes, chosen.algorithms) == ([1024, 2048], ["ring", "tree"])
+
+
 def test_sizes_reach_the_last_one_whatever_the_step():
     assert options.sizes("8..64M")[:3] == [8, 32, 128]
     assert options.sizes("8..64M")[-1] == 64 << 20
