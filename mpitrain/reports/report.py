@@ -162,7 +162,7 @@ def layout(ranks):
                       for schedule, buckets, seconds in found["tried"])
     return ["", f"gradients left by {found['schedule']} in {found['buckets']} "
             f"bucket{'s' * (found['buckets'] != 1)} of {found['nbytes'] / 1e6:.2f} MB in all"
-            + (f", the fastest in the first steps ({tried})" if tried else "")]
+            + (f", chosen in the first steps ({tried})" if tried else "")]
 
 
 def moved(ranks):

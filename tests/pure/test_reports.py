@@ -176,7 +176,7 @@ def test_the_report_says_which_layout_was_fastest(tmp_path, capsys):
                tried=[("at_end", 1, 0.25), ("wait_free", 3, 0.5)])
     trace.stop()
     report.main([str(tmp_path)])
-    assert ("gradients left by at_end in 1 bucket of 14.00 MB in all, the fastest in the first "
+    assert ("gradients left by at_end in 1 bucket of 14.00 MB in all, chosen in the first "
             "steps (at_end in 1: 250.00 ms; wait_free in 3: 500.00 ms)") in capsys.readouterr().out
 
 
