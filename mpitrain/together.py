@@ -129,7 +129,7 @@ class Lane:
         def combine(spans: Sequence[torch.Tensor]) -> None:
             for span in spans:
                 span.copy_(spans[root])
-        return self._submit("broadcast", flat, combine, what)
+        return self._submit(f"broadcast from {root}", flat, combine, what)
 
 
 class Words(Lane):

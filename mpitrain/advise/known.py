@@ -27,6 +27,7 @@ COPY = 6.8e9    # bytes a second
 CARRY = 1.1e-9  # seconds for a byte that a rank sends to another node while it receives one
 COPIED = 0.32   # of these, that copying takes: a Zen 1 copies 0.63 times as fast, and takes 1.9e-9
 POLLS = 0.14    # of a core while messages are under way
+START = 50e-6   # seconds for any message: an all-reduce of 8 bytes without the delay, on a Zen 3
 SAME = "same result"
 UNKNOWN = "no figure known: try mpitrain compare"
 

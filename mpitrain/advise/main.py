@@ -30,7 +30,7 @@ def main(argv: list[str]) -> int:
     """Print the tables and what to take; return the exit code. Raises UsageError."""
     chosen = parse(argv)
     host = network.Host(chosen.cores, chosen.speeds.carry, known.POLLS,
-                        1e9 * chosen.speeds.copies)
+                        1e9 * chosen.speeds.copies, start=known.START)
     found = {size: rows(chosen.step, chosen.options, network.ranks(
         chosen.network, size, chosen.per_node, host), chosen.speeds, chosen.slow)
              for size in chosen.sizes}

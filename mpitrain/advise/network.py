@@ -24,8 +24,8 @@ class Host(NamedTuple):
 
     cores: of all its ranks. carry: seconds of one for a byte that a rank sends to another node
     while it receives one; polls: the part of one that looks for messages while any is under way.
-    copy: bytes a second that one copies. busy: the part of one that a rank's program takes. filled:
-    how many the messages of a rank can keep busy: its sender and its receiver may wait for another.
+    copy: bytes a second that one copies. busy: the part of one that a rank's program takes.
+    start: seconds of one for a message to another node, however short.
     """
 
     cores: float = inf
@@ -33,7 +33,11 @@ class Host(NamedTuple):
     polls: float = 0.0
     copy: float = inf
     busy: float = 0.0
-    filled: float = inf
+    start: float = 0.0
+
+    def sends(self, nbytes: float) -> float:
+        """Return the seconds of a core for a message to another node, and for one from there."""
+        return self.start + self.carry * nbytes
 
 
 ENOUGH = Host()
@@ -60,6 +64,14 @@ class Ranks(NamedTuple):
         """What part of a message is not a rank's own."""
         return (self.size - 1) / self.size
 
+    @property
+    def hindered(self) -> float:
+        """How many times as long a rank packs within backward as it does by itself.
+
+        Its peers pack, too, and answer late: so all the while its engine looks for their messages.
+        """
+        return max(1.0, (min(1.0, self.cores) + self.host.polls) / self.cores)
+
     def message(self, collective: str, nbytes: float) -> Message:
         """Return what a collective is on the clock."""
         return self._made(self.price(collective, nbytes), self.work(collective, nbytes))
@@ -75,18 +87,18 @@ class Ranks(NamedTuple):
         pairs = near * self.machine.intra.seconds(piece) + far * between.seconds(piece)
         turns = (self.size - 1).bit_length()
         if pairs <= turns * between.seconds(nbytes / 2):
-            return self._made(pairs, far * self.host.carry * piece)
-        return self._made(turns * between.seconds(nbytes / 2), turns * self.host.carry * nbytes / 2)
+            return self._made(pairs, far * self.host.sends(piece))
+        return self._made(turns * between.seconds(nbytes / 2), turns * self.host.sends(nbytes / 2))
 
     def swapped(self, peers: Sequence[int], nbytes: float) -> Message:
         """Return a message of each rank to its peer."""
         pairs = [(rank, peer) for rank, peer in enumerate(peers) if rank != peer]
         return self._made(self.machine.link(pairs, self.nodes).seconds(nbytes),
-                          self.host.carry * nbytes * (self.nodes is not None))
+                          self.host.sends(nbytes) * (self.nodes is not None))
 
     def one(self, nbytes: float) -> Message:
         """Return a message to one rank while all send one, to other nodes if there are several."""
-        return self._made(self.between.seconds(nbytes), self.host.carry * nbytes * (
+        return self._made(self.between.seconds(nbytes), self.host.sends(nbytes) * (
             self.nodes is not None))
 
     @property
@@ -108,10 +120,11 @@ def ranks(machine: Machine, size: int, each: int, host: Host = ENOUGH) -> Ranks:
     each = min(size, each)
     if host.cores == inf:
         return Ranks(size, each, nodes, machine, links.prices(machine, size, nodes))
-    carried = replace(machine, inter=Link(0.0, host.carry), adapters=max(each, machine.adapters))
+    carried = replace(machine, inter=Link(host.start, host.carry),
+                      adapters=max(each, machine.adapters))
     slower = max(1.0, each / host.cores)  # ranks that copy and add up share the cores
     # a network is as fast as cores feed it
-    fed = host.carry * machine.adapters / min(host.cores, host.filled * each)
+    fed = host.carry * machine.adapters / host.cores
     machine = replace(
         machine, gamma=slower * machine.gamma,
         intra=machine.intra._replace(beta=slower * machine.intra.beta),

@@ -66,8 +66,8 @@ def step(profile: Any, options: dict[str, Any], ranks: Ranks, speed: float,
     made = exchange(code, profile.nbytes // 4, ranks)
     if made is None:
         return plain(profile, "wait_free", ranks, ahead, ends)
-    return Step(overlap.step(profile, made, speed, ahead, ranks.cores, ranks.host, ends),
-                made.sent(_packed(profile, made)))
+    return Step(overlap.step(profile, made, speed / ranks.hindered, ahead, ranks.cores, ranks.host,
+                             ends), made.sent(_packed(profile, made)))
 
 
 def _apart(profile: Any, synchronizer: Any, code: Any, ranks: Ranks, speed: float) -> Step:

@@ -96,17 +96,17 @@ def _talk(code: Any, values: torch.Tensor, out: torch.Tensor, left: Any) -> floa
 
 
 def talked(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-           size: int, clock: Callable[[], float] = time.perf_counter) -> float:
+           size: int) -> float:
     """Let rank 0 of `size` talk to others that say what it does; return the seconds it computes."""
     talk, answer = code.talk(code, values, left, runs, Seat(0, size, LATE)), None
     seconds = 0.0
     while True:
-        begun = clock()
+        begun = time.perf_counter()
         try:
             ask = talk.send(answer)
         except StopIteration:
-            return seconds + clock() - begun
-        seconds += clock() - begun
+            return seconds + time.perf_counter() - begun
+        seconds += time.perf_counter() - begun
         answer = _echo(ask, size)
 
 

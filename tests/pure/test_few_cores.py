@@ -4,18 +4,22 @@ import pytest
 
 pytest.importorskip("torch")
 
-from mpitrain.advise import known, network, speeds, steps  # noqa: E402
+from mpitrain.advise import known, network, rehearsal, speeds, steps  # noqa: E402
 from mpitrain.advise.cores import Clock, Message, shared  # noqa: E402
 from mpitrain.bench.models import AHEAD  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.compare import names  # noqa: E402
+from mpitrain.compressors import Int8  # noqa: E402
 from mpitrain.describe import profiles  # noqa: E402
 from mpitrain.describe.profiles import Layer  # noqa: E402
 
 BETA = 1e-8    # seconds a byte
 CORES = 2      # of the machine on which nodes are emulated
-DELAYED = 1.45  # times the work of a real network, see tests/cluster/programs/predicted.py
+DELAYED = 1.45  # times the work of a real network: what delays each packet computes, too
 UPDATE = 0.19e-9  # seconds a byte of a step that layers do not tell: 272 ms, not 253, for ResNet-50
+MATRICES = 6144 + 12288  # numbers in those of
+SMALL = profiles.Profile("small", "", tuple(Layer("", 4 * count, 1e-3, 1e-3)
+                                            for count in (6144, 0, 12288, 16)))
 
 
 @pytest.mark.parametrize("cores, load, found", [
@@ -40,6 +44,22 @@ def test_a_network_is_as_fast_as_the_cores_of_a_node_feed_it():
     enough, few = (network.ranks(Machine(free, free, 0.0), 8, 4, network.Host(cores, 2 * BETA))
                    for cores in (8, 1))
     assert few.between.beta == 2 * enough.between.beta == 8 * BETA
+
+
+def test_each_message_to_another_node_takes_of_the_cores_however_short():
+    slow = Link(1.0, 0.0)
+    ranks = network.ranks(Machine(Link(0.0, 0.0), slow, 0.0), 4, 1, network.Host(1, start=0.01))
+    assert ranks.one(8).work == pytest.approx(0.01)
+    assert ranks.message("all_reduce", 8).work == pytest.approx(0.02)  # log2 4 of them
+
+
+@pytest.mark.parametrize("cores, times", [(2, 1.0), (1, 1.2), (0.5, 1.4)])
+def test_looking_for_messages_hinders_packing_where_no_core_is_left(cores, times):
+    """Nothing but packing takes time: a second of a core."""
+    free, layers = Link(0.0, 0.0), SMALL.stretched(0, 0)
+    ranks = network.ranks(Machine(free, free, 0.0), 2, 1, network.Host(cores, polls=0.2))
+    found = steps.step(layers, names.options("int8"), ranks, layers.nbytes, ends=[3])
+    assert found.seconds == pytest.approx(times / min(1, cores))
 
 
 def predicted(profile, size, each, rate, method="wait_free", update=None):
@@ -78,12 +98,30 @@ def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, me
 
 
 def test_speeds_of_this_machine_are_those_of_the_codes_it_runs():
-    fast = speeds.here(["int8", "local_sgd+top_k"], profiles.read("six"), 2)
-    assert set(fast.packs) == {"bf16", "int8", "top_k"}
-    assert fast.copies > fast.packs["int8"] > fast.packs["top_k"] > 0
-    assert fast.rate("int8", 2) == pytest.approx(1e9 * fast.packs["int8"])
+    fast = speeds.here([*known.COMPRESSORS, *known.SYNCHRONIZERS], SMALL, 3)
+    assert set(fast.packs) == {*known.COMPRESSORS, *speeds.MEETING}
+    assert all(0 < speed <= 1.001 * fast.copies for speed in fast.packs.values())
+    for method in ("int8", "gossip"):
+        assert fast.rate(method, 2) == pytest.approx(1e9 * fast.packs[method])
     both = 1 / fast.rate("local_sgd+top_k", 2)
     assert both == pytest.approx(1 / fast.rate("local_sgd", 2) + 1 / fast.rate("top_k", 2))
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_rehearsal_counts_what_a_rank_packs_in_a_step_and_nothing_else(monkeypatch, size):
+    """The clock counts numbers that are encoded: all gradients, then the rank's share of means."""
+    counts, encode = [], Int8.encode
+    monkeypatch.setattr(Int8, "encode", lambda code, values, *rest: (
+        counts.append(values.numel()), encode(code, values, *rest)))
+    monkeypatch.setattr(rehearsal.time, "thread_time", lambda: sum(counts))
+    rank = rehearsal.Rehearsal(SMALL, size)
+    assert rank.backward() == 0
+    assert rank.backward(Int8()) == MATRICES + MATRICES // size
+
+
+def test_the_last_tensors_of_a_long_model_stand_for_all(monkeypatch):
+    monkeypatch.setattr(rehearsal, "MOST", 20_000)
+    assert rehearsal.Rehearsal(SMALL, 2).nbytes == 64 + 20_000
 
 
 def test_a_compressor_that_was_not_measured_is_judged_by_bf16():

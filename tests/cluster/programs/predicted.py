@@ -3,16 +3,18 @@
     predicted.py --model resnet50 --methods 'wait_free,int8,local_sgd(every=4)' --rounds 3 --steps 8
 
 The model is replayed: its layers sleep for a profile's times, and the processor is free to compress
-meanwhile. What a step computes, how fast a core packs, and what a link carries while every rank
-sends and receives, are measured in the same run, as a user would. Let --steps be a multiple of the
-steps of each method's rounds. --first lets the ranks go before other work on the machine; root
-only. With --keep FILE another version of the predictions can be tried on the same measurement:
+meanwhile. A prediction knows no step in which anything travels. It has what a step computes, how
+fast a core packs (`--encode here`), and what short and long all-reduces take, in time and of the
+cores: all measured before and after each method, for a shared machine changes within a minute.
+
+Let --steps be a multiple of the steps of each method's rounds. --first lets the ranks go before
+other work on the machine; root only. With --keep FILE another version of the predictions can be
+tried on the same measurement:
 
     predicted.py --again FILE
 """
 
 import argparse
-import copy
 import gc
 import json
 import os
@@ -21,27 +23,24 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-os.environ["GLOO_SOCKET_IFNAME"] = "eth0"  # its guess by host name is wrong in a namespace
+import numpy
+import torch
 
-import numpy  # noqa: E402
-import torch  # noqa: E402
-
-import mpitrain as mt  # noqa: E402
-from mpitrain.advise import known, network, speeds, steps  # noqa: E402
-from mpitrain.bench import forecast, models, ways  # noqa: E402
-from mpitrain.collectives.machine import DEFAULT, Link  # noqa: E402
-from mpitrain.compare import names  # noqa: E402
-from mpitrain.describe.profiles import Layer, Profile  # noqa: E402
-from mpitrain.gradients import arena  # noqa: E402
-from mpitrain.tuning import machine as tuning  # noqa: E402
+import mpitrain as mt
+from mpitrain.advise import known, network, speeds, steps
+from mpitrain.advise.rehearsal import BUCKET
+from mpitrain.bench import models, ways
+from mpitrain.collectives.machine import DEFAULT, Link
+from mpitrain.compare import names
+from mpitrain.describe import profiles
+from mpitrain.gradients import arena
 
 METHODS = ("wait_free,int8,top_k,power_sgd(warmup=0),local_sgd(every=4),"
            "diloco(every=4, fragments=2, delay=1),gossip")
-BUCKET = 8 << 20  # bytes; to find out better ones would take minutes. Predictions have the same
-SHORT, LONG = 8, 8 << 20  # bytes of the messages that measure a link
-TIMES = 10
-FILLED = 0.8  # of a core, by an all-reduce beside other work: its CPU time over the time it takes
-DELAYED = 1.45  # times the work of a real network: what delays each packet computes, too
+SHORT = 8     # bytes of the all-reduces that tell alpha
+STREAM = 8    # all-reduces in a row, as buckets travel
+SECONDS = 1   # at least: idle cores are counted in hundredths of one
+TIMES = 3
 
 
 def main():
@@ -72,94 +71,101 @@ def main():
 
 def measured(comm, given):
     """Return what there is to predict from, and seconds a step in each round. Collective."""
-    model, loss = models.made(f"replay:{given.model}", comm.rank)
-    begin = copy.deepcopy(model.state_dict())
-    free = ways.Way("free", model, loss, begin=begin)
-    free.warm_up()
-    profile = forecast.profile(free, given.model)
-    methods = names.split(given.methods)
-    rest = statistics.median(steady(comm, free, 1, TIMES)) - profile.forward - profile.backward
-    found = {"size": comm.size, "each": comm.local_size, "cores": os.cpu_count(),
-             "link": link(comm.mpi, comm.local_size), "near": near(comm), "busy": busy(comm, free),
-             "speeds": [packs(comm, methods, profile)],
-             "layers": [Layer("the rest", 0, max(0.0, rest), 0.0), *profile.layers], "taken": {}}
-    for name in methods:  # one after the other: together they fill the memory
-        way = ways.Way(name, copy.deepcopy(model), loss, begin=begin)
-        way.optimizer = mt.DistributedOptimizer(way.optimizer, way.model, comm,
-                                                schedule="wait_free", bucket_bytes=BUCKET,
-                                                **options(name))
-        way.warm_up()
-        found["taken"][name] = steady(comm, way, given.steps, given.rounds)
-        way.settle()
-        if comm.rank == 0 and given.keep:  # a run that takes too long has told something
-            Path(given.keep).write_text(json.dumps(found))
-        del way
+    profile, lane = profiles.read(given.model), comm.lane("streams")
+    found = {"model": given.model, "size": comm.size, "each": comm.local_size,
+             "cores": os.cpu_count(), "methods": {}}
+    last = streams(comm, lane) | computed(comm, profile)
+    for name in names.split(given.methods):  # one after the other: together they fill the memory
+        before = last | packs(comm, name, profile)
+        taken = trained(comm, profile, name, given.steps, given.rounds)
         gc.collect()
-    found["speeds"].append(packs(comm, methods, profile))  # they change within minutes
+        after = packs(comm, name, profile) | (last := streams(comm, lane) | computed(comm, profile))
+        means = comm.all_reduce(numpy.array([(before[key] + after[key]) / 2 for key in before]),
+                                "mean")
+        found["methods"][name] = dict(zip(before, means.tolist(), strict=True)), taken
     return found
 
 
-def steady(comm, way, count, rounds):
-    """Return the seconds a step of each round of `count` steps, of the slowest rank. Collective.
+def trained(comm, profile, name, count, rounds):
+    """Return the seconds a step of each round of `count` steps. Collective.
 
     A first round is not counted: what is under way when a round begins is as much as at its end.
     """
+    way = ways.Way(name, *models.replay(profile, comm.rank), begin={})
+    way.optimizer = mt.DistributedOptimizer(way.optimizer, way.model, comm, schedule="wait_free",
+                                            bucket_bytes=BUCKET, **options(name))
+    for _ in range(TIMES):
+        way.step()
     moments = []
     for _ in range(rounds + 1):
         for _ in range(count):
             way.step()
         moments.append(time.perf_counter())
-    taken = numpy.diff(moments) / count
-    comm.all_reduce(taken, "max")
-    return taken.tolist()
+    way.optimizer.synchronize()
+    return comm.all_reduce(numpy.diff(moments) / count, "mean").tolist()
 
 
-def link(mpi, each):
-    """Return alpha and beta of the Link of a node while all its ranks send and receive."""
-    found = []
-    for nbytes in (SHORT, LONG):
-        sent, received = numpy.zeros((2, nbytes), numpy.uint8)
-        taken = []
-        for _ in range(TIMES):
-            mpi.Barrier()
-            begun = time.perf_counter()
-            mpi.Sendrecv(sent, (mpi.rank + each) % mpi.size, recvbuf=received,
-                         source=(mpi.rank - each) % mpi.size)
-            taken.append(max(mpi.allgather(time.perf_counter() - begun)))
-        found.append(statistics.median(taken))
-    return found[0], (found[1] - found[0]) / LONG / each
+def streams(comm, lane):
+    """Return the seconds of a short all-reduce and of a bucket's, and a rank's CPU time in each."""
+    short, start = stream(comm, lane, SHORT, SECONDS / 2)
+    long, work = stream(comm, lane, BUCKET, SECONDS)
+    return {"short": short, "start": start, "long": long, "work": work}
 
 
-def near(comm):
-    """Return the Link between ranks of a node, and the seconds to add up a byte. Collective."""
-    found, _ = tuning.measure(comm, TIMES)
-    return found.intra, found.gamma
+def stream(comm, lane, nbytes, seconds):
+    """Return the seconds of one all-reduce among many, and those of a core for each rank.
+
+    Of all cores that are not idle: the kernel and the emulated network compute, too.
+    """
+    rows, moments = torch.zeros(STREAM, nbytes // 4), []
+    while not moments or moments[-1][0] - moments[0][0] < seconds:
+        for work in [lane.all_reduce(row) for row in rows]:
+            work.wait()
+        ticks = Path("/proc/stat").read_text().split()[4:6]  # idle, and waiting for a disk
+        moments.append(comm.broadcast(numpy.array([
+            time.perf_counter(), sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")])))
+    taken, idle = numpy.diff(moments, axis=0).mean(axis=0) / STREAM
+    return taken, (os.cpu_count() * taken - idle) / comm.size
 
 
-def packs(comm, methods, profile):
-    """Return what `Speeds` are made of, of a core while all ranks pack. Collective."""
+def computed(comm, profile):
+    """Return the CPU time of the parts of a step in which nothing is sent. Collective.
+
+    Each gradient is copied and freed as it comes, as into an arena: all at once they would take
+    fresh memory in every step.
+    """
+    model, loss = models.replay(profile, comm.rank)
+    optimizer, moments = torch.optim.SGD(model.parameters(), lr=1e-3), []
+    kept = {param: torch.zeros_like(param) for param in model.parameters()}
+
+    def keep(param):
+        kept[param].copy_(param.grad)
+        param.grad = None
+    hooks = [param.register_post_accumulate_grad_hook(keep) for param in kept]
+    for _ in range(1 + TIMES):
+        comm.barrier()
+        begun = time.thread_time()
+        value = loss(model)
+        forward = time.thread_time()
+        value.backward()
+        backward = time.thread_time()
+        for param, gradient in kept.items():
+            param.grad = gradient
+        optimizer.step()
+        optimizer.zero_grad()
+        moments.append(numpy.diff([begun, forward, backward, time.thread_time()]))
+    for hook in hooks:
+        hook.remove()
+    return dict(zip(("forward", "backward", "update"), numpy.median(moments[1:], axis=0),
+                    strict=True))
+
+
+def packs(comm, name, profile):
+    """Return the seconds a byte that a core packs, while all ranks do. Collective."""
     comm.barrier()
-    found = speeds.here([name for name in methods if name != "wait_free"], profile, comm.size)
-    values = torch.tensor([found.copies, *found.packs.values()], dtype=torch.float64)
-    comm.all_reduce(values, "mean")
-    copies, *others = values.tolist()
-    return dict(zip(found.packs, others, strict=True)), copies
-
-
-def usual(found):
-    """Return the `Speeds` between those that were found."""
-    packed, copies = zip(*found, strict=True)
-    return speeds.Speeds({name: statistics.harmonic_mean([one[name] for one in packed])
-                          for name in packed[0]}, statistics.harmonic_mean(copies))
-
-
-def busy(comm, way):
-    """Return the part of a core that a step takes in which nothing is sent. Collective."""
-    begun, own = time.perf_counter(), time.process_time()
-    for _ in range(TIMES):
-        way.step()
-    found = torch.tensor([(time.process_time() - own) / (time.perf_counter() - begun)])
-    return comm.all_reduce(found, "mean").item()
+    if not options(name):
+        return {}
+    return {"pack": 1 / speeds.here([name], profile, comm.size).rate(name, comm.size)}
 
 
 def options(name):
@@ -168,40 +174,64 @@ def options(name):
 
 
 def table(found):
-    """Return the rows: predicted, measured."""
-    profile = Profile("", "", tuple(Layer(*layer) for layer in found["layers"]))
-    intra, gamma = found["near"]
-    machine = replace(DEFAULT, intra=Link(*intra), gamma=gamma, inter=Link(*found["link"]))
-    fast = usual(found["speeds"])
-    cores = found["cores"] * found["each"] / found["size"]  # of a node
-    ranks = network.ranks(machine, found["size"], found["each"], network.Host(
-        cores, DELAYED * fast.carry, DELAYED * known.POLLS, 1e9 * fast.copies,
-        found["busy"], FILLED))
-    lines = [f"a link carries {8e-9 / machine.inter.beta:.2f} Gbit/s both ways, a short message "
-             f"takes {1e6 * machine.inter.alpha:.0f} us; a step computes "
-             f"{1e3 * (profile.forward + profile.backward):.1f} ms",
-             f"{'ms a step':<40} {'predicted':>9} {'measured':>9} {'off':>6}  least .. most"]
-    return "\n".join([*lines, *(row(name, 1e3 * seconds(name, profile, ranks, fast),
-                                    [1e3 * s for s in taken])
-                                for name, taken in found["taken"].items())])
+    """Return the rows: predicted, measured, and the network that was found."""
+    lines = [f"{'ms a step':<40} {'predicted':>9} {'measured':>9} {'off':>6}  least .. most"
+             "   Gbit/s     us  ns a byte for TCP"]
+    for name, (gauged, taken) in found["methods"].items():
+        link, tcp = fitted(found, gauged)
+        predicted, median = seconds(found, name, gauged, link, tcp), statistics.median(taken)
+        lines.append(f"{name:<40} {1e3 * predicted:9.0f} {1e3 * median:9.0f} "
+                     f"{100 * (predicted / median - 1):+4.0f} % {1e3 * min(taken):6.0f} .. "
+                     f"{1e3 * max(taken):<6.0f} {8e-9 / link.beta:6.2f} {1e6 * link.alpha:6.0f}"
+                     f"  {1e9 * tcp['carry']:.2f}")
+    return "\n".join(lines)
 
 
-def seconds(name, profile, ranks, fast):
+def placed(found, link, **host):
+    """Return the Ranks of a measurement, were their nodes linked so."""
+    size, each = found["size"], found["each"]
+    return network.ranks(replace(DEFAULT, inter=link), size, each, network.Host(
+        found["cores"] * each / size, polls=known.POLLS, **host))
+
+
+def fitted(found, gauged):
+    """Return the Link, and what TCP costs a Host, with which all-reduces take what they took."""
+    def message(nbytes, alpha, beta=0.0, **tcp):
+        return placed(found, Link(alpha, beta), **tcp).message("all_reduce", nbytes)
+    alpha = solved(lambda alpha: message(SHORT, alpha).seconds, gauged["short"])
+    beta = solved(lambda beta: message(BUCKET, alpha, beta).seconds, gauged["long"])
+    start = solved(lambda start: message(SHORT, alpha, start=start).work,
+                   min(gauged["start"], 0.99 * gauged["short"] * found["cores"] / found["size"]))
+    carry = solved(lambda carry: message(BUCKET, alpha, beta, start=start, carry=carry).work,
+                   gauged["work"])
+    return Link(alpha, beta), {"start": start, "carry": carry}
+
+
+def solved(rising, value):
+    """Return the seconds, up to one, for which the function `rising` has `value`."""
+    low, high = 1e-15, 1.0
+    while high > 1.001 * low:
+        middle = (low * high) ** 0.5
+        low, high = (middle, high) if rising(middle) < value else (low, middle)
+    return low
+
+
+def seconds(found, name, gauged, link, tcp):
     """Return what `mpitrain advise` says of a step."""
+    profile = profiles.read(found["model"])
+    update = gauged["update"] * max(1, found["size"] / found["cores"])
+    profile = profile._replace(layers=(profiles.Layer("update", 0, update, 0.0), *profile.layers))
+    if "synchronizer" in options(name):
+        busy = gauged["forward"] + gauged["backward"] + gauged["update"]
+        ranks = placed(found, link, **tcp, busy=busy / (profile.forward + profile.backward))
+    else:  # what a replay computes is to write its gradients, and to copy them
+        ranks = placed(found, link, **tcp, copy=profile.nbytes / gauged["backward"])
     _, nbytes, _ = profile.gradients()
     ends = [members[-1] + 1 for members in arena.cut([""] * len(nbytes), nbytes, BUCKET,
                                                      arena.EDGE_BYTES)]
     if name == "wait_free":
         return steps.plain(profile, name, ranks, models.AHEAD, ends).seconds
-    return steps.step(profile, names.options(name), ranks, fast.rate(name, ranks.size),
-                      models.AHEAD, ends).seconds
-
-
-def row(name, predicted, taken):
-    """Return the text of a method."""
-    measured = statistics.median(taken)
-    return (f"{name:<40} {predicted:9.1f} {measured:9.1f} "
-            f"{100 * (predicted / measured - 1):+4.0f} %  {min(taken):.1f} .. {max(taken):.1f}")
+    return steps.step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD, ends).seconds
 
 
 if __name__ == "__main__":
