@@ -166,6 +166,7 @@ class Job:
         self.ticked = now
         if self.fault is None and self._has_failed():
             self.fault = now
+            self._end_workers()
             if self.deadline is None or self.deadline[0] > now + FAULT_SECONDS:
                 self.deadline = (now + FAULT_SECONDS, None, "")
         if self.fault is None and not self.deaths and now - self.held_since > HELD_SECONDS:
@@ -194,6 +195,14 @@ class Job:
         if self.records.ended.issuperset(late):
             return False
         return not self.records.look(surely=True).ended.issuperset(late)
+
+    def _end_workers(self):
+        """End those of dead ranks: while they hold a rank's output, Open MPI tells nothing."""
+        seen = self.records
+        dead = {seen.processes[rank].pid for rank in self.deaths
+                if rank in seen.processes and rank not in seen.ended and rank not in seen.failures}
+        if dead:
+            tree.kill(tree.orphans(self.id, dead))
 
     def _said(self):
         """Return the rank that mpiexec's own lines name, or None; read anew where there are new."""

@@ -25,6 +25,16 @@ def members(launch_id):
     return [pid for pid in found if pid != os.getpid()]
 
 
+def orphans(launch_id, leaders):
+    """Return those of its `members` that are in the process group of one of `leaders`."""
+    found = []
+    for pid in members(launch_id):
+        with contextlib.suppress(ProcessLookupError):
+            if os.getpgid(pid) in leaders:
+                found.append(pid)
+    return found
+
+
 def gone(launch_id, seconds):
     """Say whether no process of launch `launch_id` is left; wait so long for the last to end."""
     deadline = time.monotonic() + seconds

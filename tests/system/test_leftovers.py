@@ -46,6 +46,12 @@ def test_what_ranks_share_is_removed_though_they_take_long_to_vanish(monkeypatch
     assert not [path for path in shared if os.path.exists(path)]
 
 
+@pytest.mark.long
+def test_a_rank_with_workers_is_known_as_killed_though_it_is_gone_at_once(monkeypatch, tmp_path):
+    monkeypatch.setattr(tree, "exit_status", lambda pid: None)
+    assert main.main(["-n", "2", "--run-dir", str(tmp_path), str(PROGRAMS / "leaves.py")]) == 137
+
+
 def test_a_file_that_another_job_has_made_under_the_same_name_stays(tmp_path, monkeypatch):
     monkeypatch.setattr("multiprocessing.util.get_temp_dir", lambda: str(tmp_path / "pymp"))
     file = tmp_path / "shared"
