@@ -49,6 +49,8 @@ class Underway:
     def end(self, run):
         """Note that `run` has ended well; return its Operation if that was all of it, else None."""
         operation = self._operations.pop(run)
+        if operation in self._resumed:  # another of its runs has ended in the same poll
+            self._resumed.remove(operation)
         if operation.end(run):
             return operation
         self._resumed.append(operation)
