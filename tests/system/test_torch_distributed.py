@@ -77,6 +77,7 @@ def test_under_mpitrain_launch_every_way_works_and_a_rank_that_does_not_come_is_
 @pytest.mark.long
 def test_under_plain_mpiexec(environ, program):
     mpiexec = Path(sys.executable).with_name("mpiexec")
+    environ = {**environ, "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     ended = subprocess.run([mpiexec, "-n", "2", sys.executable, program, "plain"], env=environ,
                            capture_output=True, text=True, timeout=LIMIT, check=False)
     assert result(ended) == ["cpu:mpitrain", "2"]
