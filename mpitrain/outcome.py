@@ -18,6 +18,7 @@ run stops is decided in `ending`. Standard library only.
 import os
 from typing import NamedTuple
 
+from mpitrain import filesystem
 from mpitrain.lookups import Lookups
 
 DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
@@ -131,14 +132,8 @@ def worth_another(outcome, began, step):
 
 
 def _write(run_dir, name, text):
-    path = os.path.join(run_dir, name)
-    unfinished = os.path.join(run_dir, f".{name}.{os.getpid()}")
     try:
-        with open(unfinished, "w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(unfinished, path)
+        filesystem.replace_file(os.path.join(run_dir, name), text.encode(), durable=True)
     except OSError:
         pass
 
@@ -146,7 +141,6 @@ def _write(run_dir, name, text):
 def _read(run_dir, name):
     Lookups(run_dir).refresh()  # rank 0 may be on another node than whoever asks
     try:
-        with open(os.path.join(run_dir, name), encoding="utf-8") as file:
-            return file.read()
+        return filesystem.read_file(os.path.join(run_dir, name)).decode()
     except OSError:
         return ""

@@ -11,7 +11,7 @@ import os
 import platform
 from pathlib import Path
 
-from mpitrain import textfile
+from mpitrain import filesystem, textfile
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.measured import measured
 from mpitrain.errors import UsageError
@@ -30,11 +30,14 @@ def find(environment, vendor):
         return None if environment.table == "none" else Path(environment.table)
     places = [Path(environment.run_dir) / "table.json"] if environment.run_dir else []
     places.append(usual_place(environment, vendor))
+    for place in places:  # `mpitrain tune` may just have run on another node
+        filesystem.revalidate(place)
     return next((place for place in places if os.path.isfile(place)), None)  # a home may be closed
 
 
 def read(path):
     """Return the Measured in the file `path`; raises UsageError naming what is wrong with it."""
+    filesystem.revalidate(path)
     try:
         written = textfile.plain(textfile.read(path))
         if not written.strip():
@@ -53,9 +56,7 @@ def write(path, document):
     measured(document, TABLE)
     path = Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f"{path.name}.{os.getpid()}")
-    partial.write_text(text(document))
-    partial.replace(path)
+    filesystem.replace_file(path, text(document).encode(), durable=True)
 
 
 def text(document):

@@ -7,7 +7,7 @@
 
 import re
 
-from mpitrain import textfile
+from mpitrain import filesystem, textfile
 from mpitrain.errors import UsageError
 
 NODE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\d,-]+\][\w.-]*)*(?<![.-])")
@@ -21,6 +21,7 @@ def read(path: str | None) -> list[str]:
     """Return the names in the file; one that is not there names none. Raises UsageError."""
     if not path:
         return []
+    filesystem.revalidate(path)  # the preflight may have written it on another node
     try:
         text = textfile.read(path)
     except FileNotFoundError:

@@ -21,6 +21,8 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from mpitrain import filesystem
+
 STOP = "stop"
 LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
 _NAME = re.compile(r"(rank|failed|ended)\.(\d+)")
@@ -106,11 +108,8 @@ def hold(run_dir, rank):
 
 
 def _write(run_dir, name, record):
-    path = Path(run_dir, name)
     try:
-        unfinished = path.with_name(f".{name}.{os.getpid()}")
-        unfinished.write_text(json.dumps(record))
-        unfinished.replace(path)
+        filesystem.replace_file(Path(run_dir, name), json.dumps(record).encode())
     except OSError:
         pass
 

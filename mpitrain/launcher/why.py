@@ -9,6 +9,7 @@ import os
 import time
 from pathlib import Path
 
+from mpitrain import filesystem
 from mpitrain.executors.watch import status
 from mpitrain.launcher import records
 
@@ -73,8 +74,7 @@ def keep(run_dir):
     with contextlib.suppress(OSError):  # a rank that ends only now removes its page itself
         for name in os.listdir(source):
             path = os.path.join(source, name)
-            with open(path, "rb") as page, open(os.path.join(target, name), "wb") as copy:
-                copy.write(page.read())
+            filesystem.replace_file(os.path.join(target, name), Path(path).read_bytes())
             os.unlink(path)
         os.rmdir(source)
 

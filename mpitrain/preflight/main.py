@@ -1,9 +1,8 @@
 """The command `mpitrain preflight`: measure, tell, write the list of nodes to leave out."""
 
 import argparse
-import os
 
-from mpitrain import config, outcome
+from mpitrain import config, filesystem, outcome
 from mpitrain.bench.main import with_ranks
 from mpitrain.errors import UsageError
 from mpitrain.preflight.judge import best, judge
@@ -65,11 +64,8 @@ def report(nodes, bad, slow):
 
 def write(path, bad):
     """Write the names of the bad nodes, by rename: the batch script may look at any time."""
-    unfinished = f"{path}.{os.getpid()}"
     try:
-        with open(unfinished, "w", encoding="utf-8") as file:
-            file.writelines(f"{entry.host}\n" for entry in bad)
-        os.replace(unfinished, path)
+        filesystem.replace_file(path, "".join(f"{entry.host}\n" for entry in bad).encode())
     except OSError as error:
         raise UsageError(f"--exclude={path!r}: {error.strerror}") from None
 

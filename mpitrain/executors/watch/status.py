@@ -15,12 +15,15 @@ holds the present only. `watch` fills it; the launcher and `mpitrain jobs why` r
 """
 
 import contextlib
+import errno
 import json
 import mmap
 import os
 import struct
 import tempfile
 import zlib
+
+from mpitrain import filesystem
 
 SIZE = 16384  # bytes of a page: ten lanes, and the last calls of each
 HEAD = struct.Struct("<QQ")
@@ -80,6 +83,12 @@ class Page:
                 pass  # others' pages are still there, or somebody has tidied up
 
 
+def publish_page(path, content):
+    """Write a page for other nodes to read, atomically."""
+    text = json.dumps(content).encode()
+    filesystem.replace_file(path, HEAD.pack(2, len(text)) + text)
+
+
 def read_page(path):
     """Return a page's content, or None if there is none, or none whole after a few looks."""
     for _ in range(5):
@@ -88,7 +97,9 @@ def read_page(path):
                 data = file.read(SIZE)
                 file.seek(0)
                 after = file.read(HEAD.size)
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # another node has just replaced it
+                continue
             return None
         if len(data) < HEAD.size:
             return None

@@ -15,7 +15,6 @@ import contextlib
 import faulthandler
 import math
 import os
-import shutil
 import socket
 import sys
 import threading
@@ -27,7 +26,14 @@ from mpitrain.executors.watch import blame
 from mpitrain.executors.watch.place import Place
 from mpitrain.executors.watch.questions import ASKED, Questions
 from mpitrain.executors.watch.standstill import Standstill, where
-from mpitrain.executors.watch.status import Page, fate, page_path, process_space, read_pages
+from mpitrain.executors.watch.status import (
+    Page,
+    fate,
+    page_path,
+    process_space,
+    publish_page,
+    read_pages,
+)
 
 PERIOD = 1.0         # seconds between two looks
 COPY_EVERY = 5.0     # seconds between two copies into the run directory
@@ -224,9 +230,8 @@ class Watch:
         target = os.path.join(self._run_dir, "pages")
         with contextlib.suppress(OSError):  # a full or vanished run directory ends no training
             os.makedirs(target, exist_ok=True)
-            for rank in read_pages(self._directory, self._run):
-                page = page_path(self._directory, rank)
-                shutil.copyfile(page, page_path(target, rank))
+            for rank, content in read_pages(self._directory, self._run).items():
+                publish_page(page_path(target, rank), content)
 
     def _judge(self):
         """Let the program's wait end if it never will by itself: see `standstill`."""
