@@ -9,6 +9,7 @@
     |-- Broken                             a later call on a Communicator that has already failed
     `-- CheckpointError
         |-- Damaged                        a file that does not verify
+        |-- Unreadable                     a limit, a permission or an I/O error prevents reading
         |-- Mismatch                       a sound file of another model, dataset or format
         `-- SaveFailed                     a save that did not complete; the older checkpoints stand
 
@@ -22,7 +23,7 @@ ranks no longer agree, and ends the run:
 """
 
 __all__ = ["Error", "UsageError", "NotInThisVersion", "Disagreement", "Timeout", "PeerFailed",
-           "Broken", "CheckpointError", "Damaged", "Mismatch", "SaveFailed"]
+           "Broken", "CheckpointError", "Damaged", "Unreadable", "Mismatch", "SaveFailed"]
 
 
 class Error(Exception):
@@ -59,6 +60,10 @@ class CheckpointError(Error):
 
 class Damaged(CheckpointError):
     """A checkpoint file does not verify; the message names the file and the first wrong part."""
+
+
+class Unreadable(CheckpointError):
+    """The environment prevents reading a checkpoint. It may be sound, so no older one is loaded."""
 
 
 class Mismatch(CheckpointError):

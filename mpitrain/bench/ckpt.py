@@ -11,7 +11,8 @@ process lists the newest file.
 
 All that write leave a new file or directory and fsync it; what it takes the place of is removed
 after the time was taken, and how long that took is a column of its own. save and sharded do it
-themselves, in a thread; there it is how long the thread went on. dcp is torch's own writer with its
+themselves, in a thread; there it is how long the thread went on, which includes reading a new
+checkpoint before the last verified one is removed. dcp is torch's own writer with its
 defaults: it fsyncs its files, but not their directory, and makes no checksums, as torch_save.
 """
 
@@ -168,7 +169,8 @@ class Own:
 
     def sharded(self):
         """Save into a file of each rank."""
-        self.shards.save(self.step, model=self.model)
+        self.turn += 1  # a new step each time: a save that replaces a checkpoint may be read back
+        self.shards.save(self.turn, model=self.model)
 
     def copy(self):
         """Copy this rank's share."""

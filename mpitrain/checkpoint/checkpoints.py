@@ -4,12 +4,13 @@ import importlib.util
 import os
 import time
 
-from mpitrain import outcome
+from mpitrain import filesystem, outcome
 from mpitrain.alone import communicator_or_alone
 from mpitrain.checkpoint import collective, exchange, files, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import LOG, Directory
+from mpitrain.checkpoint.layout import file_name
 from mpitrain.checkpoint.load import load_parts, newest_sound
 from mpitrain.checkpoint.opening import Lister
 from mpitrain.checkpoint.prune import Pruner
@@ -29,9 +30,11 @@ class Checkpoints:
     directory: on a file system that all ranks share; it is made if it is not there. keep: how many
     of the newest to keep, None for all; the newest two that verify are kept whatever it says, and
     so are pinned ones. keep_every: keep also each step that is a multiple of it. mode: "shared",
-    all ranks write one file, or "sharded", each its own: for file systems on which writers of one
+    one file, or "sharded", a file for each rank: for file systems on which writers of one
     file wait for each other; "collective": one file through parallel HDF5, where h5py has it.
-    comm: a Communicator (default: that of mpitrain.init, or a single process).
+    comm: a Communicator (default: that of mpitrain.init, or a single process). coherent: whether
+    several nodes can safely write one file; if not, as on NFS, rank 0 writes it alone (default:
+    True on Lustre, GPFS and local file systems, and on one node).
 
     Collective, as every method but `add_stream` is. Call `close()` at the end, or use it in a
     `with`.
@@ -43,7 +46,10 @@ class Checkpoints:
     does not see.
     """
 
-    def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None):
+    def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None):
+        if coherent is not None and type(coherent) is not bool:
+            raise UsageError(f"coherent={coherent!r}: give True, False, or None to decide by the "
+                             "type of the file system")
         for option, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and (type(value) is not int or value < 1):
                 raise UsageError(f"{option}={value!r}: give an integer, at least 1, or None")
@@ -57,14 +63,18 @@ class Checkpoints:
         self._directory = Directory(directory)
         self._options = {"keep": keep, "keep_every": keep_every}
         self._removal = Removal()
-        self._pruner = Pruner(self._directory, **self._options, remove=self._removal)
+        self._pruner = Pruner(self._directory, **self._options, remove=self._removal,
+                              defer=self._removal.run)
         self._background = Background()
         self._streams = {}  # name -> of generators that belong to the program
         self._lister = Lister()
         self.skipped = []
         self.waited = 0.0
         self._beyond = set()  # steps above what was saved, of which a warning has told
-        self._claim()
+        mount_types = self._claim()
+        if coherent is None:
+            coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
+        self._single_writer = not coherent and mode != "sharded"
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
         if there:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
@@ -86,8 +96,9 @@ class Checkpoints:
         buffers, scheduler, scaler and extra are taken from rank 0. The random generators of every
         rank are saved unasked: torch's, numpy's, Python's; the program's own by `add_stream`.
 
-        Cost: each rank writes (or copies) 1/size of the bytes. What is pruned loses its name at
-        once; a thread on rank 0 gives its room back, and the next save, load or close waits for it.
+        Cost: each rank writes (or copies) 1/size of the bytes; see `coherent` for the exception.
+        Rank 0 reads the first checkpoint back. A thread on rank 0 removes old checkpoints, and the
+        next save, load or close waits for it.
         Raises UsageError for what a checkpoint cannot hold, Disagreement if the ranks hold
         different things, SaveFailed, on all ranks alike; older checkpoints are then untouched.
         """
@@ -104,7 +115,8 @@ class Checkpoints:
                              "mode='collective' needs")
         if not blocking:
             return self._hand_over(step, parts)
-        name = save_now(self._comm, self._directory, self.mode, step, parts)
+        name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
+                        lambda path: self._pruner.before_commit(path, file_name(step)))
         self._comm.note_step(step, saved=True)
         if self._comm.rank == 0:
             with self._comm.announce("removing old checkpoints"):
@@ -137,6 +149,7 @@ class Checkpoints:
         Cost: one read of the file shared by the ranks, to verify, and one read on each rank.
         Raises Damaged if the directory holds only damaged checkpoints, Mismatch for a sound one of
         another model, dataset or newer format, on all ranks alike and before anything is changed.
+        Raises Unreadable if a resource limit, a permission or an I/O error prevents reading.
         """
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra}
@@ -154,7 +167,7 @@ class Checkpoints:
                 outcome.correct_start(environment().run_dir, index.step)
         if self._comm.rank == 0:
             if verify:
-                self._pruner.trust(index.name)
+                self._pruner.trust(index.name, verified=True)
             self._directory.record("loaded", index.name, ranks=self._comm.size)
         return index.step
 
@@ -185,8 +198,14 @@ class Checkpoints:
     def _hand_over(self, step, parts):
         """Copy what is to be saved, and leave the rest to the writer processes."""
         comm, background = self._comm, self._background
-        task, state = begin(comm, self._directory, self.mode, step, parts, background.start)
-        on_all(comm, lambda: background.snapshot(task, sources(task, state)), SaveFailed)
+        task, state = begin(comm, self._directory, self.mode, step, parts, background.start,
+                            self._single_writer)
+
+        def stage():
+            background.snapshot(task, sources(task, state))
+            exchange.create(task)
+
+        on_all(comm, stage, SaveFailed)
         background.submit(task, self._options)
         return task.final
 
@@ -218,12 +237,12 @@ class Checkpoints:
             self._pruner.trust(task.name)
 
     def _claim(self):
-        """Raise UsageError on all ranks unless all can write to the directory."""
+        """Return each rank's file system type; raise UsageError on all unless all can write."""
         path = self._directory.path
         token = on_root(self._comm, lambda: _usable(path, self._directory.prepare), UsageError)
         try:
-            on_all(self._comm, lambda: _usable(path, lambda: self._directory.probe(token),
-                                               made=True), UsageError)
+            return on_all(self._comm, lambda: _usable(path, lambda: self._directory.probe(token),
+                                                      made=True), UsageError)
         finally:
             if self._comm.rank == 0:
                 os.unlink(self._directory.file(token))

@@ -12,6 +12,7 @@ from mpitrain.checkpoint.rawbytes import bytes_of
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.save import MODES
 from mpitrain.checkpoint.streams import of_new_rank
+from mpitrain.checkpoint.verify import read_back
 from mpitrain.errors import Damaged, UsageError
 
 SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16",
@@ -71,7 +72,8 @@ def rewrite(index, out, size, mode):
     """
     directory = Directory(out)
     os.unlink(directory.file(directory.prepare()))
-    entries = sorted((_entry(stored, index.world_size, size) for stored in
+    per_rank = _per_rank_paths(index)
+    entries = sorted((_entry(stored, stored.path in per_rank, size) for stored in
                       index.datasets.values()), key=lambda entry: entry.held == "root")
     job = Job(directory.path, directory.temporary(index.step), file_name(index.step), mode,
               index.step, 0, size, BLOCK, tuple(entries))
@@ -85,16 +87,24 @@ def rewrite(index, out, size, mode):
                 spans = task.spans()
                 reports.append(form.write(task, told, lambda which, task=task, spans=spans: _bytes(
                     reader, task, spans[which])))
-        form.commit(job, rest, reports)
+        form.commit(job, rest, reports, read_back)
     except BaseException:
         files.clean_up(job.path)
         raise
     return job.final
 
 
-def _entry(stored, before, size):
+def _per_rank_paths(index):
+    """Return the paths of the datasets that have one row for each rank."""
+    with Reader(index) as reader:
+        document = reader.document("communication") or {"rows": {}}
+    return {*document["rows"].values(),
+            *(path for path in index.datasets if path.startswith("/rng/"))}
+
+
+def _entry(stored, per_rank, size):
     """Return the dataset as `size` ranks write it."""
-    if stored.path.startswith(("/rng/", communication.FOLDER)) and stored.shape[:1] == (before,):
+    if per_rank:
         return Entry(stored.path, stored.dtype, (size, *stored.shape[1:]), DTYPES[stored.dtype][0],
                      "rows")
     if stored.dtype == "text":

@@ -7,10 +7,12 @@ import contextlib
 import json
 import logging
 import os
+import re
 import secrets
 import socket
 import time
 
+from mpitrain import filesystem
 from mpitrain.checkpoint import files
 from mpitrain.checkpoint.layout import file_name, step_of
 
@@ -34,8 +36,13 @@ class Directory:
         return token
 
     def probe(self, token):
-        """Raise OSError unless this rank can write to the file that rank 0 made here."""
+        """Raise OSError unless this rank can write to the file that rank 0 made here.
+
+        Returns the type of the file system, as this rank has mounted it.
+        """
+        filesystem.revalidate(self.file(token))
         os.close(os.open(self.file(token), os.O_WRONLY))
+        return filesystem.mount_type(self.path)
 
     def file(self, name):
         """Return the path of `name` in here."""
@@ -63,7 +70,11 @@ class Directory:
     def sweep(self, now):
         """Remove temporary files whose owner is dead. now: seconds by the file system's clock."""
         for name in os.listdir(self.path):
-            if name.startswith(".tmp-") and self._dead(name, now):
+            replaced = re.fullmatch(rf"\.tmp-.*-(step-\d+\.h5){re.escape(files.REPLACED)}", name)
+            if replaced and not os.path.exists(self.file(replaced[1])):
+                LOG.warning("restoring %s: the save that replaced it did not end", replaced[1])
+                os.rename(self.file(name), self.file(replaced[1]))
+            elif name.startswith(".tmp-") and self._dead(name, now):
                 LOG.info("removing %s, left by a save that did not end", name)
                 files.remove(self.file(name))
 

@@ -3,6 +3,9 @@
     <temporary>.plan         from rank 0: what `prepare` returned
     <temporary>.part-0003    from rank 3: what `write` returned, or why it failed
     <temporary>.failed       from anyone: the save will not be; why
+
+Each file exists, empty, before anybody looks for it. An NFS client that has once missed a name
+notices it only by the directory's time stamp, which two changes in one clock tick share.
 """
 
 import contextlib
@@ -10,6 +13,7 @@ import json
 import os
 import time
 
+from mpitrain import filesystem
 from mpitrain.checkpoint import files
 from mpitrain.errors import SaveFailed
 from mpitrain.lookups import Lookups
@@ -17,12 +21,20 @@ from mpitrain.lookups import Lookups
 PATIENCE = 1800.0  # seconds without news after which the others are taken for dead
 
 
+def create(job):
+    """Create the empty files that this rank will replace. Call it before any writer starts."""
+    if job.rank in job.writers:
+        for name in ("plan", "failed") if job.rank == 0 else (part(job.rank),):
+            with open(f"{job.path}.{name}", "x"):
+                pass
+
+
 def tell(job, what, value):
     """Publish `value` as `what`, at once and in whole."""
     path = f"{job.path}.{what}"
-    with open(path + "~", "w") as file:
+    with open(f"{path}~{job.rank}", "w") as file:  # several ranks may fail at once
         json.dump(value, file)
-    os.replace(path + "~", path)
+    os.replace(f"{path}~{job.rank}", path)
 
 
 def ask(job, what):
@@ -30,15 +42,10 @@ def ask(job, what):
     deadline, pause, lookups = time.monotonic() + PATIENCE, 0.001, Lookups(job.directory)
     while True:
         lookups.refresh()
-        for name in (what, "failed"):
-            try:
-                with open(f"{job.path}.{name}") as file:
-                    value = json.load(file)
-            except FileNotFoundError:
-                continue
-            if name == "failed":
-                raise SaveFailed(value)
-            return value
+        if text := _read(job, what):
+            return json.loads(text)
+        if text := _read(job, "failed"):
+            raise SaveFailed(json.loads(text))
         if not os.path.isdir(job.directory):
             raise SaveFailed(f"the directory is gone: {job.directory!r}")
         if time.monotonic() > deadline:
@@ -49,14 +56,14 @@ def ask(job, what):
 
 def fail(job, text):
     """Tell everybody why the save will not be, if that can be told and nobody has."""
-    if not os.path.exists(f"{job.path}.failed"):
-        with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):
+        if not _read(job, "failed"):
             tell(job, "failed", text)
 
 
 def clear(job, failed=False):
     """Remove what was told, when all have read it; the failure, if `failed`."""
-    for name in ["plan", *(f"part-{rank:04d}" for rank in range(job.size))]:
+    for name in ["plan", *(part(rank) for rank in job.writers[1:])]:
         files.remove(f"{job.path}.{name}")
     if failed:
         files.remove(f"{job.path}.failed")
@@ -65,3 +72,10 @@ def clear(job, failed=False):
 def part(rank):
     """Return the name of a rank's report."""
     return f"part-{rank:04d}"
+
+
+def _read(job, what):
+    try:
+        return filesystem.read_file(f"{job.path}.{what}")
+    except FileNotFoundError:  # cleared after a failure
+        return b""

@@ -7,8 +7,12 @@ that HDF5 writes, so that a test can record or fail each operation.
 import contextlib
 import ctypes
 import errno
+import fcntl
+import mmap
 import os
 import shutil
+
+REPLACED = ".replaced"  # ends the name of a checkpoint while `rename` puts another in its place
 
 
 def write_at(descriptor, data, offset):
@@ -72,6 +76,37 @@ def read_at(descriptor, buffer, offset):
         view, offset = view[got:], offset + got
 
 
+def read_direct(descriptor, offset, nbytes):
+    """Return bytes of a file, read with O_DIRECT; None if they cannot be read that way.
+
+    No other thread may use the descriptor meanwhile.
+    """
+    skip = offset % mmap.PAGESIZE
+    pages = mmap.mmap(-1, -(-(skip + nbytes) // mmap.PAGESIZE) * mmap.PAGESIZE)
+    flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
+        count = os.preadv(descriptor, [pages], offset - skip)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return None
+    finally:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+    return memoryview(pages)[skip:skip + nbytes] if count >= skip + nbytes else None
+
+
+def drop_cache(path):
+    """Ask the kernel to drop a file, or a directory's files, from the page cache."""
+    with contextlib.suppress(OSError, AttributeError):  # whoever reads it next reports the error
+        if os.path.isdir(path):
+            for name in os.listdir(path):
+                drop_cache(os.path.join(path, name))
+        elif os.path.isfile(path):
+            with open(path, "rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def sync(descriptor):
     """Return when the file's bytes are on its device."""
     os.fsync(descriptor)
@@ -94,7 +129,8 @@ def rename(source, target):
 
     What is replaced is whole until the new one is: a directory cannot be replaced in one step
     otherwise, so the two names are exchanged (Linux renameat2), and the old one is then removed. A
-    file system that cannot exchange has a moment with neither.
+    file system that cannot exchange (NFS) has a moment with neither; after a crash at that moment
+    `Directory.sweep` restores the old one.
     """
     try:
         os.rename(source, target)
@@ -102,10 +138,10 @@ def rename(source, target):
         if error.errno not in (errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY, errno.EEXIST):
             raise
         if not _exchanged(source, target):
-            aside = f"{source}.replaced"
+            aside = f"{source}{REPLACED}"
             os.rename(target, aside)
             os.rename(source, target)
-            source = aside
+            os.rename(aside, source)  # half removed, it must not be restored
         remove(source)
 
 

@@ -18,6 +18,7 @@ from mpitrain.checkpoint.layout import (
     MOST_DATASETS,
     VERSION,
 )
+from mpitrain.checkpoint.read_errors import DAMAGE, error_number
 from mpitrain.errors import Damaged, Mismatch
 
 NUMBERS = ("format_version", "min_reader", "step", "world_size", "block_bytes", "shards")
@@ -110,7 +111,7 @@ def index(path):
     """Return what a reader needs to know of a checkpoint, as plain values; see `opening`.
 
     path: of a shared file, or of the index of a sharded one. Raises Damaged where it is not what
-    `layout` describes, Mismatch for a newer format.
+    `layout` describes, Mismatch for a newer format; errors of the environment pass through.
     """
     try:
         with h5py.File(path, "r", locking=False) as file:
@@ -123,13 +124,15 @@ def index(path):
             pieces = ([[int(value) for value in row] for row in tables[1][()]] if head["shards"]
                       else [[number, 0, row[3], 0, _offset(file, row)]
                             for number, row in enumerate(rows)])
-            sums, seal = _plain(file["integrity/crc32"]), _plain(file["integrity/seal"])
+            sums, seal = _plain(file, "integrity/crc32"), _plain(file, "integrity/seal")
             return {**head, "tensors": rows, "pieces": pieces,
                     "sealed": [[table.id.get_offset() or 0, table.size * table.dtype.itemsize]
                                for table in tables],
                     "sums": [sums.id.get_offset() or 0, sums.size],
                     "seal": seal.id.get_offset() or 0}
     except (OSError, KeyError, ValueError, TypeError, RuntimeError, AttributeError) as error:
+        if error_number(error) not in (None, *DAMAGE):
+            raise
         text = " ".join(str(error).split())
         raise Damaged(f"{os.path.basename(path)} is no readable checkpoint: {text}") from error
 
@@ -149,7 +152,7 @@ def _head(file, path):
 
 def _table(file, path):
     """Return a table of /integrity, in one dimension and without anything HDF5 would follow."""
-    table = _plain(file[path])
+    table = _plain(file, path)
     if table.ndim != 1 or any(field.hasobject for field, *_ in table.dtype.fields.values()):
         raise Damaged(f"/{path} is no plain table")
     if table.size > MOST_DATASETS:
@@ -160,7 +163,7 @@ def _table(file, path):
 def _offset(file, row):
     """Return where the dataset of a row of /integrity/tensors is, after comparing the two."""
     path, dtype, shape, *_ = row
-    dataset = _plain(file[path])
+    dataset = _plain(file, path)
     kind = dataset.id.get_type()
     if ",".join(map(str, dataset.shape)) != shape:
         raise Damaged(f"{path} is {dataset.shape}, the table of tensors says ({shape})")
@@ -173,8 +176,14 @@ def _offset(file, row):
     return dataset.id.get_offset() or 0
 
 
-def _plain(dataset):
-    """Return `dataset` if its bytes lie in one run in this file, and nowhere else."""
+def _plain(file, path):
+    """Return the dataset at `path` if its bytes lie in one run in this file, and nowhere else."""
+    prefix = b""
+    for component in path.encode().strip(b"/").split(b"/"):  # a link can replace a group, too
+        prefix += b"/" + component
+        if file.id.links.get_info(prefix).type != h5py.h5l.TYPE_HARD:
+            raise Damaged(f"{prefix.decode()} is a soft or external link, which is not followed")
+    dataset = file[path]
     if isinstance(dataset, h5py.Dataset):
         creation = dataset.id.get_create_plist()
         if (creation.get_layout() == h5py.h5d.CONTIGUOUS and creation.get_nfilters() == 0

@@ -15,9 +15,9 @@ from mpitrain.checkpoint.layout import PARTS, step_of
 from mpitrain.checkpoint.opening import open_index
 from mpitrain.checkpoint.prune import Pruner
 from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_blocks
+from mpitrain.checkpoint.verify import verify_blocks, verify_file
 from mpitrain.config import nearest
-from mpitrain.errors import CheckpointError, Damaged, UsageError
+from mpitrain.errors import CheckpointError, Damaged, Unreadable, UsageError
 
 
 def main(argv):
@@ -53,7 +53,7 @@ def ls(argv):
             print(f"{step:>10} {readable(_size(index)):>10} {index.world_size:>5} {mode:<8} "
                   f"{made:<20} sealed{pinned}")
         except CheckpointError as error:
-            print(f"{step:>10} {'':>10} {'':>5} {'':<8} {'':<20} DAMAGED{pinned}: {error}")
+            print(f"{step:>10} {'':>10} {'':>5} {'':<8} {'':<20} {_state(error)}{pinned}: {error}")
     return 0
 
 
@@ -92,21 +92,23 @@ def show(argv):
 
 
 def verify(argv):
-    """Check the seal of checkpoints, or with --full every byte; exit code 1 if damaged."""
+    """Check the metadata of checkpoints, or with --full every byte; exit code 1 if one fails."""
     parser = _parser("verify", verify, "checkpoint", nargs="+")
-    parser.add_argument("--full", action="store_true", help="read every byte, not the seal alone")
+    parser.add_argument("--full", action="store_true", help="also read the data, past the cache")
     arguments = parser.parse_args(argv)
     damaged = 0
     for path in arguments.checkpoint:
         for one in _each(existing(path)):
             try:
-                index = open_index(one)
                 if arguments.full:
-                    verify_blocks(index, threads=spare(1))
-                print(f"{one}: {'every byte agrees' if arguments.full else 'sealed'}")
+                    verify_file(one)
+                    print(f"{one}: every byte agrees")
+                else:
+                    open_index(one)
+                    print(f"{one}: sealed; the data was not read, use --full to check it")
             except CheckpointError as error:
                 damaged += 1
-                print(f"{one}: DAMAGED: {error}")
+                print(f"{one}: {_state(error)}: {error}")
     return 1 if damaged else 0
 
 
@@ -244,6 +246,10 @@ def _each(path):
     if not found:
         raise UsageError(f"{path!r} holds no checkpoint")
     return found
+
+
+def _state(error):
+    return "UNREADABLE" if isinstance(error, Unreadable) else "DAMAGED"
 
 
 def _size(index):

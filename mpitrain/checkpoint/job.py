@@ -32,6 +32,7 @@ class Job(NamedTuple):
     size: int
     block: int       # bytes of a block
     entries: tuple   # of Entry: what all hold or hold in rows; on rank 0 then what is its own
+    single_writer: bool = False  # rank 0 writes all Spans, also the rows of the others
 
     @property
     def path(self):
@@ -49,7 +50,15 @@ class Job(NamedTuple):
 
     def every(self):
         """Return the Spans of every rank."""
-        return spans(self.entries, self.size, self.block)
+        every = spans(self.entries, self.size, self.block)
+        if self.single_writer:
+            return [sorted(span for own in every for span in own), *([] for _ in every[1:])]
+        return every
+
+    @property
+    def writers(self):
+        """The ranks that open a file."""
+        return range(1 if self.single_writer else self.size)
 
     def memory(self):
         """Return where each Span begins in memory that holds this rank's, and its bytes.
@@ -66,14 +75,14 @@ class Job(NamedTuple):
 
     def plain(self):
         """Return it as JSON can hold it."""
-        return [*self[:-1], [list(entry) for entry in self.entries]]
+        return list(self)
 
     @classmethod
     def of(cls, plain):
         """Return the Job that `plain` described."""
-        return cls(*plain[:-1], tuple(
-            Entry(path, dtype, tuple(shape), itemsize, held)
-            for path, dtype, shape, itemsize, held in plain[-1]))
+        job = cls(*plain)
+        return job._replace(entries=tuple(Entry(path, dtype, tuple(shape), itemsize, held)
+                                          for path, dtype, shape, itemsize, held in job.entries))
 
 
 def write_spans(path, job, offsets, data_at):
@@ -89,12 +98,12 @@ def joined_sums(job, reports):
     """Return /integrity/crc32 as bytes, from what write_spans returned on every rank."""
     firsts, blocks = first_blocks(job.entries, job.block)
     table = array("I", bytes(4 * blocks))
-    for report, own in zip(reports, job.every(), strict=True):
+    for rank, own in enumerate(job.every()):
         done = 0
         for number, lo, hi in own:
             first = block_of(firsts[number], job.entries[number].row_nbytes, lo, job.block)
             count = -(-(hi - lo) // job.block)
-            table[first:first + count] = array("I", report["sums"][done:done + count])
+            table[first:first + count] = array("I", reports[rank]["sums"][done:done + count])
             done += count
     return table.tobytes()
 
@@ -111,6 +120,14 @@ def write_integrity(path, made, sums):
             raise OSError(None, "the file is shorter than it was laid out", path)
     finally:
         os.close(descriptor)
+
+
+def publish(job, check=None):
+    """Give a complete checkpoint its name, unless check(its temporary path) raises."""
+    if check is not None:
+        check(job.path)
+    files.rename(job.path, job.final)
+    files.sync_directory(job.directory)
 
 
 def tensor_rows(job):

@@ -16,6 +16,8 @@ h5ls and h5dump read it. Integers and floats are little-endian.
                             torch_cpu, torch_cuda, numpy, python, and the program's own streams
     /communication/<name>   (world_size, n): row r is what rank r keeps back of its gradients, such
                             as the residual of error feedback of a bucket, in the dtype it has there
+    /communication/method/...   state of the compressor and synchronizer, by parameter and in its
+                            shape; only what the document lists under "rows" is per rank
     /integrity/tensors      table of all datasets outside /integrity: path, dtype, shape (as text,
                             "40,30"), nbytes, row_nbytes, first_block
     /integrity/crc32        uint32 per block
@@ -52,7 +54,7 @@ bytes with padding, and the algorithm of each collective. It was that of the ran
 where ranks, nodes, options and parameters are the same, a run that continues begins with it.
 
 **Blocks.** The logical bytes of every dataset are cut into blocks of block_bytes, the last one
-shorter; the rows of a dataset under /rng and /communication are cut each for itself (row_nbytes;
+shorter; the rows of a per-rank dataset (/rng, "rows") are cut each for itself (row_nbytes;
 elsewhere the whole dataset is one row). Block k of row i of a dataset is number first_block + i *
 blocks per row + k of /integrity/crc32. Blocks depend on tensors, not on the number of ranks, and no
 block is written by two ranks. HDF5 itself checks the rest: in the v110 format headers, groups and
@@ -63,6 +65,9 @@ name with all datasets, closes it and tells the others the offsets; each rank wr
 pwrite, and fsyncs. When all have, rank 0 writes crc32 and seal, fsyncs, renames the file to its
 final name, and fsyncs the directory. A file whose seal or any block does not agree is damaged,
 whatever else may be right about it.
+
+Blocks do not end at page boundaries, and an NFS client writes whole pages back. So unless the file
+system is coherent, every file has one writer: rank 0 writes all blocks of a shared file.
 
 **Versions.** A reader refuses a file whose min_reader is above its own VERSION and ignores groups
 and documents it does not know. Version 1 is the first; version 2 has `communication`, which readers

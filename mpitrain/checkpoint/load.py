@@ -11,27 +11,30 @@ from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.crew import share, spare
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.opening import open_index
+from mpitrain.checkpoint.read_errors import reading
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.tree import decode
 from mpitrain.checkpoint.verify import verify_blocks
-from mpitrain.errors import Damaged, Mismatch
+from mpitrain.errors import Damaged, Mismatch, Unreadable
+from mpitrain.lookups import Lookups
 
 
 def newest_sound(comm, directory, skipped, verify=True, lister=None):
     """Return the Index of the newest checkpoint that verifies, None if there is none at all.
 
     Collective. verify: read all blocks, not the seal alone. Appends (name, why) to `skipped` for
-    each one passed over; raises Damaged if that was all of them.
+    each one passed over; raises Damaged if that was all of them, Unreadable at once.
     """
-    candidates = on_root(comm, directory.checkpoints, Damaged)
+    candidates = on_root(comm, directory.checkpoints, Unreadable)
+    Lookups(directory.path).refresh()  # rank 0 has created or replaced these names
     for step, name in candidates:
         try:
             index = on_root(comm, lambda name=name: open_index(directory.file(name), lister),
-                            Damaged)
+                            Unreadable)
             if verify:
                 on_all(comm, lambda index=index: verify_blocks(
-                    index, comm.rank, comm.size, spare(comm.local_size)), Damaged)
+                    index, comm.rank, comm.size, spare(comm.local_size)), Unreadable)
             if index.step != step:
                 raise Damaged(f"{name}: it says that it is the checkpoint of step {index.step}")
         except Damaged as error:
@@ -54,9 +57,10 @@ def load_parts(comm, index, parts, own=()):
     """
     if parts["optimizer"] is not None:
         names.settle(parts["optimizer"])
+    classified = reading(index.name)
     with Reader(index) as reader:
-        on_all(comm, lambda: check(reader, parts, own), Mismatch)
-        on_all(comm, lambda: _apply(comm, reader, parts, own), Damaged)
+        on_all(comm, classified(lambda: check(reader, parts, own)), Mismatch)
+        on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
 
 
 def check(reader, parts, own=()):

@@ -2,11 +2,18 @@
 
 libhdf5 can crash or run away on a file that someone forged or a disk garbled; then that process
 ends, and the file is called damaged. What it lists is checked against the sizes of the files, and
-from then on a checkpoint is bytes at known offsets: the training process never reads with libhdf5.
+from then on a checkpoint is bytes at known offsets: the training process gives libhdf5 only files
+that it has just written. If the process cannot start, is killed or runs into a limit of the user's,
+that says nothing about the file: it is Unreadable.
 """
 
+import contextlib
+import errno
 import json
 import os
+import resource
+import signal
+import stat
 import subprocess
 import sys
 import weakref
@@ -18,14 +25,18 @@ from mpitrain.checkpoint import files
 from mpitrain.checkpoint.dtypes import DTYPES
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.layout import LARGEST_TEXT, block_count
+from mpitrain.checkpoint.read_errors import error_number, reading, unreadable
 from mpitrain.checkpoint.sharded import shard_name
 from mpitrain.config import child_environment
 from mpitrain.errors import Damaged
 
-SECONDS = 120            # until a listing is given up
+SECONDS = 120            # of CPU time until a listing is given up
+WALL_SECONDS = 600       # the same, waiting for the file system included
 MEMORY = 4 << 30         # bytes of memory it may take
 LARGEST_BLOCK = 1 << 26  # bytes of one block
 MOST_SHARDS = 1 << 20
+STARTED = "listing"      # what the process says on stderr when its imports have succeeded
+CRASHES = {signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
 
 
 class Stored(NamedTuple):
@@ -61,19 +72,21 @@ class Index(NamedTuple):
 def open_index(path, lister=None):
     """Return the Index of the checkpoint at `path`, its seal checked but none of its blocks.
 
-    lister: a Lister that was started already. Raises Damaged, or Mismatch for a newer format.
+    lister: a Lister that was started already. Raises Damaged, Unreadable, or Mismatch for a newer
+    format.
     """
-    head = _head(path)
-    listing = (lister or Lister())(head, os.path.basename(path))
-    try:
-        holders = _files(path, head, listing)
-        sizes = [os.path.getsize(holder) for holder in holders]
-        datasets = _datasets(listing, sizes)
-        _check_seal(head, listing)
-    except (OSError, EOFError) as error:
-        raise Damaged(f"{os.path.basename(path)}: {error.strerror or error}") from error
-    except Damaged as error:
-        raise Damaged(f"{os.path.basename(path)}: {error}") from error
+    head, name = _head(path), os.path.basename(path)
+    with reading(name, listed=False):
+        if not stat.S_ISREG(os.stat(head).st_mode):
+            raise Damaged(f"{name}: {head!r} is not a regular file")
+        listing = (lister or Lister())(head, name)
+        try:
+            holders = _files(path, head, listing)
+            sizes = [os.path.getsize(holder) for holder in holders]
+            datasets = _datasets(listing, sizes)
+            _check_seal(head, listing)
+        except Damaged as error:
+            raise Damaged(f"{name}: {error}") from error
     return Index(path, tuple(holders), listing["step"], listing["world_size"],
                  listing["format_version"], listing["block_bytes"], datasets,
                  (head, *listing["sums"]))
@@ -177,7 +190,8 @@ class Lister:
     def start(self, path):
         """List the checkpoint at `path` while this process does something else."""
         head = _head(path)
-        self._start(head, _state(head))
+        with contextlib.suppress(OSError):  # raised on all ranks when the listing is needed
+            self._start(head, _state(head))
 
     def __call__(self, path, name):
         """Return hdf5.index(path), computed in the process."""
@@ -185,23 +199,24 @@ class Lister:
             self._start(path)
         process, self._process = self._process, None
         try:
-            out, err = process.communicate(timeout=SECONDS)
+            out, err = process.communicate(timeout=WALL_SECONDS)
         except subprocess.TimeoutExpired as error:
             process.kill()
             process.communicate()
-            raise Damaged(f"{name}: listing it took more than {SECONDS} s") from error
+            raise unreadable(name, f"listing it took more than {WALL_SECONDS} s",
+                             "check the file system") from error
         try:
             reply = json.loads(out)
         except ValueError as error:
-            last = err.decode(errors="replace").strip().splitlines()[-1:] or ["no message"]
-            raise Damaged(f"{name}: the process that listed it ended with {process.returncode}: "
-                          f"{last[0]}") from error
+            raise _failure(name, process.returncode, err.decode(errors="replace")) from error
+        if "errno" in reply:
+            raise OSError(reply["errno"], os.strerror(reply["errno"]))
         if "error" in reply:
             raise getattr(errors, reply["error"])(f"{name}: {reply['text']}")
         return reply
 
     def _start(self, path, state=None):
-        code = ("from mpitrain.checkpoint.opening import main; main(sys.argv[1]); "
+        code = (f"from mpitrain.checkpoint.opening import main; main(sys.argv[1], {SECONDS}); "
                 "sys.stdout.flush(); import os; os._exit(0)")  # nothing to tidy up: 50 ms
         if self._process is not None:
             _ended(self._process)
@@ -211,6 +226,26 @@ class Lister:
             command(code, path), env=child_environment(**one), stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         weakref.finalize(self, _ended, self._process)
+
+
+def _failure(name, code, stderr):
+    """Return the error for a listing process that ended without a reply."""
+    lines = stderr.strip().splitlines()
+    last = next((line for line in reversed(lines) if line != STARTED), "no message")
+    cause = f"the process that listed it ended with {code}: {last}"
+    if STARTED in lines:
+        if -code == signal.SIGXCPU and _capped(resource.RLIMIT_CPU, SECONDS) == SECONDS:
+            return Damaged(f"{name}: listing it took more than {SECONDS} s")
+        memory = min(_capped(limit, MEMORY) for limit in (resource.RLIMIT_DATA, resource.RLIMIT_AS))
+        if (code > 0 or -code in CRASHES) and memory == MEMORY:
+            return Damaged(f"{name}: {cause}")
+    return unreadable(name, cause, "check `ulimit -a`, the job's memory and `mpitrain doctor`")
+
+
+def _capped(limit, wanted):
+    """Return `wanted`, or this process's resource limit if that is lower."""
+    soft = resource.getrlimit(limit)[0]
+    return wanted if soft == resource.RLIM_INFINITY else min(wanted, soft)
 
 
 def _state(path):
@@ -229,17 +264,20 @@ def _ended(process):
         process.communicate()
 
 
-def main(path):
+def main(path, seconds=SECONDS):
     """List the file at `path`: what the process of Lister runs."""
-    import resource
-
-    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
-    resource.setrlimit(resource.RLIMIT_CPU, (SECONDS, SECONDS))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    for limit, wanted in ((resource.RLIMIT_DATA, MEMORY), (resource.RLIMIT_CPU, seconds),
+                          (resource.RLIMIT_CORE, 0)):
+        resource.setrlimit(limit, (_capped(limit, wanted), resource.getrlimit(limit)[1]))
     from mpitrain.checkpoint import hdf5
 
+    print(STARTED, file=sys.stderr, flush=True)
     try:
         reply = hdf5.index(path)
     except errors.CheckpointError as error:
         reply = {"error": type(error).__name__, "text": str(error)}
+    except Exception as error:
+        if error_number(error) in (None, errno.ENOMEM):  # the file may be the cause: see _failure
+            raise
+        reply = {"errno": error_number(error)}
     json.dump(reply, sys.stdout)

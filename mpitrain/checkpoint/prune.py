@@ -1,8 +1,9 @@
 """Which old checkpoints go: keep the newest `keep`, every `keep_every`-th step, and the pinned.
 
 Never one of the newest two that verify: if the newest turn out to be damaged there must be
-something behind them. What was verified is remembered by inode, size and times, so that a file is
-read for this once, and not at all if this process wrote it.
+something behind them. A checkpoint that this process wrote counts as one of the two unread. But
+nothing is removed unless one that stays was read in full: the first of a run is read back, and a
+newer one is read before that one goes. Verdicts are remembered by inode, size and times.
 """
 
 import contextlib
@@ -13,41 +14,67 @@ from mpitrain import outcome
 from mpitrain.checkpoint import files
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.directory import LOG
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint.verify import read_back, verify_file
 from mpitrain.config import environment
-from mpitrain.errors import CheckpointError
+from mpitrain.errors import CheckpointError, Damaged, Mismatch, SaveFailed, Unreadable
+
+WRITTEN, VERIFIED, FAILED = "written", "verified", "failed"
+SMALL = 4 << 20  # bytes: reading so few takes less than starting a process to list them
 
 
 class Pruner:
     """Removes old checkpoints of one directory; remembers which files verified.
 
-    remove(path): removes what has lost its name already, now or soon.
+    remove(path): removes what has lost its name already, now or soon. defer(work): calls work(),
+    now or in a thread that ends before the next call of this object.
     """
 
-    def __init__(self, directory, keep, keep_every=None, remove=files.remove):
+    def __init__(self, directory, keep, keep_every=None, remove=files.remove,
+                 defer=lambda work: work()):
         self.directory, self.keep, self.keep_every = directory, keep, keep_every
-        self._remove = remove
-        self._verdicts = {}  # (name, inode, size, mtime, ctime) -> whether it verifies
+        self._remove, self._defer = remove, defer
+        self._verdicts = {}  # (name, (inode, size, mtime, ctime), ...) -> WRITTEN, VERIFIED, FAILED
+        self._writes_work = False  # a save was read back, and none was found damaged since
+        self._read_back = False    # the save being committed was
 
-    def trust(self, name):
-        """Take `name` for verified as it is now: it was just written for this process, or read."""
+    def trust(self, name, verified=False):
+        """Note that `name`, as it is now, was written for this process, or read and `verified`."""
         with contextlib.suppress(OSError):  # pruned by another job, say; it is verified when needed
-            self._verdicts[self._key(name)] = True
+            self._verdicts[self._key(name)] = VERIFIED if verified else WRITTEN
+
+    def before_commit(self, path, name):
+        """Read back what is to become `name`, if it is the first or replaces the last verified one.
+
+        Raises SaveFailed if it is damaged.
+        """
+        self._read_back = False
+        if self._writes_work and (not os.path.exists(self.directory.file(name)) or
+                                  self._any_verified(set(self._newest(inf)) - {name})):
+            return
+        try:
+            read_back(path)
+        except Damaged as error:
+            raise SaveFailed(
+                f"{name} does not read back as it was written ({error}); older checkpoints are "
+                "untouched. Test the directory with `mpitrain doctor --mpi`, and use "
+                "coherent=False, mode='sharded' or another file system") from error
+        except Unreadable as error:
+            LOG.warning("%s is saved without being read back: %s", name, error)
+        else:
+            self._read_back = self._writes_work = True
 
     def victims(self, upto=inf):
         """Return the names that may go, oldest first. upto: the newest step that this run has.
 
         What lies beyond is damaged, or another run's: it takes no place of ours, and stays.
         """
-        if self.keep is None:
-            return []
-        found = [each for each in self.directory.checkpoints() if each[0] <= upto]
-        old = [name for step, name in found[self.keep:]
-               if not (self.keep_every and step % self.keep_every == 0)
-               and not self.directory.pinned(step)]
+        old = self._old(upto)
         if not old:
             return []
-        needed = self._newest_sound([name for _, name in found], 2)
+        names = [name for step, name in self.directory.checkpoints() if step <= upto]
+        if not self._any_verified(self._newest(upto)) and not any(map(self._verify, names)):
+            return []
+        needed = self._newest_sound(names, 2)
         return [name for name in reversed(old) if name not in needed]
 
     def prune(self, upto=inf):
@@ -63,32 +90,70 @@ class Pruner:
         self.directory.record("saved", name, step=step, seconds=round(seconds, 3), ranks=size)
         if environment().run_dir:
             outcome.write_saved(environment().run_dir, step, seconds)  # the run has come so far
-        try:
+        with self._tidying(name):
+            self.trust(name, self._read_back)
             self.directory.mark_latest(name)
-            self.trust(name)
-            self.prune(step)
-        except OSError as error:
+            if self._old(step) and not (self._any_verified(self._newest(step))
+                                        or self._is_small(name)):
+                self._defer(self._tidying(name)(lambda: self.prune(step)))  # it has much to read
+            else:
+                self.prune(step)
+
+    @contextlib.contextmanager
+    def _tidying(self, name):
+        try:
+            yield
+        except (OSError, CheckpointError) as error:
             LOG.warning("%s is saved, but tidying up failed: %s", name, described(error))
             self.directory.record("untidy", name, why=described(error))
+
+    def _newest(self, upto):
+        """Return the names that stay because they are the newest."""
+        names = [name for step, name in self.directory.checkpoints() if step <= upto]
+        return names[:self.keep and max(2, self.keep)]
+
+    def _old(self, upto):
+        """Return the names that no option keeps, newest first."""
+        if self.keep is None:
+            return []
+        found = [each for each in self.directory.checkpoints() if each[0] <= upto]
+        return [name for step, name in found[self.keep:]
+                if not (self.keep_every and step % self.keep_every == 0)
+                and not self.directory.pinned(step)]
+
+    def _any_verified(self, names):
+        with contextlib.suppress(FileNotFoundError):  # pruned by another job
+            return any(self._verdicts.get(self._key(name)) == VERIFIED for name in names)
+        return False
+
+    def _is_small(self, name):
+        return sum(size for _, size, _, _ in self._key(name)[1:]) < SMALL
 
     def _newest_sound(self, names, count):
         sound = []
         for name in names:
-            if self._sound(name):
+            if self._verdicts.get(self._key(name)) == WRITTEN or self._verify(name):
                 sound.append(name)
                 if len(sound) == count:
                     break
         return sound
 
-    def _sound(self, name):
+    def _verify(self, name):
+        """Return whether `name` verifies, reading it if that is not known. Raises Unreadable."""
         key = self._key(name)
-        if key not in self._verdicts:
+        written = self._verdicts.get(key) == WRITTEN
+        if written or key not in self._verdicts:
+            verify = read_back if written and self._is_small(name) else verify_file
             try:
-                verify_file(self.directory.file(name))
-                self._verdicts[key] = True
-            except CheckpointError:
-                self._verdicts[key] = False
-        return self._verdicts[key]
+                verify(self.directory.file(name))
+                self._verdicts[key] = VERIFIED
+            except (Damaged, Mismatch) as error:
+                self._verdicts[key] = FAILED
+                if written:
+                    self._writes_work = False
+                    LOG.warning("a new checkpoint is damaged, so older ones are kept: %s", error)
+                    self.directory.record("damaged", name, why=str(error))
+        return self._verdicts[key] == VERIFIED
 
     def _key(self, name):
         """Return what changes whenever the checkpoint does."""

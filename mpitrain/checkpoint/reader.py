@@ -3,9 +3,12 @@
 import json
 import os
 import threading
+from bisect import bisect_left
 
 from mpitrain.checkpoint import files
 from mpitrain.errors import Damaged
+
+OPEN_FILES = 8  # that stay open; beyond them each thread keeps only the one it used last
 
 
 class Reader:
@@ -13,13 +16,14 @@ class Reader:
 
     def __init__(self, index):
         self.index = index
-        self._descriptors, self._lock = {}, threading.Lock()
+        self._open = {}  # path, or id of a thread -> (path, descriptor)
+        self._lock = threading.Lock()
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        for descriptor in self._descriptors.values():
+        for _, descriptor in self._open.values():
             os.close(descriptor)
 
     def stored(self, path):
@@ -31,18 +35,19 @@ class Reader:
     def read(self, stored, buffer, start=0):
         """Fill `buffer` with the logical bytes of a dataset from `start` on."""
         view = memoryview(buffer)
-        stop = start + len(view)
-        for lo, hi, file, offset in stored.pieces:
-            first, last = max(lo, start), min(hi, stop)
-            if first < last:
-                files.read_at(self._descriptor(self.index.files[file]),
-                              view[first - start:last - start], offset + first - lo)
+        while len(view):
+            descriptor, offset, end = self.place(stored, start)
+            files.read_at(descriptor, view[:end - start], offset)
+            view, start = view[end - start:], end
 
     def place(self, stored, at):
-        """Return where byte `at` of a dataset is: (descriptor, offset, byte that is elsewhere)."""
-        for lo, hi, file, offset in stored.pieces:
-            if lo <= at < hi:
-                return self._descriptor(self.index.files[file]), offset + at - lo, hi
+        """Return where byte `at` of a dataset is: (descriptor, offset, byte that is elsewhere).
+
+        The descriptor is valid until this thread's next call of the Reader.
+        """
+        if 0 <= at < stored.nbytes:
+            lo, hi, file, offset = stored.pieces[bisect_left(stored.pieces, (at + 1,)) - 1]
+            return self._descriptor(self.index.files[file]), offset + at - lo, hi
         raise Damaged(f"{self.index.name}: byte {at} of {stored.path} is nowhere")
 
     def checksums(self):
@@ -102,6 +107,10 @@ class Reader:
 
     def _descriptor(self, path):
         with self._lock:
-            if path not in self._descriptors:
-                self._descriptors[path] = os.open(path, os.O_RDONLY)
-            return self._descriptors[path]
+            stays = path in self._open or len(self._open) < OPEN_FILES
+            key = path if stays else threading.get_ident()
+            if key in self._open and self._open[key][0] != path:
+                os.close(self._open.pop(key)[1])
+            if key not in self._open:
+                self._open[key] = path, os.open(path, os.O_RDONLY)
+            return self._open[key][1]

@@ -19,11 +19,15 @@ class Removal:
 
     def __call__(self, path):
         """Remove `path`, soon."""
-        thread = threading.Thread(target=_removed, args=(path,))
+        self.run(lambda: _removed(path))
+
+    def run(self, work):
+        """Call work() in a thread that `wait` joins."""
+        thread = threading.Thread(target=work)
         try:
             thread.start()
         except RuntimeError:  # no more threads may be made
-            _removed(path)
+            work()
         else:
             self._threads.append(thread)
 

@@ -21,17 +21,17 @@ from mpitrain.errors import Disagreement, SaveFailed
 MODES = {"shared": shared, "sharded": sharded, "collective": collective}
 
 
-def save(comm, directory, mode, step, parts):
-    """Save `parts` as the checkpoint of `step`; return its name."""
-    task, state = begin(comm, directory, mode, step, parts)
-    form = MODES[mode]
+def save(comm, directory, mode, step, parts, single_writer=False, check=None):
+    """Save `parts` as the checkpoint of `step`; return its name. check: see `job.publish`."""
+    task, state = begin(comm, directory, mode, step, parts, single_writer=single_writer)
+    form = shared if single_writer else MODES[mode]
     kept = []
     try:
         told = on_root(comm, lambda: _prepare(form, task, kept), SaveFailed)
         source_of = sources(task, state)
         reports = on_all(comm, lambda: form.write(
             task, told, lambda which: bytes_of(*source_of(which)), comm), SaveFailed)
-        on_root(comm, lambda: form.commit(task, kept[0], reports), SaveFailed)
+        on_root(comm, lambda: form.commit(task, kept[0], reports, check), SaveFailed)
     except BaseException:
         if comm.rank == 0:
             files.clean_up(task.path)
@@ -39,15 +39,17 @@ def save(comm, directory, mode, step, parts):
     return task.name
 
 
-def begin(comm, directory, mode, step, parts, start=lambda: None):
+def begin(comm, directory, mode, step, parts, start=lambda: None, single_writer=False):
     """Return this rank's Job and State, once all ranks agree on them and there is space for them.
 
     start(): sees to it that the process that will write, if not this one, is there; its id.
     """
     state, owner = _agreed_state(comm, step, parts, start)
+    if single_writer:
+        _gather_rows(comm, state)
     temporary = on_root(comm, lambda: _name(directory, state, step, owner), SaveFailed)
     return Job(directory.path, temporary, file_name(step), mode, step, comm.rank, comm.size, BLOCK,
-               tuple(state.entries)), state
+               tuple(state.entries), single_writer), state
 
 
 def sources(task, state):
@@ -56,10 +58,22 @@ def sources(task, state):
 
     def source_of(which):
         number, lo, hi = spans[which]
-        skipped = lo if task.entries[number].held == "rows" else 0  # it is this rank's row alone
-        return state.sources[number], lo - skipped, hi - skipped
+        entry, source = task.entries[number], state.sources[number]
+        if entry.held != "rows":
+            return source, lo, hi
+        return source[lo // entry.row_nbytes] if task.single_writer else source, 0, hi - lo
 
     return source_of
+
+
+def _gather_rows(comm, state):
+    """On rank 0, replace the source of each per-rank dataset by the rows of all. Collective."""
+    for number, entry in enumerate(state.entries):
+        if entry.held == "rows" and entry.nbytes:
+            row = bytes_of(state.sources[number], 0, entry.row_nbytes)
+            rows = comm.all_gather_object(bytes(row))
+            if comm.rank == 0:
+                state.sources[number] = rows
 
 
 def _prepare(form, task, kept):

@@ -27,7 +27,7 @@ def write(task, _, data_at, _comm=None):
     return {"sums": job.write_spans(path, task, offsets, data_at), "offsets": offsets}
 
 
-def commit(task, _, reports):
+def commit(task, _, reports, check=None):
     """Write the index, and give the directory its name."""
     from mpitrain.checkpoint import hdf5
 
@@ -38,8 +38,7 @@ def commit(task, _, reports):
     made = hdf5.create(path, (), job.attributes(task, task.size), (rows, pieces, blocks))
     job.write_integrity(path, made, job.joined_sums(task, reports))
     files.sync_directory(task.path)
-    files.rename(task.path, task.final)
-    files.sync_directory(task.directory)
+    job.publish(task, check)
 
 
 def shard_name(rank):

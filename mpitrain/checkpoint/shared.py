@@ -1,4 +1,4 @@
-"""mode="shared": all ranks write into one file, each at offsets of its own. See `layout`.
+"""mode="shared": one file, written by all ranks at their own offsets or by rank 0. See `layout`.
 
 The three acts of a save, as in `sharded`: `prepare` on rank 0, `write` on every rank, `commit` on
 rank 0 when all have written. They communicate through what they return.
@@ -19,12 +19,13 @@ def prepare(task):
 
 def write(task, offsets, data_at, _comm=None):
     """Write and fsync this rank's blocks; return their checksums."""
+    if task.rank not in task.writers:
+        return {"sums": []}
     places = [offsets[number] + lo for number, lo, _ in task.spans()]
     return {"sums": job.write_spans(task.path, task, places, data_at)}
 
 
-def commit(task, made, reports):
+def commit(task, made, reports, check=None):
     """Write the checksums, and give the file its name."""
     job.write_integrity(task.path, made, job.joined_sums(task, reports))
-    files.rename(task.path, task.final)
-    files.sync_directory(task.directory)
+    job.publish(task, check)

@@ -2,45 +2,55 @@
 
 from array import array
 
+from mpitrain.checkpoint import files
 from mpitrain.checkpoint.bulk import sums, sums_of_file
-from mpitrain.checkpoint.crew import share, spare
+from mpitrain.checkpoint.crew import share
 from mpitrain.checkpoint.layout import Entry, Span, block_of, spans
 from mpitrain.checkpoint.opening import open_index
+from mpitrain.checkpoint.read_errors import reading
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.errors import Damaged
 
 PIECE = 1 << 24  # bytes that one thread compares at a time
 
 
-def verify_file(path):
-    """Read the whole checkpoint; return its Index. Local; raises Damaged or Mismatch."""
-    index = open_index(path)
-    verify_blocks(index, threads=spare(1))
+def verify_file(path, lister=None):
+    """Read the whole checkpoint past the cache; return its Index. Local.
+
+    Raises Damaged, Unreadable or Mismatch.
+    """
+    files.drop_cache(path)  # for the metadata, and for file systems without O_DIRECT
+    index = open_index(path, lister)
+    verify_blocks(index, direct=True)
     return index
 
 
-def verify_blocks(index, rank=0, size=1, threads=1):
+def read_back(path):
+    """Verify a checkpoint that this job has written: listing it needs no separate process."""
+    from mpitrain.checkpoint import hdf5
+
+    verify_file(path, lambda head, _: hdf5.index(head))
+
+
+def verify_blocks(index, rank=0, size=1, threads=1, direct=False):
     """Compare this rank's share of the blocks with their checksums; raises Damaged.
 
-    Together `size` ranks read every block once.
+    Together `size` ranks read every block once. direct: read with O_DIRECT, in one thread.
     """
     datasets = list(index.datasets.values())
     step = max(1, PIECE // index.block) * index.block
-    try:
-        with Reader(index) as reader:
-            table = array("I", bytes(reader.checksums()))
-            share(((datasets[number], start, min(start + step, hi))
-                   for number, lo, hi in _share(datasets, rank, size, index.block)
-                   for start in range(lo, hi, step)),
-                  lambda part: _compare(reader, table, *part), threads)
-    except (OSError, EOFError) as error:
-        raise Damaged(f"{index.name}: {error}") from error
+    with reading(index.name), Reader(index) as reader:
+        table = array("I", bytes(reader.checksums()))
+        share(((datasets[number], start, min(start + step, hi))
+               for number, lo, hi in _share(datasets, rank, size, index.block)
+               for start in range(lo, hi, step)),
+              lambda part: _compare(reader, table, *part, direct), 1 if direct else threads)
 
 
-def _compare(reader, table, stored, lo, hi):
+def _compare(reader, table, stored, lo, hi, direct):
     """Raise Damaged at the first of the blocks lo..hi of a row that is not as its checksum says."""
     block = reader.index.block
-    found = array("I", _sums(reader, stored, lo, hi, block))
+    found = array("I", _sums(reader, stored, lo, hi, block, direct))
     first = block_of(stored.first_block, stored.row_nbytes, lo, block)
     wanted = table[first:first + len(found)]
     for number, (one, other) in enumerate(zip(found, wanted, strict=True)
@@ -51,13 +61,15 @@ def _compare(reader, table, stored, lo, hi):
                           f"{stored.path} do not agree with their checksum")
 
 
-def _sums(reader, stored, lo, hi, block):
+def _sums(reader, stored, lo, hi, block, direct):
     """Return the checksums of the blocks lo..hi, wherever they lie."""
     found, at = [], lo
     while at < hi:
         descriptor, offset, end = reader.place(stored, at)
         stop = hi if end >= hi else end - (end - at) % block
-        if stop > at:
+        if stop > at and direct and (data := files.read_direct(descriptor, offset, stop - at)):
+            found += sums(data, block)
+        elif stop > at:
             found += sums_of_file(descriptor, offset, stop - at, block)
         else:  # a block in two files
             stop = min(at + block, hi)

@@ -48,7 +48,7 @@ def _run(job, memory, pruner):
     """Do one job; return None, or what went wrong."""
     begun = time.monotonic()
     try:
-        _write(job, _Spans(job, mmap.mmap(memory, 0)))
+        _write(job, _Spans(job, mmap.mmap(memory, 0)), pruner)
         if job.rank == 0:
             pruner.after_commit(job.name, job.step, job.size, time.monotonic() - begun)
         return None
@@ -58,8 +58,10 @@ def _run(job, memory, pruner):
         os.close(memory)
 
 
-def _write(job, data_at):
+def _write(job, data_at, pruner):
     """Write this rank's part; on rank 0 all that is around it, too."""
+    if job.rank not in job.writers:
+        return
     form = MODES[job.mode]
     try:
         if job.rank == 0:
@@ -71,10 +73,9 @@ def _write(job, data_at):
         if job.rank != 0:
             exchange.tell(job, exchange.part(job.rank), report)
             return
-        reports = [report, *(exchange.ask(job, exchange.part(rank))
-                             for rank in range(1, job.size))]
-        form.commit(job, rest, reports)
-        exchange.clear(job)
+        reports = [report, *(exchange.ask(job, exchange.part(rank)) for rank in job.writers[1:])]
+        form.commit(job, rest, reports, lambda path: pruner.before_commit(path, job.name))
+        exchange.clear(job, failed=True)
     except Exception as error:
         exchange.fail(job, _told(job, error))
         if job.rank == 0:

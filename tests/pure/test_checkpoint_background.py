@@ -123,6 +123,7 @@ def test_a_failure_in_the_background_is_raised_by_the_next_save_on_all_ranks(tmp
         return str(error.value)
     first, second = together(2, program)
     assert first == second and "here" in first
+    together(1, lambda comm: Checkpoints(tmp_path / "gone", comm=comm))  # sweeps the empty messages
     assert sorted(os.listdir(tmp_path / "gone")) == ["history.jsonl", "latest", "step-00000001.h5"]
 
 

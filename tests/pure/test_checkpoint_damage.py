@@ -26,7 +26,7 @@ from checkpoint_damage import (  # noqa: F401
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints, opening
-from mpitrain.errors import CheckpointError, Damaged
+from mpitrain.errors import CheckpointError, Damaged, Unreadable
 
 
 @pytest.fixture
@@ -241,8 +241,8 @@ def test_a_file_that_lies_about_its_step_is_damaged(tmp_path, sound):
                                          ("x = bytearray(1 << 40)", "MemoryError")])
 def test_a_library_that_crashes_runs_away_or_eats_memory_is_only_damage(tmp_path, sound,
                                                                        monkeypatch, code, words):
-    """libhdf5 is stood for by a module that misbehaves when the listing process imports it."""
-    (tmp_path / "h5py.py").write_text(code)
+    """libhdf5 is stood for by a module that misbehaves when the listing process opens a file."""
+    (tmp_path / "h5py.py").write_text(f"def File(*_, **__):\n    {code}")
     if "while" in code:
         monkeypatch.setattr(opening, "SECONDS", 3)
     monkeypatch.syspath_prepend(tmp_path)
@@ -250,6 +250,29 @@ def test_a_library_that_crashes_runs_away_or_eats_memory_is_only_damage(tmp_path
         opening.open_index(sound, REAL())
     used = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
     assert used < opening.MEMORY // 1024 + (1 << 20)
+
+
+@pytest.mark.parametrize("code", [
+    "raise ImportError", "import os\ndef File(*_, **__): os.kill(os.getpid(), 9)",
+    "def File(*_, **__): raise KeyError('file read failed: errno = 5, error message')"])
+def test_a_listing_that_fails_whatever_the_file_is_no_damage(tmp_path, sound, monkeypatch, code):
+    (tmp_path / "h5py.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(Unreadable):
+        opening.open_index(sound, REAL())
+
+
+@pytest.mark.parametrize("name", [WEIGHT, "model", "integrity", "integrity/seal"])
+@pytest.mark.parametrize("target", ["checkpoint", "fifo", "soft"])
+def test_no_link_is_followed(tmp_path, sound, name, target):
+    path = shutil.copy(sound, tmp_path)
+    os.mkfifo(tmp_path / "fifo")
+    with h5py.File(path, "r+") as file:
+        file.move(name, "moved")
+        file[name] = h5py.SoftLink("/moved") if target == "soft" else h5py.ExternalLink(
+            sound if target == "checkpoint" else tmp_path / "fifo", name)
+    with pytest.raises(Damaged, match=f"/{name} is a soft or external link"):
+        opening.open_index(path)
 
 
 @pytest.mark.parametrize("changed", [False, True])

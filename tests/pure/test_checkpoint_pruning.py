@@ -81,7 +81,7 @@ def test_a_save_does_not_wait_for_the_room_of_what_it_prunes(tmp_path, monkeypat
     assert unnamed(tmp_path) == []
 
 
-def test_what_was_written_for_this_process_is_not_read_again_to_prune(tmp_path, monkeypatch):
+def test_small_checkpoints_written_for_this_process_need_no_listing_process(tmp_path, monkeypatch):
     read = []
     monkeypatch.setattr(prune, "verify_file", read.append)
 
