@@ -46,6 +46,7 @@ class Environment:
     table: str         # path of the measured table, 'none' for no table, '' for the usual places
     trace: str         # folder of the trace, '' for none
     config_home: str   # the folder of the user's settings
+    finalize_timeout: float = 30.0  # seconds that MPI_Finalize may take
 
 
 def environment(variables=os.environ):
@@ -54,6 +55,7 @@ def environment(variables=os.environ):
                             ("auto", "native", "python"))
     return Environment(executor=executor, timeout=_seconds(variables, "MPITRAIN_TIMEOUT", "600"),
                        warn_after=_seconds(variables, "MPITRAIN_WARN_AFTER", "60"),
+                       finalize_timeout=_seconds(variables, "MPITRAIN_FINALIZE_TIMEOUT", "30"),
                        run_dir=variables.get("MPITRAIN_RUN_DIR", ""),
                        native=variables.get("MPITRAIN_NATIVE", ""),
                        table=variables.get("MPITRAIN_TABLE", ""),

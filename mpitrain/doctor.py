@@ -15,7 +15,7 @@ import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
 
-from mpitrain import config, installed, launch
+from mpitrain import config, installed, launch, mpi_runtime, rdma
 from mpitrain.doctor_ranks import installation, pointers
 from mpitrain.doctor_ranks.finding import Finding
 
@@ -25,7 +25,8 @@ SHM_NEEDED = 64 << 20  # bytes: the slots of a node's ranks, and the MPI's own
 # Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
 PROBE = """
 import json, multiprocessing, re, sys
-from mpi4py import MPI
+from mpitrain import launch
+MPI = launch.load_mpi()
 facts = {"start_method": multiprocessing.get_start_method(),
          "vendor": MPI.get_vendor()[0], "version": ".".join(map(str, MPI.get_vendor()[1])),
          "standard": list(MPI.Get_version()),
@@ -43,6 +44,7 @@ except OSError:
 pattern = r" (/.*/libmpi(?:ch)?(?:_abi|_cray)?\\.so[^/\\s]*)"   # a path may hold spaces
 facts["libraries"] = sorted(set(re.findall(pattern, mapped)))
 print("FACTS" + json.dumps(facts))
+launch.finalize()
 """
 
 
@@ -76,6 +78,7 @@ class Facts:
     shm_total: int = 1 << 40
     h5py: str = ""
     h5py_error: str = ""
+    memlock: str = ""         # why the limit on locked memory is too low
 
 
 def gather():
@@ -87,7 +90,7 @@ def gather():
         facts["pointers"] = pointers.answer(pointers.command())[1]
     facts |= installation.memory()
     job = launch.allocation()
-    facts |= {"job": job.job, "job_nodes": job.nodes}
+    facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock()}
     return Facts(**facts)
 
 
@@ -137,9 +140,13 @@ def check_python(facts):
 
 
 def check_mpi(facts):
+    if facts.mpi_error and facts.memlock:
+        return "FAIL", facts.mpi_error, "see the check 'locked memory'"
     if facts.mpi_error:
         return ("FAIL", facts.mpi_error, "pip install 'mpitrain[mpich]' or 'mpitrain[openmpi]'; on "
-                "a cluster load the site's MPI module and build mpi4py for it")
+                "a cluster load the site's MPI module and build mpi4py for it. If MPI_Init aborts, "
+                "try MPITRAIN_THREAD_LEVEL=serialized; with Cray MPICH before 8.1.30 on GH200, "
+                "MPICH_OPT_THREAD_SYNC=0")
     return "PASS", facts.mpi, ""
 
 
@@ -151,7 +158,8 @@ def check_thread_level(facts):
         return ("WARN", name, "communication overlaps, but the program must not call mpi4py itself "
                 "beside pending work; an MPI with MPI_THREAD_MULTIPLE lifts that")
     return ("WARN", name, "nothing overlaps: all communication happens inside wait(); use an MPI "
-            "with MPI_THREAD_MULTIPLE, or set MPITRAIN_THREAD_LEVEL=multiple if it was lowered")
+            "with MPI_THREAD_MULTIPLE, or set MPITRAIN_THREAD_LEVEL=multiple if it was lowered; "
+            "MVAPICH2 needs MV2_ENABLE_AFFINITY=0")
 
 
 def check_one_mpi(facts):
@@ -215,8 +223,9 @@ def check_allocation(facts):
         return "PASS", "not inside a batch job", ""
     if facts.in_prefix and facts.job_nodes > 1:
         return ("WARN", f"job {facts.job} on {facts.job_nodes} nodes, with an MPI from a wheel: it "
-                "knows neither this site's network nor its launcher",
-                "load the site's MPI module and build mpi4py for it; a wheel is right on one node")
+                "may not use this site's fastest network",
+                "check the transport with doctor --mpi, or load the site's MPI module and build "
+                "mpi4py for it")
     return "PASS", f"job {facts.job}", ""
 
 
@@ -236,11 +245,18 @@ def check_shared_memory(facts):
             "the container with a larger one (docker: --shm-size=1g)")
 
 
+def check_locked_memory(facts):
+    if facts.memlock:
+        return "WARN", facts.memlock, rdma.MEMLOCK_REMEDY
+    return "PASS", "enough, or no RDMA port is active", ""
+
+
 CHECKS = {
     "python": check_python, "mpi library": check_mpi, "thread level": check_thread_level,
     "one mpi": check_one_mpi, "launcher": check_launcher, "alone": check_alone,
     "native": check_native, "gpu": pointers.check, "torch": check_torch, "h5py": check_h5py,
     "allocation": check_allocation, "fork": check_fork, "shared memory": check_shared_memory,
+    "locked memory": check_locked_memory,
 }
 
 
@@ -271,7 +287,9 @@ def main(argv):
         findings = checks.examine(ranks)
         if launch.identity().rank == 0:
             tell([asdict(rank) for rank in ranks], findings, arguments.json)
-        launch.finalize()  # without it Open MPI calls a regular end a failure
+        mpi_runtime.drain_output()
+        launch.load_mpi().COMM_WORLD.Barrier()  # an exit code of 1 ends rank 0, too
+        launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
     else:
         alone = gather()
         findings = examine(alone)

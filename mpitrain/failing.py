@@ -7,8 +7,6 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
-from mpitrain import launch
-
 AGAIN = 79  # exit code of a worker process that has begun to run the program again
 GUARD = ("each worker process (of a DataLoader, say) runs the program again, as far as it is not "
          "guarded: put what it does below `if __name__ == '__main__':`")
@@ -30,9 +28,9 @@ def on_failure(function: Callable[[Exception], NoReturn]) -> None:
     _fail = function
 
 
-def fail(error: Exception) -> NoReturn:
-    """End this process, and so the job, because of an `error` at its exit."""
+def fail(error: Exception, rank: int = 0) -> NoReturn:
+    """End this process, and so the job, because of an `error` that nobody can catch."""
     if _fail is not None:
         _fail(error)
-    print(f"rank {launch.identity().rank}: {error}", file=sys.stderr, flush=True)
+    print(f"rank {rank}: {error}", file=sys.stderr, flush=True)
     os._exit(1)

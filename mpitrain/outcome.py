@@ -3,6 +3,7 @@
     outcome   first line the verdict, second line why, in words; see VERDICTS
     saved     the newest step that is saved, and the seconds that saving took
     starts    a line for each start: the step that was saved then, and whether it was loaded
+    finalize-timeout   empty: all ranks have finished, and one has given up MPI_Finalize
 
     verdict   exit code   a batch script then
     done      0           ends: every step is done
@@ -25,6 +26,7 @@ DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
 CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
+FINALIZE_TIMEOUT = "finalize-timeout"
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
 
@@ -72,10 +74,16 @@ def asked(run_dir):
 
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    try:
-        os.unlink(os.path.join(run_dir, OUTCOME))
-    except OSError:
-        pass
+    for name in (OUTCOME, FINALIZE_TIMEOUT):
+        try:
+            os.unlink(os.path.join(run_dir, name))
+        except OSError:
+            pass
+
+
+def note_finalize_timeout(run_dir):
+    """Note that the ranks have finished, whatever mpiexec makes of a missing MPI_Finalize."""
+    _write(run_dir, FINALIZE_TIMEOUT, "")
 
 
 def write_saved(run_dir, step, seconds=0.0):

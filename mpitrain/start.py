@@ -18,15 +18,26 @@ import signal
 import sys
 import sysconfig
 import tempfile
-import time
+import threading
 import traceback
 import types
 
-from mpitrain import errors, failing, installed, launch, leftovers, outcome, relay, workers
+from mpitrain import (
+    errors,
+    failing,
+    filesystem,
+    installed,
+    launch,
+    leftovers,
+    mpi_runtime,
+    outcome,
+    rdma,
+    relay,
+    workers,
+)
 from mpitrain import trace as traces
 from mpitrain.launcher import cause, records
 
-FORWARD_SECONDS = 0.3  # before an MPI_Abort: MPICH's mpiexec drops what it has not read by then
 LONGEST_FOLDER = 75  # bytes: a socket's path has 107, and what is appended takes 32
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 # Exceptions whose message says it all, with the program's line; of others the traceback is shown.
@@ -38,10 +49,15 @@ def main(argv):
     me = launch.identity()
     launch.export(me)
     run_dir = launch.launched()
+    rdma.raise_memlock()  # the program may initialize MPI itself
+    exit_code = 0
+    launch.defer_finalize()
+    atexit.register(lambda: launch.finalize_deferred(exit_code))  # the first registered runs last
     if run_dir:
+        filesystem.revalidate(run_dir)  # the launcher has made it on another node
         records.hold(run_dir, me.rank)
         records.started(run_dir, me.rank)
-        atexit.register(records.ended, run_dir, me.rank)  # the first registered runs last
+        atexit.register(records.ended, run_dir, me.rank)
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
     _prepare_workers(launch.launch_name())
@@ -59,6 +75,7 @@ def main(argv):
             code = stop.code if isinstance(stop.code, int) else 1
             message = f"exit code {code}" if isinstance(stop.code, int) else str(stop.code)
             _fail(run_dir, me, "", message, "", code)
+        exit_code = stop.code or 0
         raise
     except BaseException as error:
         _end(run_dir, me, error)
@@ -70,7 +87,7 @@ def _end(run_dir, me, error):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
     if _lost_workers(error):
         error = errors.UsageError(failing.GUARD).with_traceback(error.__traceback__)
-    if not isinstance(error, PLAIN):
+    if not isinstance(error, PLAIN) and error.__traceback__:
         _fail(run_dir, me, type(error).__name__, str(error), _trace(error), 1)
     place = _place(error)
     message = str(error) if place.removeprefix("; ") in str(error) else f"{error}{place}"
@@ -162,11 +179,12 @@ def _fail(run_dir, me, kind, message, trace, code):
     said = f"{kind}: {message}" if kind else message
     print(f"{trace}rank {rank} of {me.size}: {said}", file=sys.stderr, flush=True)
     MPI = sys.modules.get("mpi4py.MPI")
-    running = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized()
+    running = (threading.current_thread() is threading.main_thread()  # else MPI_Init hangs there
+               and MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized())
+    mpi_runtime.drain_output()
     if running and MPI.COMM_WORLD.Get_size() > 1:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)  # which ends the process, in C code too
         signal.alarm(ABORT_SECONDS)
-        time.sleep(FORWARD_SECONDS)
         MPI.COMM_WORLD.Abort(code)
     os._exit(code)
 

@@ -7,7 +7,7 @@ import socket
 import sys
 import uuid
 
-from mpitrain import config, failing, launch, leaving, roll_call, table
+from mpitrain import config, failing, launch, leaving, mpi_runtime, rdma, roll_call, table
 from mpitrain import trace as traces
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.errors import Broken, Error, Timeout, UsageError
@@ -15,6 +15,7 @@ from mpitrain.executors.watch import clocks, neighbours
 
 _world = None  # the Communicator of this process, once initialised
 _sound = True  # whether all that were shut down were in order: then MPI can be ended
+_warned_of_tcp = False
 
 
 def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
@@ -30,7 +31,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     A second call returns the same Communicator.
 
     Raises UsageError for a bad argument or for ranks that do not see each other, Timeout if some
-    have not come in time.
+    have not come in time. If MPI_Init itself exceeds the timeout (at least 20 s), the process ends.
     """
     global _sound, _world
     if _world is not None:
@@ -42,7 +43,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     if not timeout > 0:
         raise UsageError(f"timeout={timeout!r}: give a number of seconds above 0")
     _take_device()
-    MPI = launch.load_mpi()
+    MPI = launch.load_mpi(timeout=timeout)
     launch.check_world(MPI)
     parent = MPI.COMM_WORLD if comm is None else comm
     if parent.Is_inter():
@@ -75,6 +76,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     atexit.register(_at_exit)
     os.register_at_fork(after_in_child=lambda: atexit.unregister(_at_exit))
     _cut(_world)
+    _check_transport(_world)
     return _world
 
 
@@ -240,6 +242,24 @@ def _cut(world):
                                                lambda values: world.all_reduce(values, "max"))
 
 
+def _check_transport(world):
+    """Warn once if data goes over TCP although every node has an active RDMA port. Collective."""
+    global _warned_of_tcp
+    import numpy
+
+    from mpitrain.executors.engine import links
+
+    ports = rdma.active_ports()
+    if world.node_count == 1 or not world.all_reduce(numpy.array([len(ports)]), "min")[0]:
+        return
+    over_tcp = links.find_transport(world._engine, world._setup, world.rank, world.nodes) == "TCP"
+    first = world.all_reduce(numpy.array([world.rank if over_tcp else world.size]), "min")[0]
+    if first == world.rank and not _warned_of_tcp:
+        _warned_of_tcp = True
+        mpi_runtime.warn(world.rank, "data between nodes goes over TCP although the RDMA port "
+                         f"{', '.join(ports)} is active; {rdma.TCP_REMEDY}")
+
+
 def _ranks_per_core(comm, nodes):
     """Return how many ranks of this node share a core, counting the cores that they may use."""
     rank = comm.Get_rank()
@@ -252,11 +272,13 @@ def _ranks_per_core(comm, nodes):
 def _at_exit():
     """End MPI if all is well. After a failure MPI_Finalize, and `shutdown`, would wait for others.
 
-    Then the process leaves as it is, and mpiexec ends the other ranks.
+    Then the process leaves as it is, and mpiexec ends the other ranks. After an uncaught exception
+    it aborts: else MPICH's mpiexec may report the SIGKILL that it sent to them as the exit code.
     """
     well = _sound
-    if _world is not None:  # last_value: the exception that ends the program, if one does
-        well = well and _world._engine.broken is None and not hasattr(sys, "last_value")
+    uncaught = getattr(sys, "last_value", None)  # the exception that ends the program, if one does
+    if _world is not None:
+        well = well and _world._engine.broken is None and uncaught is None
         if not well:
             for lane in _world._engine.lanes:
                 lane.give_up()
@@ -264,8 +286,13 @@ def _at_exit():
         try:
             shutdown()
         except Error as error:
-            failing.fail(error)
-        launch.finalize()
+            failing.fail(error, launch.identity().rank)
+        launch.finalize(int(uncaught is not None))
+    elif uncaught is not None and launch.identity().size > 1:
+        from mpi4py.run import set_abort_status
+
+        mpi_runtime.drain_output()
+        set_abort_status(uncaught)  # mpi4py calls MPI_Abort when Python has shut down
     elif not launch.finalizes():  # mpi4py, imported before `init`, would end MPI next
         sys.stdout.flush()
         sys.stderr.flush()

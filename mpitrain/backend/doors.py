@@ -55,6 +55,7 @@ def _make(options: Any, _: Any) -> Any:
 def _group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
     from torch.distributed.constants import default_pg_timeout
 
+    launch.load_mpi(timeout=_chosen(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import group, members
 
     devices = private.asked("_new_process_group_helper").get("backend_config")
@@ -85,9 +86,10 @@ def _meet_without_port(before: Any, url: str, **options: Any) -> Iterator[Any]:
             NAME}:
         yield from before(url, **options)
         return
+    timeout = options.get("timeout")
+    launch.load_mpi(timeout=_chosen(timeout))
     from mpitrain.backend import members, rendezvous
 
-    timeout = options.get("timeout")
     comm = members.begin(timeout and timeout.total_seconds()).comm
     yield rendezvous.store_of(comm), comm.rank, comm.size
 

@@ -2,6 +2,7 @@
 
     facts    what each rank finds; collective
     links    of those, the network's: what its ports promise, what a message gets
+    shared_writes   of those, whether writes from several nodes survive
     checks   what that means; pure
     finding  what a check returns
 

@@ -2,7 +2,7 @@
 fail. A check returns (verdict, what was found, remedy).
 """
 
-from mpitrain import launch
+from mpitrain import filesystem, launch, rdma
 from mpitrain.doctor_ranks.finding import Finding
 
 CLOCK_WARN = 0.5         # seconds: logs and traces of different nodes are put in order by them
@@ -25,7 +25,8 @@ def check_thread_level(ranks):
     least = min(r.level for r in ranks)
     found = launch.THREAD_LEVELS[least]
     return ("PASS", found, "") if least == 3 else (
-        "WARN", found, "less communication overlaps; use an MPI with MPI_THREAD_MULTIPLE")
+        "WARN", found, "less communication overlaps; use an MPI with MPI_THREAD_MULTIPLE "
+        "(MVAPICH2 needs MV2_ENABLE_AFFINITY=0 for it)")
 
 
 def check_masks(ranks):
@@ -109,6 +110,22 @@ def check_directory(ranks):
     return "PASS", f"{ranks[0].directory}: write, fsync and rename", ""
 
 
+def check_shared_writes(ranks):
+    """Checkpoints rely on concurrent writes to one file only where its type promises them."""
+    mounts, nodes = sorted({r.mount for r in ranks}), len({r.host for r in ranks})
+    where = f"{', '.join(mounts)}, {_counted([nodes], 'node')}"
+    for r in ranks:
+        if r.own_files:
+            return ("FAIL", f"{where}: rank {r.rank} on {r.host}, with a file for each rank: "
+                    f"{r.own_files}", "checkpoints are not safe here: give another --directory")
+    lost = next((r.one_file for r in ranks if r.one_file), "")
+    found = f"{where}: concurrent writes to one file " + (f"fail ({lost})" if lost else "read back")
+    if not filesystem.is_coherent(mounts, nodes):
+        return "PASS", f"{found}; checkpoints use one writer for each file, which works", ""
+    return ("FAIL", found, "use mt.Checkpoints(coherent=False) or mode='sharded'") if lost else (
+        "PASS", found, "")
+
+
 def check_locks(ranks):
     for r in ranks:
         if r.locks:
@@ -161,18 +178,44 @@ def check_links(ranks):
     for r in measured:
         name = max(r.ports, key=r.ports.get, default=None)
         if name and r.link < LINK_WARN * r.ports[name]:
+            over_rdma = r.traffic and r.traffic.transport == "RDMA"
             return ("WARN", f"{r.host} to {r.peer}: {_gigabits(r.link)}, of the "
-                    f"{_gigabits(r.ports[name])} of {name}", "the MPI may go by TCP or by another "
-                    "port: use the site's own, built for this network; see ucx_info -d, fi_info")
+                    f"{_gigabits(r.ports[name])} of {name}",
+                    "RDMA is in use: look for a slower port, congestion or busy cores" if over_rdma
+                    else "the MPI may go by TCP or by another port: use the site's own, built for "
+                    "this network; see ucx_info -d, fi_info")
     return "PASS", found, ""
+
+
+def check_transport(ranks):
+    senders = [r for r in ranks if r.traffic]
+    if not senders:
+        return "PASS", "one node", ""
+    wrong = [r for r in senders if r.rdma_ports and "TCP" in r.traffic.transport]
+    r = (wrong or senders)[0]
+    nbytes, rdma_bytes, segments = r.traffic
+    ports = ", ".join(r.rdma_ports)
+    counted = ("no RDMA port is active" if not ports else f"{ports} has no counter"
+               if rdma_bytes is None else f"{ports} counted {rdma_bytes >> 10} KiB")
+    found = (f"{r.traffic.transport}: {r.host} sent {nbytes >> 10} KiB; {counted}; {segments} TCP "
+             "segments")
+    return ("WARN", found, rdma.TCP_REMEDY) if wrong else ("PASS", found, "")
+
+
+def check_locked_memory(ranks):
+    for r in ranks:
+        if r.memlock:
+            return "WARN", f"rank {r.rank} on {r.host}: {r.memlock}", rdma.MEMLOCK_REMEDY
+    return "PASS", "enough, or no RDMA port is active", ""
 
 
 CHECKS = {
     "world": check_world, "mpi library": check_mpi, "thread level": check_thread_level,
     "masks": check_masks, "cores": check_cores, "hyper-threads": check_hyperthreads,
     "gpus": check_gpus, "versions": check_versions, "code": check_code, "clock": check_clock,
-    "ports": check_ports, "links": check_links,
-    "directory": check_directory, "locks": check_locks, "space": check_space,
+    "ports": check_ports, "links": check_links, "transport": check_transport,
+    "locked memory": check_locked_memory, "directory": check_directory,
+    "shared writes": check_shared_writes, "locks": check_locks, "space": check_space,
 }
 
 

@@ -14,8 +14,8 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mpitrain import launch
-from mpitrain.doctor_ranks import links
+from mpitrain import filesystem, launch, rdma
+from mpitrain.doctor_ranks import links, shared_writes
 
 PINGS = 20
 PACKAGES = ("torch", "numpy", "mpi4py", "h5py", "mpitrain")
@@ -47,6 +47,12 @@ class Facts:
     peer: str = ""              # another host
     link: float = 0.0           # bytes per second of messages to it, 0 if none was measured
     gpus: tuple = ()            # the GPU that this rank takes: its UUID
+    mount: str = "ext4"         # type of the directory's file system
+    own_files: str = ""         # what went wrong when each rank wrote a file and another read it
+    one_file: str = ""          # the same when all ranks wrote one file
+    rdma_ports: tuple = ()      # that are active
+    traffic: rdma.Traffic | None = None  # of a message to another node, if this rank sent one
+    memlock: str = ""           # why the limit on locked memory is too low
 
 
 def gather(directory):
@@ -61,8 +67,10 @@ def gather(directory):
             made.parent.mkdir(parents=True, exist_ok=True)
             made.touch()
     comm.Barrier()
+    filesystem.revalidate(made)
     offset, error = clock(comm)
     peer, link = links.speed(comm)
+    traffic = links.traffic(comm)
     mask = tuple(sorted(os.sched_getaffinity(0)))
     mine = Facts(rank=rank, size=comm.Get_size(), told=me.size, level=MPI.Query_thread(),
                  host=socket.gethostname(), mask=mask, siblings=siblings(mask),
@@ -70,7 +78,11 @@ def gather(directory):
                  mpi=" ".join(MPI.Get_library_version().partition("\n")[0].strip("\0").split()),
                  directory=os.path.abspath(directory), writes=write(directory),
                  shared=made.exists(), locks=lock(directory), free=space(directory),
-                 ports=links.ports(), peer=peer, link=link, **torch_facts())
+                 ports=links.ports(), peer=peer, link=link, traffic=traffic,
+                 rdma_ports=tuple(rdma.active_ports()), memlock=rdma.low_memlock(),
+                 mount=filesystem.mount_type(directory),
+                 own_files=shared_writes.write_own_files(comm, made),
+                 one_file=shared_writes.write_one_file(comm, made), **torch_facts())
     everyone = comm.allgather(mine)
     if rank == 0:
         made.unlink(missing_ok=True)

@@ -9,7 +9,8 @@ import re
 import socket
 from pathlib import Path
 
-from mpitrain.preflight.link import exchange
+from mpitrain import rdma
+from mpitrain.preflight.link import MESSAGE, exchange
 
 PAIR_SECONDS = 3.0
 GIGABIT = 125e6  # bytes a second
@@ -18,11 +19,9 @@ GIGABIT = 125e6  # bytes a second
 def ports(root="/sys/class"):
     """Return {name: bytes per second} of the network ports of this node that are up."""
     found = {}
-    for port in sorted(Path(root, "infiniband").glob("*/ports/*")):
-        with contextlib.suppress(OSError, ValueError):
-            if "ACTIVE" in (port / "state").read_text():   # rate: '100 Gb/sec (4X EDR)'
-                rate = re.match(r"[\d.]+", (port / "rate").read_text())
-                found[f"{port.parts[-3]}:{port.name}"] = float(rate[0]) * GIGABIT
+    for name, port in rdma.active_ports(Path(root, "infiniband")).items():
+        with contextlib.suppress(OSError, ValueError):     # rate: '100 Gb/sec (4X EDR)'
+            found[name] = float(re.match(r"[\d.]+", (port / "rate").read_text())[0]) * GIGABIT
     for card in sorted(Path(root, "net").glob("*")):
         with contextlib.suppress(OSError, ValueError):     # of lo, and of Wi-Fi: 'Invalid argument'
             megabits = int((card / "speed").read_text())
@@ -49,3 +48,19 @@ def speed(comm):
                 measured = exchange(comm, peer, comm.Get_rank() == pair[0], PAIR_SECONDS)
                 found = found if found[1] > measured else (hosts[peer], measured)
     return found
+
+
+def traffic(comm):
+    """Return the rdma.Traffic of a message to the next node, on one rank of each. Collective."""
+    hosts = comm.allgather(socket.gethostname())
+    leaders = sorted(hosts.index(host) for host in set(hosts))
+    if len(leaders) == 1 or comm.Get_rank() not in leaders:
+        return None
+    place = leaders.index(comm.Get_rank())
+    before, after = leaders[place - 1], leaders[(place + 1) % len(leaders)]
+
+    def send():
+        comm.Sendrecv(bytearray(MESSAGE), after, recvbuf=bytearray(MESSAGE), source=before)
+        comm.sendrecv(None, before, source=after)  # the acknowledgement: nothing is left buffered
+
+    return rdma.measure(send, MESSAGE)

@@ -2,7 +2,7 @@
 
 Functions of values, but for `find_mpi` and `own_mpiexec`, which look at the installation. What each
 flag is good for, and that it is needed, was measured with the wheels of Open MPI 5 and MPICH 5 and
-with Debian's Open MPI 4.1; Intel MPI and Cray's were never run.
+with Debian's Open MPI 4.1. Intel MPI ran on one node only, Cray's never.
 """
 
 import glob
@@ -139,9 +139,11 @@ def local(mpiexec, library, ranks, cores, program, root=False, allocation=None):
             settings["OMPI_MCA_osc"] = "^ucx"         # silences an error line at every window
         else:
             flags = ["--tag-output", "--oversubscribe", "--bind-to", "none"]
-    elif _family(library.vendor) == "MPICH":
+    elif _family(library.vendor) in ("MPICH", "Intel MPI"):
         mark = output.HYDRA
         flags = ["-prepend-pattern", "[mpitrain:%r] "]
+        if library.vendor == "Intel MPI":
+            settings["I_MPI_PIN"] = "0"
     here = allocation is None or (allocation.nodes <= 1 and allocation.here)
     if here and allocation is not None and allocation.nodes == 1:
         settings |= {"HYDRA_LAUNCHER": "fork", "I_MPI_HYDRA_BOOTSTRAP": "fork"}

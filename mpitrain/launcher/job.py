@@ -96,6 +96,8 @@ class Job:
                 self.process.kill()
         self.process.wait()
         ended = self.records.look(surely=True).ended
+        if self.records.finalize_timed_out:  # their shared memory is still there
+            ended = set()
         patience = GONE_SECONDS if lost else TERM_SECONDS  # else something is to outlive the job
         if len(ended) < self.size and tree.gone(self.id, patience):
             leftovers.remove(self.run_dir, self.id, ended)
@@ -187,7 +189,8 @@ class Job:
         if now - self.looked >= pace(self.size):
             self.looked = now
             self.records.look()
-        return bool(self.records.failures) or self._is_missed() or self._said() is not None
+        return (bool(self.records.failures) or self.records.finalize_timed_out
+                or self._is_missed() or self._said() is not None)
 
     def _is_missed(self):
         """Say whether a rank has died without a word and mpiexec, which may not know, goes on."""
@@ -271,6 +274,9 @@ class Job:
             self._say(self.ending[2])
             return self.ending[1]
         seen = self.records.look(surely=True)
+        if seen.finalize_timed_out and not seen.failures:
+            self._say("all ranks have finished; only MPI_Finalize has not returned")
+            return 0
         first = cause.first_cause(seen.failures, self.deaths, seen.ended, seen.processes,
                                   self._said(), self.aborted)
         self.first = first

@@ -21,7 +21,7 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from mpitrain import filesystem
+from mpitrain import filesystem, outcome
 
 STOP = "stop"
 LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
@@ -124,6 +124,7 @@ class Reader:
     def __init__(self, run_dir):
         self.run_dir = run_dir
         self.processes, self.failures, self.ended = {}, {}, set()
+        self.finalize_timed_out = False  # see `outcome`
         self._inodes = {}                # name: the inode that was read; a new file has another
         self._changed = None             # when the directory had changed, as it was listed
         self._listed = -LIST_SECONDS     # when that was, by the monotonic clock
@@ -143,6 +144,7 @@ class Reader:
     def _read_new(self):
         with os.scandir(self.run_dir) as entries:
             for entry in entries:
+                self.finalize_timed_out |= entry.name == outcome.FINALIZE_TIMEOUT
                 match = _NAME.fullmatch(entry.name)
                 if not match or self._inodes.get(entry.name) == entry.inode():
                     continue

@@ -26,6 +26,7 @@ FAULTS = {
     "allocation": ({"job": "17", "job_nodes": 4}, "WARN", "site's MPI"),
     "fork": ({"start_method": "fork"}, "FAIL", "forkserver"),
     "shared memory": ({"shm_free": 1 << 20}, "WARN", "shm-size"),
+    "locked memory": ({"memlock": "limited to 64 KiB"}, "WARN", "ulimit -l unlimited"),
 }
 
 

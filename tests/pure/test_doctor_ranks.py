@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from patience import PATIENCE
 
+from mpitrain import rdma
 from mpitrain.doctor_ranks import checks, facts, links
 from mpitrain.preflight import link
 
@@ -60,6 +61,11 @@ FAULTS = {
               "by TCP"),
     "directory": (with_rank_3(writes="Read-only file system (30)"), "FAIL",
                   "rank 3 on node1, .: Read-only", "--directory"),
+    "transport": (with_rank_3(rdma_ports=("mlx5_0:1",), traffic=rdma.Traffic(1 << 22, 0, 3000)),
+                  "WARN", "TCP: node1 sent 4096 KiB; mlx5_0:1 counted 0", "LEVEL=serialized"),
+    "locked memory": (with_rank_3(memlock="64 KiB"), "WARN", "rank 3 on node1: 64", "ulimit -l"),
+    "shared writes": (with_all(mount="lustre", one_file="bytes are lost"), "FAIL",
+                      "lustre, 2 nodes: concurrent writes to one file fail", "coherent=False"),
     "locks": (with_rank_3(locks="No locks available (37)"), "WARN", "rank 3", "FILE_LOCKING"),
     "space": (with_rank_3(free=1 << 20), "WARN", "1 MiB free", "checkpoint needs"),
 }

@@ -335,3 +335,10 @@ def test_ranks_that_share_a_nodes_cores_share_them_between_their_threads(monkeyp
         monkeypatch.setattr(launch, "cores", lambda mine=mine: mine)
         launch.export(launch.Identity(0, 4, 0, 4, "srun"), variables)
         assert variables["OMP_NUM_THREADS"] == threads
+
+
+def test_exporting_into_one_environment_says_nothing_of_another():
+    srun = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}
+    ours = dict(srun)
+    launch.export(launch.Identity(0, 2, 0, 2, "srun"), ours)
+    assert launch.by_mpi(ours) and not launch.by_mpi({**srun, "MASTER_ADDR": "head"})

@@ -26,6 +26,15 @@ def run(environ, *arguments):
                           capture_output=True, text=True, timeout=LIMIT, check=False)
 
 
+def exit_code_of_rank_0(environ, leaving, how):
+    """Return the rank's own: MPICH's mpiexec may report 9, for the other rank that it killed."""
+    script = '"$@"; code=$?; echo $code >> "$LEAVING.code"; exit $code'
+    ended = mpitrain("launch", "-n", 2, "--", "sh", "-c", script, "sh", sys.executable,
+                     PROGRAMS / "exits.py", how, environ=environ)
+    assert ended.returncode != 0
+    return int(leaving.with_suffix(".code").read_text().split()[0])
+
+
 def unmarked(text):
     """Return `text` without rank marks, which MPICH also puts where a line came in two pieces."""
     return re.sub(r"\[mpitrain:\d+\] ", "", text)
@@ -40,20 +49,18 @@ def test_an_uncaught_exception_ends_all_ranks_at_once(environ, leaving, loaded_b
 
 
 def test_a_failed_communicator_that_is_shut_down_keeps_nobody_at_the_exit(environ, leaving):
-    ended = run(environ, "shutdown")
+    assert exit_code_of_rank_0(environ, leaving, "shutdown") == 3
     assert since(leaving) < SOON
-    assert ended.returncode == 3
 
 
 def test_an_interrupt_inside_a_blocking_call_breaks_the_communicator_and_ends_the_job(
         environ, leaving):
-    ended = run(environ, "interrupt")
+    assert exit_code_of_rank_0(environ, leaving, "interrupt") == 130
     assert since(leaving) < SOON
     told = leaving.read_text().splitlines()
-    assert len(told) == 2, ended
+    assert len(told) == 2
     assert all(text.startswith("the Communicator failed earlier: barrier(): left by "
                                "KeyboardInterrupt") for text in told), told
-    assert ended.returncode == 130
 
 
 @pytest.mark.long

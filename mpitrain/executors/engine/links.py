@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy
 
+from mpitrain import rdma
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners.dtypes import DTYPES
 from mpitrain.executors.runners.plan import PIECE, Message, Plan, Round, piece_on
@@ -47,10 +48,8 @@ def find_piece(engine, lane, rank, nodes, agree):
     quickest = float("inf"), 0.0
     first = None  # when the first try had ended: it makes connections and awaits the last rank
     while True:
-        work = Work(engine, lane, "a message to another node and back")
         begun, waited = time.perf_counter(), _waited()
-        engine.run(lane, Operation(work, plan, buffer.ctypes.data, keep=buffer))
-        work.wait()
+        _exchange(engine, lane, plan, buffer)
         ended = time.perf_counter()
         quickest = min(quickest, (ended - begun, _waited() - waited))
         first = first or ended
@@ -59,6 +58,19 @@ def find_piece(engine, lane, rank, nodes, agree):
         piece = decide(*found)
         if piece is not None:
             return piece
+
+
+def find_transport(engine, lane, rank, nodes):
+    """Return `rdma.Traffic.transport` of a message to another node; "" on ranks that send none.
+
+    Collective.
+    """
+    plan = there_and_back(rank, nodes)
+    buffer = numpy.zeros(plan.count, numpy.uint8)
+    if plan.rounds:
+        return rdma.measure(lambda: _exchange(engine, lane, plan, buffer), PIECE).transport
+    _exchange(engine, lane, plan, buffer)
+    return ""
 
 
 def decide(seconds, waited, spent):
@@ -70,6 +82,12 @@ def decide(seconds, waited, spent):
     if piece_on(seconds / (2 * PIECE)) < PIECE and spent < SECONDS:
         return None
     return piece_on((seconds - 2 * waited) / (2 * PIECE))
+
+
+def _exchange(engine, lane, plan, buffer):
+    work = Work(engine, lane, "a message to another node and back")
+    engine.run(lane, Operation(work, plan, buffer.ctypes.data, keep=buffer))
+    work.wait()
 
 
 def _waited():

@@ -1,0 +1,115 @@
+"""MPI_Init and MPI_Finalize with deadlines, and the preparation for MPI_Abort.
+
+Neither call can be interrupted, so at its deadline a thread ends the process. mpi4py holds the GIL
+in both, which would stop that thread: they are called through ctypes, which releases it.
+"""
+
+import contextlib
+import ctypes
+import fcntl
+import os
+import sys
+import termios
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import cache
+from queue import SimpleQueue
+from types import ModuleType
+
+from mpitrain import config, failing, rdma
+from mpitrain.errors import PeerFailed, Timeout
+
+MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
+DRAIN_SECONDS = 5.0
+Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, monotonic time, action
+
+
+def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = None) -> None:
+    """Call MPI_Init_thread on all ranks; end the process if it exceeds `timeout` seconds."""
+    environment = config.environment()
+    seconds = max(timeout or environment.timeout, MIN_INIT_SECONDS)
+
+    def explain(waited: float) -> str:
+        cause = rdma.memlock_warning() or (
+            "either another rank has not called mpitrain.init() (raise the timeout if it needs "
+            "longer), or the nodes cannot reach each other (see the MPI's own messages)")
+        return f"MPI_Init has not returned after {waited:g} s; {cause}"
+
+    warn_after = min(environment.warn_after, seconds)
+    with (_after(warn_after, lambda: warn(rank, explain(warn_after))),
+          _after(seconds, lambda: failing.fail(Timeout(explain(seconds)), rank))):
+        _call(MPI, "MPI_Init_thread", None, None, getattr(MPI, f"THREAD_{level.upper()}"),
+              ctypes.byref(ctypes.c_int()))
+
+
+def finalize(MPI: ModuleType, on_timeout: Callable[[float], None]) -> None:
+    """Call MPI_Finalize on all ranks; if it hangs, call on_timeout(seconds) in another thread.
+
+    The deadline starts when all ranks have arrived. One may work on for hours after
+    `mpitrain.shutdown()`, and must not be ended for that.
+    """
+    environment = config.environment()
+    barrier, start = MPI.COMM_WORLD.Ibarrier(), time.monotonic()
+    while not barrier.Test():
+        if time.monotonic() - start > environment.timeout:
+            MPI.Finalize()  # the missing rank may have called it directly, and wait for this one
+            return
+        time.sleep(0.001)
+    seconds = environment.finalize_timeout
+    with _after(seconds, lambda: on_timeout(seconds)):
+        _call(MPI, "MPI_Finalize")
+
+
+def drain_output() -> None:
+    """Wait until mpiexec has read this process's output: at an abort it drops what is unread."""
+    deadline, zero = time.monotonic() + DRAIN_SECONDS, bytes(4)
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # no open file
+            stream.flush()
+            while (not stream.seekable() and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero
+                   and time.monotonic() < deadline):
+                time.sleep(0.005)
+
+
+def warn(rank: int, text: str) -> None:
+    """Print one line that names the rank and its node. Never raises."""
+    with contextlib.suppress(OSError, ValueError):
+        sys.stderr.write(f"mpitrain: rank {rank} on {os.uname().nodename}: {text}\n")
+        sys.stderr.flush()
+
+
+def _call(MPI: ModuleType, name: str, *arguments: object) -> None:
+    # The global scope comes first, as for the dynamic linker: profilers preload these functions.
+    function = getattr(ctypes.CDLL(None), name, None) or getattr(ctypes.CDLL(MPI.__file__), name)
+    if code := function(*arguments):
+        raise PeerFailed(f"{name} failed with error code {code}; see the MPI's own messages")
+
+
+@contextlib.contextmanager
+def _after(seconds: float, action: Callable[[], None]) -> Iterator[None]:
+    """Call `action` in a thread if the block takes longer than `seconds`."""
+    done = threading.Event()
+    _deadlines().put((done, time.monotonic() + seconds, action))
+    try:
+        yield
+    finally:
+        done.set()
+
+
+@cache
+def _deadlines() -> SimpleQueue[Deadline]:
+    """Return the queue of the thread that waits for deadlines, one after the other.
+
+    The thread starts with MPI_Init and stays, because Python 3.12 starts none at exit.
+    """
+    queue: SimpleQueue[Deadline] = SimpleQueue()
+
+    def watch() -> None:
+        while True:
+            done, when, action = queue.get()
+            if not done.wait(min(when - time.monotonic(), threading.TIMEOUT_MAX)):
+                action()
+
+    threading.Thread(target=watch, name="mpitrain deadlines", daemon=True).start()
+    return queue

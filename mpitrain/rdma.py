@@ -1,0 +1,119 @@
+"""This node's RDMA ports: whether data goes through them, and the locked memory that they need."""
+
+import contextlib
+import resource
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+DEVICES = Path("/sys/class/infiniband")
+MIN_MEMLOCK = 128 << 20  # bytes, as UCX's documentation recommends
+CAP_IPC_LOCK = 14        # linux/capability.h: exempt from the limit
+ARPHRD_INFINIBAND = 32   # linux/if_arp.h: an interface for IP over InfiniBand
+COUNTER_DELAY = 0.03     # seconds: the kernel caches port counters for 10 ms
+MAX_SEGMENT = 1 << 16    # bytes of one TCP segment
+# Counters of sent data with their unit in bytes; the first that a port has is used. Soft-RoCE
+# counts only packets, which are taken to be of the largest size.
+COUNTERS = {"counters/port_xmit_data": 4, "hw_counters/tx_bytes": 1, "hw_counters/sent_pkts": 4096}
+MEMLOCK_REMEDY = ("ask for `ulimit -l unlimited` on the compute nodes (limits.conf, or "
+                  "LimitMEMLOCK for slurmd); if they have it, submit with --propagate=NONE")
+TCP_REMEDY = ("use the site's MPI, or select the port (UCX_NET_DEVICES; for Open MPI also "
+              "OMPI_MCA_pml=ucx); if its UCX was built without --enable-mt, set "
+              "MPITRAIN_THREAD_LEVEL=serialized")
+
+
+class Traffic(NamedTuple):
+    """What a node sent, by its counters, while one rank sent `nbytes` to another node."""
+
+    nbytes: int
+    rdma_bytes: int | None  # None if a port has no usable counter
+    tcp_segments: int
+
+    @property
+    def transport(self) -> str:
+        """One of "RDMA", "TCP", "RDMA and TCP" and "unknown". Other jobs' traffic can hide TCP."""
+        if self.rdma_bytes is None:
+            return "unknown"
+        if self.rdma_bytes >= 0.9 * self.nbytes:
+            return "RDMA"
+        if self.tcp_segments * MAX_SEGMENT < self.nbytes - self.rdma_bytes:
+            return "unknown"  # a network without verbs, such as Slingshot
+        return "TCP" if self.rdma_bytes < 0.1 * self.nbytes else "RDMA and TCP"
+
+
+def active_ports(devices: Path | None = None) -> dict[str, Path]:
+    """Return the sysfs directory of each active port, by a name such as "mlx5_0:1"."""
+    ports = {}
+    for port in sorted((devices or DEVICES).glob("*/ports/*")):
+        if "ACTIVE" in _read(port / "state"):
+            ports[f"{port.parts[-3]}:{port.name}"] = port
+    return ports
+
+
+def measure(send: Callable[[], object], nbytes: int) -> Traffic:
+    """Read the counters around send(), which must deliver `nbytes` to another node."""
+    rdma_before, tcp_before = _rdma_bytes(), _tcp_segments()
+    send()
+    time.sleep(COUNTER_DELAY)
+    rdma_after = _rdma_bytes()
+    sent = None if rdma_before is None or rdma_after is None else max(0, rdma_after - rdma_before)
+    return Traffic(nbytes, sent, _tcp_segments() - tcp_before)
+
+
+def raise_memlock() -> None:
+    """Raise the soft limit on locked memory to the hard limit: RDMA buffers count against it."""
+    with contextlib.suppress(OSError, ValueError):
+        hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
+
+
+def low_memlock() -> str:
+    """Describe a hard limit on locked memory that is too low for RDMA here; else return ""."""
+    limit, ports = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1], active_ports()
+    if not ports or limit == resource.RLIM_INFINITY or limit >= MIN_MEMLOCK:
+        return ""
+    capabilities = _read(Path("/proc/self/status")).partition("CapEff:")[2].split()
+    if capabilities and int(capabilities[0], 16) >> CAP_IPC_LOCK & 1:
+        return ""
+    return (f"locked memory is limited to {limit >> 10} KiB (ulimit -l), and RDMA over "
+            f"{', '.join(ports)} can hang or fail below {MIN_MEMLOCK >> 10} KiB")
+
+
+def memlock_warning() -> str:
+    """Return `low_memlock` with its remedy, or ""."""
+    problem = low_memlock()
+    return problem and f"{problem}; {MEMLOCK_REMEDY}"
+
+
+def _rdma_bytes() -> int | None:
+    ports, total = active_ports().values(), 0
+    for port in ports:
+        counts = ((_count(port / name), unit) for name, unit in COUNTERS.items())
+        sent = next((count * unit for count, unit in counts if count is not None), None)
+        if sent is None:
+            return None
+        total += sent
+    # An InfiniBand port counts the TCP that it carries, too.
+    for interface in {path for port in ports for path in port.parents[1].glob("device/net/*")}:
+        if _count(interface / "type") == ARPHRD_INFINIBAND:
+            total -= _count(interface / "statistics/tx_bytes") or 0
+    return total
+
+
+def _tcp_segments() -> int:
+    rows = [line.split() for line in _read(Path("/proc/net/snmp")).splitlines()
+            if line.startswith("Tcp:")]
+    return int(dict(zip(*rows, strict=False)).get("OutSegs", 0))
+
+
+def _count(path: Path) -> int | None:
+    text = _read(path).strip()
+    return int(text) if text.isdigit() and int(text) != 0xFFFFFFFF else None  # 32 bits saturate
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,23 @@
+"""Rank 1 keeps MPI_Init or MPI_Finalize from returning, or works on after the shutdown."""
+
+import atexit
+import sys
+import time
+
+import mpitrain as mt
+from mpitrain import launch, mpi_runtime
+
+how, rank = sys.argv[1], launch.identity().rank
+atexit.register(print, "exit handler")
+if how == "init":
+    mpi_runtime.MIN_INIT_SECONDS = 0
+    time.sleep(150 * rank)
+mt.init(timeout=2 if how == "init" else None)
+if how == "finalize" and rank == 1:
+    from mpi4py import MPI
+
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: time.sleep(150)), 0)
+if how == "works":
+    mt.shutdown()
+    time.sleep(6 * rank)
+print("finished")

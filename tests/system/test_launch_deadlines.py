@@ -1,0 +1,44 @@
+"""The deadlines of MPI_Init and MPI_Finalize, with the real library hanging in them."""
+
+import subprocess
+import sys
+
+import pytest
+from launched import LIMIT, PROGRAMS
+
+from mpitrain import outcome
+
+WAYS = pytest.mark.parametrize("program", [
+    "deadlines.py", ["--", sys.executable, str(PROGRAMS / "deadlines.py")]], ids=["start", "plain"])
+
+
+@WAYS
+def test_a_hanging_mpi_init_is_warned_of_and_ends_the_job(run_launch, program):
+    ended = run_launch(2, program, "init", variables={"MPITRAIN_WARN_AFTER": "1"})
+    assert ended.code != 0 and ended.seconds < 100, ended
+    for seconds in (1, 2):
+        assert f"MPI_Init has not returned after {seconds} s; either another rank" in str(ended)
+
+
+@WAYS
+def test_a_finished_run_is_done_although_mpi_finalize_hangs(run_launch, tmp_path, program):
+    ended = run_launch(3, program, "finalize", variables={"MPITRAIN_FINALIZE_TIMEOUT": "1"})
+    assert ended.code == 0 and ended.seconds < 100, ended
+    assert "MPI_Finalize has not returned after 1 s" in str(ended)
+    assert outcome.read(tmp_path / "run").verdict == "done"
+    if program == "deadlines.py":
+        assert sum("exit handler" in line for line in ended.output) == 3
+        assert run_launch(2, "fail.py", "kill").code != 0  # the next launch is judged by itself
+
+
+@pytest.mark.long
+def test_a_rank_may_work_on_after_the_shutdown(run_launch):
+    ended = run_launch(2, "deadlines.py", "works", variables={"MPITRAIN_FINALIZE_TIMEOUT": "3"})
+    assert ended.code == 0 and "[1] finished" in ended.output, ended
+
+
+def test_the_soft_limit_on_locked_memory_is_raised(environ):
+    code = ("from resource import *; hard = getrlimit(RLIMIT_MEMLOCK)[1]; "
+            "setrlimit(RLIMIT_MEMLOCK, (0, hard)); import mpitrain; mpitrain.init(); "
+            "assert getrlimit(RLIMIT_MEMLOCK)[0] == hard != 0")
+    subprocess.run([sys.executable, "-c", code], env=environ, timeout=LIMIT, check=True)
