@@ -29,7 +29,7 @@ endif
 .DEFAULT_GOAL = install
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda torture \
-	check native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak
+	check native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -55,6 +55,10 @@ cluster-test: $(INSTALLED)  ## the tests on emulated nodes, made and removed; ro
 
 slurm-test: $(INSTALLED)  ## jobs on a real Slurm on emulated nodes; root, Debian
 	@$(BIN)/python -m pytest -q tests/slurm -o faulthandler_timeout=600 $(ARGS)
+
+rdma-test: $(INSTALLED)  ## RDMA verbs and NFS on two virtual machines, with both MPIs; Debian 12
+	@$(MAKE) install MPI=$(filter-out $(MPI),$(ENVIRONMENTS))
+	@$(BIN)/python tests/run.py rdma -- $(ARGS)
 
 site-test: $(INSTALLED)  ## the multi-rank tests with Debian's MPI, as a cluster's own; root, Debian
 	@PYTHON=$(BIN)/python tests/site_mpi.sh $(MPI) $(ARGS)

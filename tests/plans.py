@@ -64,6 +64,7 @@ REST = [  # of a landing; what finds most comes first
      Suite("slurm", FAULTS, "not rare", note="(faults)")],
     [Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi"),
      Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi")],
+    [Suite("rdma", marks="not rare")],
     [Suite("cluster", marks="not rare")],
     [Suite("4", ROUNDS, "not long", note="(what has other rounds there)")],
     [Suite("2", marks=LONG, note="(the long ones)"),
@@ -84,6 +85,8 @@ ALL = [
     *([Suite("cluster", mpi=mpi)] for mpi in ENVIRONMENTS),
     *([Suite("site", mpi=mpi)] for mpi in ENVIRONMENTS),
     [Suite("stand-in")],
+    [Suite("rdma")],
+    [Suite("intel")],
 ]
 TABLE = {"test": TEST, "landing": REST, "all": ALL}
 
@@ -138,7 +141,7 @@ def left_out():
     known, why = record(), refusal()
     last = min(known.get(each.title, ("",))[0] for turn in ALL for each in turn)
     return ("left out, for `make test-all`: tests marked long; on 3 ranks and more what 2 have "
-            "shown; Open MPI;\nemulated nodes; device memory on a stand-in for CUDA; "
+            "shown; other MPIs;\nemulated nodes; RDMA and NFS; a stand-in for CUDA; "
             f"jobs in Slurm{f': {why}' if why else ' but one'} "
             f"(its oldest part ran last: {last or 'never'})")
 

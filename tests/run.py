@@ -8,9 +8,10 @@
 pure: no MPI. A number: tests/mpi on so many ranks. cuda: tests/cuda on two ranks, skipped without
 a GPU. system: the commands, which start their own ranks. cluster, slurm: on emulated nodes, as root
 on Debian. site: tests/mpi with Debian's MPI. stand-in: tests/cuda on a stand-in for CUDA. torch-3,
-torch-4: torch's own tests of torch.distributed over mpitrain, on so many ranks. The plans are
+torch-4: torch's own tests of torch.distributed over mpitrain, on so many ranks. rdma: on two
+virtual machines with RDMA verbs and NFS. intel: a smoke test with Intel MPI. The plans are
 tables in plans.py. A suite that ends without a report counts as one failure. Tests skipped in
-every suite that ran them are listed: they have not passed.
+every suite that ran them are counted, and listed in build/skipped.txt: they have not passed.
 """
 
 import os
@@ -20,18 +21,20 @@ import sys
 import tempfile
 import time
 import xml.etree.ElementTree as ET
-from collections import Counter
 from pathlib import Path
 
 import plans
 
 ROOT = Path(__file__).resolve().parent.parent
+SKIPPED = ROOT / "build" / "skipped.txt"
 HANGS = 600  # seconds after which a single test does: a busy machine may start torch for minutes
 SECONDS = {"pure": 900, "ranks": 1200, "cuda": 1200, "system": 1800, "slurm": 1800, "cluster": 900,
-           "site": 1500, "stand-in": 1500, "torch-3": 1200, "torch-4": 1200}
+           "site": 1500, "stand-in": 1500, "torch-3": 1200, "torch-4": 1200, "rdma": 5400,
+           "intel": 900}
 FOLDERS = {"cuda": ("2", "tests/cuda"), "torch-3": ("3", "tests/torch"),
            "torch-4": ("4", "tests/torch")}  # that ranks run: how many, and where
-SCRIPTS = {"site": ["tests/site_mpi.sh"], "stand-in": ["tests/cuda/stand_in/run.sh"]}
+SCRIPTS = {"site": ["tests/site_mpi.sh"], "stand-in": ["tests/cuda/stand_in/run.sh"],
+           "intel": ["tests/intel_mpi.sh"]}
 # Images of containers set it; then each of a thousand starts compiles the sources anew.
 ENVIRON = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 OUTCOMES = ("passed", "failed", "skipped")
@@ -53,10 +56,9 @@ def main(arguments):
                 plans.note(suite, counts(outcomes.values()), seconds)
             for test, outcome in outcomes.items():
                 seen.setdefault(test, []).append((suite.title, outcome))
-    failed = verdict(seen)
     if plan == "test":
         print(plans.left_out())
-    return failed
+    return verdict(seen)
 
 
 def turn(suites, options):
@@ -134,8 +136,9 @@ class Running:
 def command(suite, options, report):
     """Return the command line of a suite."""
     python = plans.python(suite.mpi)
-    pytest = ["-m", "pytest", "-q", f"--color={'yes' if sys.stdout.isatty() else 'no'}",
-              "-o", f"faulthandler_timeout={HANGS}", f"--junitxml={report}"]
+    hangs = 0 if suite.name == "rdma" else HANGS  # its commands have their own time limit
+    pytest = ["-m", "pytest", "-q", "-rfE", f"--color={'yes' if sys.stdout.isatty() else 'no'}",
+              "-o", f"faulthandler_timeout={hangs}", f"--junitxml={report}"]
     pytest += ["-k", suite.only] if suite.only else []
     pytest += ["-m", suite.marks] if suite.marks else []
     pytest += options
@@ -149,7 +152,7 @@ def command(suite, options, report):
         return [python, *pytest, *sorted(str(path.relative_to(ROOT)) for path in files), *rules]
     if suite.name == "system":
         return [python, *pytest, *naming(suite.only, "tests/system")]
-    if suite.name in ("cluster", "slurm"):
+    if suite.name in ("cluster", "slurm", "rdma"):
         return [python, *pytest, f"tests/{suite.name}"]
     if suite.name in SCRIPTS:
         return [*SCRIPTS[suite.name], *[suite.mpi or "mpich"] * (suite.name == "site")]
@@ -195,10 +198,12 @@ def verdict(seen):
     for test, suite, outcome in every:
         if outcome == "failed":
             print(f"FAILED ({suite}) {test}")
-    skipped = Counter(test.partition("[")[0] for test, runs in seen.items()
-                      if all(outcome == "skipped" for _, outcome in runs))
-    for test, times in skipped.items():
-        print(f"SKIPPED everywhere, {times} of it: {test}")
+    skipped = [test for test, runs in seen.items()
+               if all(outcome == "skipped" for _, outcome in runs)]
+    if skipped:
+        SKIPPED.parent.mkdir(exist_ok=True)
+        SKIPPED.write_text("".join(f"{test}\n" for test in skipped))
+        print(f"SKIPPED in every suite: {len(skipped)} tests, see {SKIPPED.relative_to(ROOT)}")
     print(f"=== {counts(outcome for _, _, outcome in every)} ===")
     return int(any(outcome == "failed" for _, _, outcome in every) or not every)
 

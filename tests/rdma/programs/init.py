@@ -1,0 +1,5 @@
+"""Start and end MPI."""
+
+import mpitrain as mt
+
+mt.init().barrier()

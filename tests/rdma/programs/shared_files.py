@@ -1,0 +1,28 @@
+"""Rank 0 writes the files of a run; rank 1, which has looked before, must see each version."""
+
+import os
+import time
+
+import mpitrain as mt
+from mpitrain import outcome
+from mpitrain.executors.watch import status
+from mpitrain.launcher import exclude
+
+comm = mt.init()
+for run in ("/nfs3/files3", "/nfs4/files4"):
+    os.makedirs(run, exist_ok=True)
+    assert not (outcome.read(run) or outcome.asked(run) or exclude.read(f"{run}/bad"))
+    time.sleep(0.1)  # the directory's time stamp has a resolution of one clock tick
+    for version in map(str, range(5)):
+        comm.barrier()
+        if comm.rank == 0:
+            with open(f"{run}/bad", "a") as file:
+                print(f"n{version}", file=file)
+            outcome.write(run, outcome.Outcome("done", version))
+            outcome.ask(run, "stop", version)
+            status.publish_page(status.page_path(run, 0), {"rank": 0, "step": version})
+        comm.barrier()
+        assert exclude.read(f"{run}/bad")[-1] == f"n{version}"
+        assert outcome.read(run).why == outcome.asked(run).why == version
+        assert status.read_pages(run)[0]["step"] == version
+print("all versions seen")

@@ -1,0 +1,55 @@
+"""Collectives over RDMA verbs, and what is reported when the fabric is not set up for them."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+INIT = Path(__file__).resolve().parent / "programs" / "init.py"
+TCP = ["OMPI_MCA_pml=ob1", "OMPI_MCA_btl=self,tcp"]
+
+
+@pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
+def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
+    output = bed.launch("all_reduce.py", f"/out/{mpi}.json", mpi=mpi, ppn=2)
+    packets = json.loads((bed.out / f"{mpi}.json").read_text())
+
+    size, nodes, message = 4, 2, (4 << 20) / 4096
+    expected = {"ring": 2 * (size - 1) / size * message,       # one link of the ring leaves a node
+                "recursive_doubling": size / nodes * message,  # each rank, in one round
+                "hierarchical": 2 * (nodes - 1) / nodes * message}
+    for algorithm, payload in expected.items():  # the rest: acknowledgements, requests, barriers
+        assert payload <= packets[algorithm] <= 1.1 * payload, packets
+    assert "over TCP" not in output and "ulimit" not in output
+
+
+@pytest.mark.rare
+def test_a_job_over_tcp_is_warned_once(bed):
+    output = bed.launch("init.py", env=TCP, ppn=2)
+    assert output.count("goes over TCP although the RDMA port rxe0:1 is active") == 1
+
+
+@pytest.mark.rare
+@pytest.mark.parametrize("env, mount, transport", [([], "/nfs4", "PASS +transport +RDMA: "),
+                                                   (TCP, "/nfs3", "WARN +transport +TCP: ")])
+def test_the_doctor_names_the_transport_and_finds_lost_writes(bed, env, mount, transport):
+    output = bed.run(bed.launch_command("-m", "mpitrain", "doctor", "--mpi", "--directory", mount,
+                                        env=env))
+    assert re.search(transport, output)
+    assert re.search("PASS +shared writes +nfs4?, 2 nodes: .* are lost.* one writer", output)
+
+
+@pytest.mark.rare
+def test_a_low_soft_limit_on_locked_memory_is_raised(bed):
+    output = bed.launch("init.py", mpi="mpich", env=["prlimit", "--memlock=65536:"])
+    assert "ulimit" not in output and "over TCP" not in output
+
+
+@pytest.mark.rare
+def test_a_low_hard_limit_on_locked_memory_is_named_and_ends_the_job(bed):
+    launch = bed.launch_command(INIT, mpi="mpich",
+                                env=["MPITRAIN_TIMEOUT=20", "prlimit", "--memlock=65536"])
+    output = bed.run(f"{launch} 2>&1 | grep mpitrain; exit $PIPESTATUS", code=1)
+    assert re.search(r"MPI_Init has not returned after 20 s; locked memory is limited to 64 KiB",
+                     output.splitlines()[-1])
