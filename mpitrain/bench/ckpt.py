@@ -169,8 +169,7 @@ class Own:
 
     def sharded(self):
         """Save into a file of each rank."""
-        self.turn += 1  # a new step each time: a save that replaces a checkpoint may be read back
-        self.shards.save(self.turn, model=self.model)
+        self.shards.save(self.step, model=self.model)
 
     def copy(self):
         """Copy this rank's share."""

@@ -19,6 +19,7 @@ import sys
 import weakref
 
 from mpitrain import memfile
+from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.rawbytes import copy_into
 from mpitrain.config import child_environment
@@ -82,7 +83,7 @@ class Background:
                 except OSError:
                     line = b""
             if line:
-                self._reply = json.loads(line)["error"]
+                self._reply = _read_reply(line)
             else:
                 code = self._process.wait()
                 self._reply = f"the writer process of rank {self.job.rank} ended with {code}"
@@ -113,13 +114,21 @@ class Memory:
         self.map = mmap.mmap(self.file, max(1, nbytes))
 
 
+def _read_reply(line):
+    """Log the warnings of a writer's reply; return its error, '' if there is none."""
+    reply = json.loads(line)
+    for warning in reply["warnings"]:
+        LOG.warning("%s", warning)
+    return reply["error"]
+
+
 def _ended(sock, process):
     """No further job will come: wait until the last one is written; say so if it failed."""
     with sock, contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
         with sock.makefile("rb") as replies:
             for line in replies:  # which nobody has asked for
-                error = json.loads(line)["error"]
+                error = _read_reply(line)
                 if error:
                     print(f"mpitrain: a checkpoint was not saved: {error}", file=sys.stderr,
                           flush=True)

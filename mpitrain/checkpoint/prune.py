@@ -45,11 +45,12 @@ class Pruner:
     def before_commit(self, path, name):
         """Read back what is to become `name`, if it is the first or replaces the last verified one.
 
-        Raises SaveFailed if it is damaged.
+        Raises SaveFailed if it is damaged, or would replace a checkpoint unread.
         """
         self._read_back = False
-        if self._writes_work and (not os.path.exists(self.directory.file(name)) or
-                                  self._any_verified(set(self._newest(inf)) - {name})):
+        replaces = os.path.exists(self.directory.file(name))
+        if self._writes_work and (not replaces or
+                                  self._any_verified({*self._newest(inf)} - {name})):
             return
         try:
             read_back(path)
@@ -59,7 +60,11 @@ class Pruner:
                 "untouched. Test the directory with `mpitrain doctor --mpi`, and use "
                 "coherent=False, mode='sharded' or another file system") from error
         except Unreadable as error:
-            LOG.warning("%s is saved without being read back: %s", name, error)
+            cause = described(error.__cause__ or error)
+            if replaces:
+                raise SaveFailed(f"{name} is not replaced, because the new one cannot be read "
+                                 f"back: {cause}") from error
+            LOG.warning("%s is saved without being read back: %s", name, cause)
         else:
             self._read_back = self._writes_work = True
 
@@ -68,14 +73,14 @@ class Pruner:
 
         What lies beyond is damaged, or another run's: it takes no place of ours, and stays.
         """
-        old = self._old(upto)
-        if not old:
+        if not self._old(upto):
             return []
         names = [name for step, name in self.directory.checkpoints() if step <= upto]
         if not self._any_verified(self._newest(upto)) and not any(map(self._verify, names)):
             return []
         needed = self._newest_sound(names, 2)
-        return [name for name in reversed(old) if name not in needed]
+        old = self._old(upto)  # again: one may have been pinned during the reading
+        return [name for name in reversed(old) if name in names and name not in needed]
 
     def prune(self, upto=inf):
         """Remove the victims; return their names."""

@@ -10,10 +10,12 @@ import mmap
 import os
 import socket
 import time
+from logging.handlers import BufferingHandler
+from math import inf
 
 from mpitrain.checkpoint import exchange, files, sharded, shared
 from mpitrain.checkpoint.agree import described
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.directory import LOG, Directory
 from mpitrain.checkpoint.job import Job
 from mpitrain.errors import Error
 
@@ -24,6 +26,8 @@ def main(descriptor):
     """Take jobs from the socket; reply to each with a line of JSON."""
     os.nice(5)  # training goes first
     pruner = failed = None
+    log = BufferingHandler(inf)  # this process has no stderr: its rank shows the warnings
+    LOG.addHandler(log)
     with socket.socket(fileno=descriptor) as jobs:
         while True:
             message, memory = _receive(jobs)
@@ -38,8 +42,10 @@ def main(descriptor):
                 pruner = Pruner(Directory(job.directory), **options)
             error = _run(job, memory, pruner) or ""
             failed = job if error and job.rank == 0 else None
+            reply = {"error": error, "warnings": [record.getMessage() for record in log.buffer]}
+            log.flush()
             try:
-                jobs.sendall(json.dumps({"error": error}).encode() + b"\n")
+                jobs.sendall(json.dumps(reply).encode() + b"\n")
             except OSError:
                 pass  # the training process is gone; what it asked for is done
 

@@ -11,7 +11,7 @@ from checkpoint_runs import Run, loaded, saved, steps_in
 from patience import PATIENCE
 
 from mpitrain.checkpoint import convert, files, inspect, load, verify
-from mpitrain.errors import Unreadable
+from mpitrain.errors import SaveFailed, Unreadable
 
 
 @pytest.fixture(scope="module")
@@ -57,3 +57,5 @@ def test_while_nothing_can_be_read_saves_succeed_and_nothing_is_pruned(tmp_path,
         saved(tmp_path, Run(), step, keep=1)
     assert inspect.main(["prune", "--keep", "1", str(tmp_path)]) == 1
     assert steps_in(tmp_path) == [1, 2, 3]
+    with pytest.raises(SaveFailed, match="is not replaced.*too many open files"):
+        saved(tmp_path, Run(), 3)

@@ -121,3 +121,19 @@ def test_a_sharded_checkpoint_survives_an_interrupted_replacement(tmp_path, monk
 def test_verify_says_when_it_has_not_read_the_data(tmp_path, capsys):
     assert inspect.main(["verify", saved(tmp_path, Run())]) == 0
     assert "the data was not read, use --full" in capsys.readouterr().out
+
+
+def test_a_checkpoint_pinned_while_the_pruner_reads_is_kept(tmp_path, monkeypatch):
+    with Checkpoints(tmp_path, keep=2) as checkpoints:
+        for step in (1, 2):
+            checkpoints.save(step, **Run().parts())
+        monkeypatch.setattr(prune, "read_back", lambda _: inspect.main(["pin", str(tmp_path), "1"]))
+        checkpoints.save(3, **Run().parts())
+    assert steps_in(tmp_path) == [1, 2, 3]
+
+
+def test_a_warning_of_a_writer_process_is_shown_by_its_rank(tmp_path, caplog):
+    (tmp_path / "history.jsonl").mkdir()
+    with Checkpoints(tmp_path) as checkpoints:
+        checkpoints.save(1, **Run().parts(), blocking=False)
+    assert "cannot write history.jsonl" in caplog.text
