@@ -44,6 +44,14 @@ class Command:
     settings: dict       # variables it needs; one that the user has set is left alone
     mark: object         # how its output is marked by rank: a pattern of `output`, or None
     here: bool = False   # all ranks run on this host
+    export: bool = False  # Open MPI: ranks on other nodes get only the variables named with -x
+
+    def words(self, environ):
+        """Return `argv`, with what passes the MPITRAIN_* variables of `environ` to all ranks."""
+        if not self.export or "OMPI_MCA_mca_base_env_list" in environ:  # which excludes -x
+            return self.argv
+        flags = [word for name in environ if name.startswith("MPITRAIN_") for word in ("-x", name)]
+        return (self.argv[0], *flags, *self.argv[1:])
 
 
 def find_mpi():
@@ -152,7 +160,9 @@ def local(mpiexec, library, ranks, cores, program, root=False, allocation=None):
 
 def given(words, program):
     """Return the Command of a launcher that the user names, with all its options."""
-    return Command((*words, *program), {}, None)
+    is_mpiexec = os.path.basename(words[0]).startswith(MPIEXECS)
+    return Command((*words, *program), {}, None,
+                   export=is_mpiexec and _vendor_of(words[0]) == "Open MPI")
 
 
 def slurm(srun, library, ranks, program, allocation, nodes=None, exclude=()):

@@ -76,8 +76,9 @@ class Job:
         for fd, rank in (records.watch(self.run_dir, self.size) if self.watch else {}).items():
             self.selector.register(fd, selectors.EVENT_READ, rank)
         self.process = subprocess.Popen(
-            self.command.argv, env=self.environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE, start_new_session=True, preexec_fn=_end_with_parent())
+            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+            preexec_fn=_end_with_parent())
         for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
             stream.flush()
             os.set_blocking(pipe.fileno(), False)
