@@ -132,6 +132,8 @@ def load_mpi(variables=os.environ, timeout=None):
         _finalizes = True
     if launched():
         leftovers.note(launched(), identity().rank)
+    if me.size > 1 and not _deferred:  # else `start` runs the program, and ends the job
+        mpi_runtime.abort_on_uncaught_exception()
     watch_forks()
     return MPI
 
@@ -149,19 +151,20 @@ def finalize(exit_code=0):
     global _due
     from mpi4py import MPI
 
-    def give_up(seconds):
+    def give_up(seconds, any_failed):
+        code = exit_code or int(any_failed)  # mpiexec may report whichever rank exits first
         mpi_runtime.warn(identity().rank, f"MPI_Finalize has not returned after {seconds:g} s "
                          "(MPITRAIN_FINALIZE_TIMEOUT); all ranks have finished, so this one exits "
-                         "without it")
-        if launched() and exit_code == 0:
+                         f"with code {code}, without closing its files")
+        if launched() and not any_failed:
             outcome.note_finalize_timeout(launched())
         mpi_runtime.drain_output()
-        os._exit(exit_code)
+        os._exit(code)
 
     if _deferred:
         _due = True
     elif _finalizes and MPI.Is_initialized() and not MPI.Is_finalized():
-        mpi_runtime.finalize(MPI, give_up)
+        mpi_runtime.finalize(MPI, exit_code != 0, give_up)
 
 
 def defer_finalize():

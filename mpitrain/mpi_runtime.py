@@ -12,10 +12,11 @@ import sys
 import termios
 import threading
 import time
+from array import array
 from collections.abc import Callable, Iterator
 from functools import cache
 from queue import SimpleQueue
-from types import ModuleType
+from types import ModuleType, TracebackType
 
 from mpitrain import config, failing, rdma
 from mpitrain.errors import PeerFailed, Timeout
@@ -23,6 +24,7 @@ from mpitrain.errors import PeerFailed, Timeout
 MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
 DRAIN_SECONDS = 5.0
 Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, monotonic time, action
+_failed = array("i")  # the buffer of `_await_all`: it must outlive an unfinished request
 
 
 def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = None) -> None:
@@ -41,24 +43,60 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
           _after(seconds, lambda: failing.fail(Timeout(explain(seconds)), rank))):
         _call(MPI, "MPI_Init_thread", None, None, getattr(MPI, f"THREAD_{level.upper()}"),
               ctypes.byref(ctypes.c_int()))
+    # MPI deletes this attribute first in MPI_Finalize, also where the program calls that itself.
+    key = MPI.Comm.Create_keyval(delete_fn=lambda *_: _await_all(MPI, False))
+    MPI.COMM_SELF.Set_attr(key, None)
 
 
-def finalize(MPI: ModuleType, on_timeout: Callable[[float], None]) -> None:
-    """Call MPI_Finalize on all ranks; if it hangs, call on_timeout(seconds) in another thread.
+def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, bool], None]) -> None:
+    """Call MPI_Finalize on all ranks, with a deadline that starts when all have arrived.
 
-    The deadline starts when all ranks have arrived. One may work on for hours after
-    `mpitrain.shutdown()`, and must not be ended for that.
+    A rank may work on for hours after `mpitrain.shutdown()`, and must not be ended for that.
+
+    Args:
+        failed: whether this rank's program has failed.
+        on_timeout: called in another thread, with the seconds and whether any rank has failed.
     """
-    environment = config.environment()
-    barrier, start = MPI.COMM_WORLD.Ibarrier(), time.monotonic()
-    while not barrier.Test():
-        if time.monotonic() - start > environment.timeout:
-            MPI.Finalize()  # the missing rank may have called it directly, and wait for this one
-            return
-        time.sleep(0.001)
-    seconds = environment.finalize_timeout
-    with _after(seconds, lambda: on_timeout(seconds)):
+    any_failed, seconds = _await_all(MPI, failed), config.environment().finalize_timeout
+    if any_failed is None:
+        MPI.Finalize()
+        return
+    with _after(seconds, lambda: on_timeout(seconds, any_failed)):
         _call(MPI, "MPI_Finalize")
+
+
+def _await_all(MPI: ModuleType, failed: bool) -> bool | None:
+    """Wait, once, for all ranks to finish; return whether any has failed, None if not known."""
+    if _failed:
+        return None
+    _failed.append(failed)
+    request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, _failed, MPI.MAX)
+    seconds, start = config.environment().timeout, time.monotonic()
+    while not request.Test():
+        if time.monotonic() - start > seconds:  # a rank whose MPI mpi4py has started never comes
+            warn(MPI.COMM_WORLD.Get_rank(), f"another rank still runs {seconds:g} s after this one "
+                 "has finished; waiting for it in MPI_Finalize, without a deadline")
+            return None
+        time.sleep(0.001)
+    return bool(_failed[0])
+
+
+@cache
+def abort_on_uncaught_exception() -> None:
+    """After an uncaught exception, let mpi4py call MPI_Abort when Python has shut down.
+
+    If the rank only exits, MPICH's mpiexec may report the SIGKILL that it sends to the others.
+    """
+    from mpi4py.run import set_abort_status
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        previous(kind, error, trace)
+        if os.getpid() == pid:  # not in a forked child
+            drain_output()
+            set_abort_status(130 if isinstance(error, KeyboardInterrupt) else 1)
+
+    previous, pid = sys.excepthook, os.getpid()
+    sys.excepthook = hook
 
 
 def drain_output() -> None:

@@ -272,13 +272,11 @@ def _ranks_per_core(comm, nodes):
 def _at_exit():
     """End MPI if all is well. After a failure MPI_Finalize, and `shutdown`, would wait for others.
 
-    Then the process leaves as it is, and mpiexec ends the other ranks. After an uncaught exception
-    it aborts: else MPICH's mpiexec may report the SIGKILL that it sent to them as the exit code.
+    Then the process leaves as it is, and mpiexec ends the other ranks.
     """
     well = _sound
-    uncaught = getattr(sys, "last_value", None)  # the exception that ends the program, if one does
-    if _world is not None:
-        well = well and _world._engine.broken is None and uncaught is None
+    if _world is not None:  # last_value: the exception that ends the program, if one does
+        well = well and _world._engine.broken is None and not hasattr(sys, "last_value")
         if not well:
             for lane in _world._engine.lanes:
                 lane.give_up()
@@ -287,13 +285,9 @@ def _at_exit():
             shutdown()
         except Error as error:
             failing.fail(error, launch.identity().rank)
-        launch.finalize(int(uncaught is not None))
-    elif uncaught is not None and launch.identity().size > 1:
+        launch.finalize(int(hasattr(sys, "last_value")))
+    elif not launch.finalizes():  # mpi4py, imported before `init`, would end MPI next
         from mpi4py.run import set_abort_status
 
         mpi_runtime.drain_output()
-        set_abort_status(uncaught)  # mpi4py calls MPI_Abort when Python has shut down
-    elif not launch.finalizes():  # mpi4py, imported before `init`, would end MPI next
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(1)
+        set_abort_status(1)  # it calls MPI_Abort instead

@@ -53,3 +53,12 @@ def test_a_low_hard_limit_on_locked_memory_is_named_and_ends_the_job(bed):
     output = bed.run(f"{launch} 2>&1 | grep mpitrain; exit $PIPESTATUS", code=1)
     assert re.search(r"MPI_Init has not returned after 20 s; locked memory is limited to 64 KiB",
                      output.splitlines()[-1])
+
+
+@pytest.mark.rare
+@pytest.mark.parametrize("mpi", ["openmpi", "mpich"])
+def test_a_run_is_done_although_mpi_finalize_hangs_on_the_other_node(bed, mpi):
+    program = INIT.parents[2] / "system" / "programs" / "deadlines.py"
+    launch = bed.launch_command(program, "finalize", mpi=mpi)
+    output = bed.run(f"MPITRAIN_FINALIZE_TIMEOUT=3 {launch} && cat run/outcome run/ended.1")
+    assert "MPI_Finalize has not returned after 3 s" in output and "\ndone\n" in output

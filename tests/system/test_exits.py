@@ -28,10 +28,10 @@ def run(environ, *arguments):
 
 def exit_code_of_rank_0(environ, leaving, how):
     """Return the rank's own: MPICH's mpiexec may report 9, for the other rank that it killed."""
-    script = '"$@"; code=$?; echo $code >> "$LEAVING.code"; exit $code'
-    ended = mpitrain("launch", "-n", 2, "--", "sh", "-c", script, "sh", sys.executable,
-                     PROGRAMS / "exits.py", how, environ=environ)
-    assert ended.returncode != 0
+    # It can also miss the exit of a shell, but not its death by a signal.
+    script = '"$@"; echo $? >> "$LEAVING.code"; kill -9 $$'
+    mpitrain("launch", "-n", 2, "--", "sh", "-c", script, "sh", sys.executable,
+             PROGRAMS / "exits.py", how, environ=environ)
     return int(leaving.with_suffix(".code").read_text().split()[0])
 
 

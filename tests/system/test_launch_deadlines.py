@@ -8,8 +8,8 @@ from launched import LIMIT, PROGRAMS
 
 from mpitrain import outcome
 
-WAYS = pytest.mark.parametrize("program", [
-    "deadlines.py", ["--", sys.executable, str(PROGRAMS / "deadlines.py")]], ids=["start", "plain"])
+PLAIN = ["--", sys.executable, str(PROGRAMS / "deadlines.py")]
+WAYS = pytest.mark.parametrize("program", ["deadlines.py", PLAIN], ids=["start", "plain"])
 
 
 @WAYS
@@ -31,9 +31,21 @@ def test_a_finished_run_is_done_although_mpi_finalize_hangs(run_launch, tmp_path
         assert run_launch(2, "fail.py", "kill").code != 0  # the next launch is judged by itself
 
 
+def test_a_failed_run_is_not_done_because_mpi_finalize_hangs(run_launch, tmp_path):
+    ended = run_launch(3, PLAIN, "finalize", "raises", variables={"MPITRAIN_FINALIZE_TIMEOUT": "1"})
+    assert ended.code != 0 and outcome.read(tmp_path / "run").verdict != "done", ended
+
+
+def test_one_rank_may_call_mpi_finalize_itself(run_launch):
+    ended = run_launch(3, "deadlines.py", "direct")
+    assert ended.code == 0 and not ended.errors, ended
+
+
 @pytest.mark.long
-def test_a_rank_may_work_on_after_the_shutdown(run_launch):
-    ended = run_launch(2, "deadlines.py", "works", variables={"MPITRAIN_FINALIZE_TIMEOUT": "3"})
+@pytest.mark.parametrize("timeout", ["600", "4"])
+def test_a_rank_may_work_on_after_the_shutdown(run_launch, timeout):
+    ended = run_launch(2, "deadlines.py", "works",
+                       variables={"MPITRAIN_FINALIZE_TIMEOUT": "3", "MPITRAIN_TIMEOUT": timeout})
     assert ended.code == 0 and "[1] finished" in ended.output, ended
 
 

@@ -12,7 +12,7 @@ atexit.register(print, "exit handler")
 if how == "init":
     mpi_runtime.MIN_INIT_SECONDS = 0
     time.sleep(150 * rank)
-mt.init(timeout=2 if how == "init" else None)
+mt.init(timeout=2 if how == "init" else 150)
 if how == "finalize" and rank == 1:
     from mpi4py import MPI
 
@@ -20,4 +20,11 @@ if how == "finalize" and rank == 1:
 if how == "works":
     mt.shutdown()
     time.sleep(6 * rank)
+if "raises" in sys.argv:
+    mt.shutdown()
+    assert rank != 0
+if how == "direct":
+    mt.shutdown()
+    if rank == 0:
+        launch.load_mpi().Finalize()
 print("finished")
