@@ -51,7 +51,7 @@ def main(arguments):
         command(suite, [], Path())  # names an unknown one before the first is run
     seen = {}  # test: its outcomes
     for suites in turns:
-        for suite, outcomes, seconds in turn(suites, options):
+        for suite, outcomes, seconds in turn(suites, options, quiet=bool(plan) and not options):
             if plan == "all":
                 plans.note(suite, counts(outcomes.values()), seconds)
             for test, outcome in outcomes.items():
@@ -61,13 +61,13 @@ def main(arguments):
     return verdict(seen)
 
 
-def turn(suites, options):
+def turn(suites, options, quiet):
     """Run suites beside each other; yield (suite, {test: outcome}, seconds) of each as it ends.
 
-    What the first prints is seen at once, that of the others when they have ended.
+    The output of the first is shown at once unless `quiet`; any other only if its suite fails.
     """
     with tempfile.TemporaryDirectory(prefix="tests-") as folder:
-        running = [Running(suite, options, Path(folder, str(place)), place > 0)
+        running = [Running(suite, options, Path(folder, str(place)), quiet or place > 0)
                    for place, suite in enumerate(suites)]
         try:
             while running:
@@ -92,7 +92,7 @@ class Running:
         self.output = (folder / "output").open("w+") if quiet else None
         self.limit = SECONDS["ranks" if suite.name.isdigit() else suite.name]
         self.began, self.seconds, self.late = time.monotonic(), 0.0, False
-        print(f"--- {suite.title}{' begins; its output follows at its end' * quiet}", flush=True)
+        print(f"--- {suite.title}", flush=True)
         self.process = subprocess.Popen(
             command(suite, options, self.report), cwd=ROOT, stdin=subprocess.DEVNULL,
             stdout=self.output, stderr=self.output and subprocess.STDOUT, start_new_session=True,
@@ -118,11 +118,7 @@ class Running:
             self.process.wait()
 
     def outcomes(self):
-        """Return {test: outcome}; print what was kept back."""
-        if self.output:
-            self.output.seek(0)
-            print(f"--- {self.suite.title}\n{self.output.read()}", end="")
-            self.output.close()
+        """Return {test: outcome}; after a failure, print the output that was kept back."""
         code, found = self.process.returncode, read(self.report)
         if self.suite.name in SCRIPTS:
             found = {f"{self.suite.title}, by its exit code": "failed" if code else "passed"}
@@ -130,6 +126,11 @@ class Running:
         if code not in (0, 1, 5) or not told or (code == 1 and "failed" not in found.values()):
             why = f"more than {self.limit} s" if self.late else f"exit code {code}"
             found[f"the suite {self.suite.title} itself: {why}"] = "failed"
+        if self.output:
+            self.output.seek(0)
+            if "failed" in found.values():
+                print(f"--- {self.suite.title}\n{self.output.read()}", end="")
+            self.output.close()
         return found
 
 
