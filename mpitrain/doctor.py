@@ -15,7 +15,7 @@ import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
 
-from mpitrain import config, installed, launch, mpi_runtime, rdma
+from mpitrain import config, installed, launch, rdma
 from mpitrain.doctor_ranks import installation, pointers
 from mpitrain.doctor_ranks.finding import Finding
 
@@ -287,8 +287,6 @@ def main(argv):
         findings = checks.examine(ranks)
         if launch.identity().rank == 0:
             tell([asdict(rank) for rank in ranks], findings, arguments.json)
-        mpi_runtime.drain_output()
-        launch.load_mpi().COMM_WORLD.Barrier()  # an exit code of 1 ends rank 0, too
         launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
     else:
         alone = gather()

@@ -36,7 +36,7 @@ LAUNCHERS = {
 THREAD_LEVELS = ("single", "funneled", "serialized", "multiple")
 _finalizes = False  # whether ending MPI is ours to do: mpi4py was told not to
 _watches = False    # whether forks are watched
-_deferred = False   # whether `finalize` leaves its work to `finalize_deferred`
+_deferred = False   # whether `finalize_at_exit` leaves its work to `finalize_deferred`
 _due = False        # whether it has
 _exported = None    # the environment in which MASTER_ADDR was left to us
 
@@ -148,7 +148,6 @@ def finalize(exit_code=0):
 
     exit_code: with which the process ends if MPI_Finalize hangs.
     """
-    global _due
     from mpi4py import MPI
 
     def give_up(seconds, any_failed):
@@ -161,22 +160,26 @@ def finalize(exit_code=0):
         mpi_runtime.drain_output()
         os._exit(code)
 
-    if _deferred:
-        _due = True
-    elif _finalizes and MPI.Is_initialized() and not MPI.Is_finalized():
+    if _finalizes and MPI.Is_initialized() and not MPI.Is_finalized():
         mpi_runtime.finalize(MPI, exit_code != 0, give_up)
 
 
+def finalize_at_exit(exit_code):
+    """Call `finalize` from an exit handler, unless that is deferred."""
+    global _due
+    _due = _deferred
+    if not _deferred:
+        finalize(exit_code)
+
+
 def defer_finalize():
-    """Postpone `finalize` until after the program's exit handlers: a hang would skip them."""
+    """Leave MPI_Finalize to the last exit handler: a hang would skip those after it."""
     global _deferred
     _deferred = True
 
 
 def finalize_deferred(exit_code):
-    """Do what `finalize` has postponed, if anything."""
-    global _deferred
-    _deferred = False
+    """Do what `finalize_at_exit` has left, if anything."""
     if _due:
         finalize(exit_code)
 

@@ -24,6 +24,7 @@ from mpitrain.errors import PeerFailed, Timeout
 MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
 DRAIN_SECONDS = 5.0
 Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, monotonic time, action
+aborting = threading.Event()  # set when mpi4py will call MPI_Abort at exit
 _failed = array("i")  # the buffer of `_await_all`: it must outlive an unfinished request
 
 
@@ -93,6 +94,7 @@ def abort_on_uncaught_exception() -> None:
         previous(kind, error, trace)
         if os.getpid() == pid:  # not in a forked child
             drain_output()
+            aborting.set()
             set_abort_status(130 if isinstance(error, KeyboardInterrupt) else 1)
 
     previous, pid = sys.excepthook, os.getpid()

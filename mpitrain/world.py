@@ -285,9 +285,8 @@ def _at_exit():
             shutdown()
         except Error as error:
             failing.fail(error, launch.identity().rank)
-        launch.finalize(int(hasattr(sys, "last_value")))
-    elif not launch.finalizes():  # mpi4py, imported before `init`, would end MPI next
-        from mpi4py.run import set_abort_status
-
-        mpi_runtime.drain_output()
-        set_abort_status(1)  # it calls MPI_Abort instead
+        launch.finalize_at_exit(int(hasattr(sys, "last_value")))
+    elif not (launch.finalizes() or mpi_runtime.aborting.is_set()):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(1)  # mpi4py, imported before `init`, would end MPI next

@@ -15,7 +15,7 @@ import zlib
 import pytest
 from _pytest.runner import runtestprotocol
 
-from mpitrain import launch, start
+from mpitrain import launch, mpi_runtime
 
 AGREE_SECONDS = 8.0
 END_SECONDS = 120.0  # one rank may have to read torch from the disk after the others
@@ -69,7 +69,7 @@ class Ranks:
     def abort(self, text):
         """Print `text` and end every rank."""
         print(text, file=sys.stderr, flush=True)
-        time.sleep(start.FORWARD_SECONDS)
+        mpi_runtime.drain_output()
         self.comm.Abort(1)
         os._exit(1)
 

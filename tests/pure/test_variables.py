@@ -94,9 +94,9 @@ def test_a_default_of_the_page_is_what_counts_where_nothing_is_set(name):
 def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
     calls = []
     mpi4py = types.ModuleType("mpi4py")
-    mpi4py.rc = types.SimpleNamespace()
-    mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False, Init_thread=calls.append,
-                                       THREAD_SINGLE="single", THREAD_MULTIPLE="multiple")
+    mpi4py.rc = types.SimpleNamespace(errors="default")
+    mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False)
+    monkeypatch.setattr(launch.mpi_runtime, "initialize", lambda _, level, *__: calls.append(level))
     monkeypatch.setitem(sys.modules, "mpi4py", mpi4py)
     monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     monkeypatch.setattr(launch, "_finalizes", False)
