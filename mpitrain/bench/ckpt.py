@@ -169,7 +169,8 @@ class Own:
 
     def sharded(self):
         """Save into a file of each rank."""
-        self.shards.save(self.step, model=self.model)
+        self.turn += 1  # a new step, as in `save`: a replacement may have to be read back
+        self.shards.save(self.turn, model=self.model)
 
     def copy(self):
         """Copy this rank's share."""
