@@ -37,6 +37,8 @@ _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 # and where they have compared something: named last is the one that differs from most; see
 # `replicas.compare` and `executors.watch.blame`
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
+# a rank can see that a process of its node is dying before the launcher does
+_GONE = re.compile(r"\brank (\d+)'s process is gone")
 _HINTS = {
     signal.SIGKILL: "; if nobody sent that, the node ran out of memory",
     signal.SIGBUS: "; if nobody sent that, /dev/shm or another file system is full",
@@ -134,6 +136,9 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None):
     explained = set(failures) | set(ended)
     silent = {rank: death for rank, death in deaths.items() if rank not in explained}
     first = min(failures.values(), key=lambda failure: failure.time, default=None)
+    gone = first and first.kind == "PeerFailed" and _GONE.search(first.message)
+    if gone and int(gone[1]) in silent:
+        first, silent = None, {int(gone[1]): silent[int(gone[1])]}
     if first and not any(death.time < first.time for death in silent.values()):
         rank, message = owner(first.rank, first.message)
         host = first.host if rank == first.rank else _host(rank, processes)

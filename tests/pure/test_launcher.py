@@ -342,3 +342,10 @@ def test_exporting_into_one_environment_says_nothing_of_another():
     ours = dict(srun)
     launch.export(launch.Identity(0, 2, 0, 2, "srun"), ours)
     assert launch.by_mpi(ours) and not launch.by_mpi({**srun, "MASTER_ADDR": "head"})
+
+
+def test_a_killed_rank_is_the_cause_even_if_a_peer_reports_it_first():
+    report = Failure(0, "n1", 10.0, "PeerFailed", "x: rank 1's process is gone", "", 1)
+    deaths = {2: Death(10.1, 9), 1: Death(10.2, 9)}
+    first = cause.first_cause({0: report}, deaths, set(), {}, None)
+    assert (first.rank, first.code) == (1, 137)
