@@ -49,7 +49,7 @@ def write_one_file(comm: Comm, path: Path) -> str:
         os.pread(descriptor, RECORD, offset)
 
     return _run(comm, create, cache_page, lambda: os.pwrite(descriptor, _record(comm.rank), offset),
-                lambda: os.fsync(descriptor), lambda: os.close(descriptor),
+                lambda: descriptor < 0 or os.fsync(descriptor), lambda: os.close(descriptor),
                 lambda: _check(path, offset, comm.rank))
 
 
