@@ -48,9 +48,13 @@ def write_one_file(comm: Comm, path: Path) -> str:
         descriptor = os.open(path, os.O_RDWR)
         os.pread(descriptor, RECORD, offset)
 
+    def flush() -> None:
+        if descriptor >= 0:
+            with open(descriptor, "rb") as file:
+                os.fsync(file)
+
     return _run(comm, create, cache_page, lambda: os.pwrite(descriptor, _record(comm.rank), offset),
-                lambda: descriptor < 0 or os.fsync(descriptor), lambda: os.close(descriptor),
-                lambda: _check(path, offset, comm.rank))
+                flush, lambda: _check(path, offset, comm.rank))
 
 
 def _run(comm: Comm, *phases: Callable[[], object]) -> str:
