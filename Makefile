@@ -108,6 +108,7 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 		cloudpickle filelock fsspec jinja2 matplotlib networkx sympy typing_extensions
 	@set -- $(TORCH_ARGS); echo "installing torch, the largest: minutes $${1:+($$*)}"; \
 		$(PIP) install -c constraints.txt "$$@" torch
+	@$(PIP) install -c constraints.txt lightning rich torchdata  # after torch, which they would fetch
 	@touch $@
 
 $(INSTALLED): $(VENV)/.packages setup.cfg setup.py pyproject.toml $(wildcard native/*.[ch] native/*.cu native/*.py)

@@ -42,8 +42,8 @@ def asked(folder, *variables, **environ):
                            f"VENV={folder}", "PIP=echo pip", f"PATIENCE={PATIENCE}", *variables],
                           cwd=ROOT, env={**clean, **environ}, capture_output=True, text=True,
                           timeout=PATIENCE, check=True)
-    last = done.stdout.splitlines()[-1]
-    assert last.startswith("pip install -c constraints.txt") and last.endswith("torch")
+    last, = (line for line in done.stdout.splitlines() if line.endswith(" torch"))
+    assert last.startswith("pip install -c constraints.txt")
     return last.split()[4:-1]
 
 
