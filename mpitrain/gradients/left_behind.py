@@ -17,7 +17,6 @@ from weakref import ref
 
 import torch
 
-from mpitrain.compiler import when_awake
 from mpitrain.private import compiler_of_frames, leave_alone, uncompiled
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks")
@@ -54,6 +53,7 @@ class _Hook:
     """Calls `function`, or `beside`, see `before`."""
 
     def __init__(self, function, beside=None):
+        leave_alone(torch._dynamo, _Hook.__call__.__code__)
         self._function = function
         self.beside = beside
 
@@ -61,9 +61,6 @@ class _Hook:
         if torch.compiler.is_compiling() or compiler_of_frames() in (None, False):
             return self._function(*args)
         return _uncompiled(self.beside or self._function, args)
-
-
-when_awake(lambda dynamo: leave_alone(dynamo, _Hook.__call__.__code__))
 
 
 @uncompiled
