@@ -77,7 +77,7 @@ def timeout_or(default, variables=os.environ):
 
 def backend_wanted(variables=os.environ):
     """Say whether torch.distributed is to be offered our backend: MPITRAIN_BACKEND. Local."""
-    return check_choice("MPITRAIN_BACKEND", variables.get("MPITRAIN_BACKEND", "1"),
+    return check_choice("MPITRAIN_BACKEND", variables.get("MPITRAIN_BACKEND") or "1",
                         ("0", "1")) == "1"
 
 

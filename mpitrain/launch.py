@@ -4,6 +4,7 @@ The launcher's variables are read here, but for MPITRAIN_* options (`config`) an
 Starting ranks is not done here: see `launcher`; what runs first inside a rank: see `start`.
 """
 
+import multiprocessing
 import os
 import re
 import sys
@@ -39,6 +40,8 @@ _watches = False    # whether forks are watched
 _deferred = False   # whether `finalize_at_exit` leaves its work to `finalize_deferred`
 _due = False        # whether it has
 _exported = None    # the environment in which MASTER_ADDR was left to us
+_address = None     # the MASTER_ADDR that we have set there
+_rank_pid = None    # the process that has called `export` for itself
 
 
 @dataclass(frozen=True)
@@ -215,13 +218,16 @@ def export(me, environ=os.environ):
     Where unset, set MASTER_* too, and OMP_NUM_THREADS to this rank's part of the cores: as many
     threads as cores in every rank are slower than one.
     """
-    global _exported
+    global _address, _exported, _rank_pid
+    if environ is os.environ:
+        _rank_pid = os.getpid()
     environ["RANK"], environ["WORLD_SIZE"] = str(me.rank), str(me.size)
     environ["LOCAL_RANK"], environ["LOCAL_WORLD_SIZE"] = str(me.local_rank), str(me.local_size)
     _exported = None if "MASTER_ADDR" in environ else environ
     first = first_node(environ) if me.size > me.local_size else "127.0.0.1"
     if first:  # else torch misses it, which is better than that each node waits for itself
         environ.setdefault("MASTER_ADDR", first)
+    _address = environ.get("MASTER_ADDR")
     job = environ.get("SLURM_JOB_ID") or environ.get("PBS_JOBID") or environ.get("LSB_JOBID") or ""
     if me.size == me.local_size:  # several may run here at once, and other nodes need not know
         job = launch_name(environ) or job
@@ -243,8 +249,31 @@ def first_node(variables=os.environ):
 
 def meet_at(host, environ=os.environ):
     """Set MASTER_ADDR to rank 0's `host`, as MPI knows it, where `export` had to guess. Local."""
-    if _exported is environ:
-        environ["MASTER_ADDR"] = host
+    global _address
+    if address_is_ours(environ):
+        _address = environ["MASTER_ADDR"] = host
+
+
+def address_is_ours(variables=os.environ):
+    """Say whether MASTER_ADDR was left to `export`, and the program has not changed it. Local."""
+    return _exported is variables and variables.get("MASTER_ADDR") == _address
+
+
+def torch_variables(variables=os.environ):
+    """Return those of the four variables of torch's env:// rendezvous that are set. Local."""
+    return {name: variables[name] for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+            if variables.get(name)}
+
+
+def started_by_mpitrain():
+    """Say whether `mpitrain.start` runs this very process, not one of its ancestors. Local."""
+    return _rank_pid == os.getpid()
+
+
+def is_child():
+    """Say whether multiprocessing started this process: its launcher variables are inherited."""
+    return multiprocessing.parent_process() is not None or getattr(
+        multiprocessing.current_process(), "_inheriting", False)  # while it imports __main__
 
 
 def watch_forks():
@@ -330,7 +359,7 @@ def by_mpi(variables=os.environ):
     srun starts other things, too: there a MASTER_ADDR says that the program meets without MPI,
     unless it was ours to set. So does torchrun, whoever has started that.
     """
-    if "TORCHELASTIC_RUN_ID" in variables:
+    if "TORCHELASTIC_RUN_ID" in variables or is_child():
         return False
     started = identity(variables).source
     return "MPITRAIN_LAUNCH" in variables or started not in ("none", "srun") or (
