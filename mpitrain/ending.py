@@ -41,6 +41,26 @@ OF_SIGNAL = {signal.SIGINT: "asked", signal.SIGTERM: "terminated",
              signal.SIGUSR1: "warned", signal.SIGUSR2: "warned"}
 
 
+class Polling:
+    """Whether this process reads the request to stop. If not, the launcher sends it signals."""
+
+    def __init__(self):
+        self.possible = False  # it has a DistributedOptimizer, and may ask only once an epoch
+        self.active = False    # it has read `stop_requested`, or made an Ending
+        self._heeded = False
+
+    def read(self, stop):
+        """Note that the program reads the flag `stop`, and return it."""
+        self.active = True
+        if stop and not self._heeded and launch.launched():
+            self._heeded = True
+            outcome.note(launch.launched(), outcome.HEEDED, "polled")
+        return stop
+
+
+polling = Polling()
+
+
 def margin(slowest_save, step_seconds, least=LEAST_MARGIN):
     """Return the seconds before the time limit at which a run stops. Pure.
 
@@ -94,6 +114,7 @@ class Ending:
         if comm.rank == 0 and self._run_dir:
             _, self._slowest = outcome.read_saved(self._run_dir)
             outcome.write_saved(self._run_dir, first, self._slowest)
+        polling.active = True
         self._catch()
 
     def look(self):

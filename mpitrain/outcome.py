@@ -2,7 +2,10 @@
 
     outcome   first line the verdict, second line why, in words; see VERDICTS
     saved     the newest step that is saved, and the seconds that saving took
-    starts    a line for each start: the step that was saved then, and whether it was loaded
+    starts    a line for each start: the step that was saved then, and whether it was loaded, or
+              `requeued` on request with nothing known of its progress
+    heeded    a rank has read the request to stop as true, or was sent its signal
+    exit-code   75 or 76, if the program exited with that
     finalize-timeout   empty: all ranks have finished, and one has given up MPI_Finalize
 
     verdict   exit code   a batch script then
@@ -27,6 +30,7 @@ CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 FINALIZE_TIMEOUT = "finalize-timeout"
+HEEDED, EXIT_CODE = "heeded", "exit-code"
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
 
@@ -74,7 +78,7 @@ def asked(run_dir):
 
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    for name in (OUTCOME, FINALIZE_TIMEOUT):
+    for name in (OUTCOME, FINALIZE_TIMEOUT, HEEDED, EXIT_CODE):
         try:
             os.unlink(os.path.join(run_dir, name))
         except OSError:
@@ -84,6 +88,17 @@ def clear(run_dir):
 def note_finalize_timeout(run_dir):
     """Note that the ranks have finished, whatever mpiexec makes of a missing MPI_Finalize."""
     _write(run_dir, FINALIZE_TIMEOUT, "")
+
+
+def note(run_dir, name, text):
+    """Write the file HEEDED or EXIT_CODE, unless another rank has."""
+    if not _read(run_dir, name):
+        _write(run_dir, name, f"{text}\n")
+
+
+def noted(run_dir, name):
+    """Return the text of one of these files, '' if it is missing."""
+    return _read(run_dir, name).strip()
 
 
 def write_saved(run_dir, step, seconds=0.0):
