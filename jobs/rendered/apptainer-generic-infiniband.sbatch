@@ -28,7 +28,8 @@ export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
 export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
 ulimit -c 0
 mkdir -p "$run_dir"
-export MPITRAIN_RUN_DIR=$PWD/$run_dir
+run_dir=$(realpath "$run_dir")
+export MPITRAIN_RUN_DIR=$run_dir
 
 rm -f "$run_dir/stop"
 # Signals reach this shell only: the file asks all ranks to save after the same step.
@@ -40,7 +41,7 @@ preempted() { [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]; }
 trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TERM
 
 rm -f "$run_dir/outcome"
-srun --mpi="$pmi" --kill-on-bad-exit=1 --label apptainer exec --bind "$PWD" "$image" \
+srun --mpi="$pmi" --kill-on-bad-exit=1 --label apptainer exec --bind "$PWD,$run_dir" "$image" \
     python3 -m mpitrain.start "${program[@]}" &
 launched=$!
 while kill -0 "$launched" 2> /dev/null; do

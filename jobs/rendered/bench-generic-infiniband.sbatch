@@ -33,4 +33,4 @@ for collective in "${collectives[@]}"; do
         --peers library | tee "$run_dir/$collective.txt"
 done
 "${launch[@]}" -m mpitrain.tuning --sizes "$tuned" --output "$run_dir/table.json"
-echo "to use the table: export MPITRAIN_TABLE=$PWD/$run_dir/table.json"
+echo "to use the table: export MPITRAIN_TABLE=$(realpath "$run_dir")/table.json"

@@ -1,7 +1,10 @@
 """The command `mpitrain submit`: render a batch script and submit it, or only show it."""
 
 import argparse
+import io
+import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -32,7 +35,12 @@ def main(argv):
     site = plan.made(plan.Site, read(site_file(folder, options.site)), f"site {options.site!r}")
     site = replace(site, scheduler=site.scheduler.strip().lower())
     config.check_choice(f"site {options.site!r}: scheduler", site.scheduler, plan.TEMPLATES)
-    run = plan.made(plan.Run, read(options.config), options.config)
+    table = read(options.config)
+    run = plan.made(plan.Run, table, options.config)
+    if options.nodes is None:
+        options.nodes = run.nodes
+    if options.time is None:
+        options.time = plan.slurm_time(run.time or "60")
     if options.kind != "apptainer":  # an image has its own
         run = here(run)
     if options.chain > 1 and site.scheduler != "slurm":
@@ -43,10 +51,15 @@ def main(argv):
                     plan.TEMPLATES[site.scheduler][1])
     template, values = plan.values(run, site, options.site, options.nodes, options.time, kind,
                                    str(script), options.array)
-    if plan.misread(options.time):
-        print(f"mpitrain submit: {plan.misread(options.time)}", file=sys.stderr)
     text = render.render(folder, template, values, options.explain)
+    if values["own_run_dir"] not in text:
+        raise UsageError(f"run_dir={run.run_dir!r}: {folder / template} does not use it; copy the "
+                         "templates from mpitrain again")
+    for warning in _warnings(run, options, text, "expand" in table):
+        print(f"mpitrain submit: {warning}", file=sys.stderr)
     if options.print or options.explain:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8")  # as the script's file, in any locale
         sys.stdout.write(text)
         return 0
     command = [*SUBMIT.get(site.scheduler, ("bash",))]
@@ -62,6 +75,27 @@ def main(argv):
         raise UsageError(f"{str(script)!r}: {error.strerror}; submit again where that can be "
                          "written") from None
     return submit(command, script, site.scheduler, options.chain)
+
+
+def _warnings(run, options, text, chose_expand):
+    """Yield what is allowed in the script `text`, but probably not meant."""
+    if plan.misread(options.time):
+        yield plan.misread(options.time)
+    literal = [word for word in map(str, [run.python, *run.program, *run.env.values()])
+               if re.search(plan.VARIABLE, word)]
+    if literal and not chose_expand:
+        yield (f"$ and ~ stay literal in {', '.join(map(repr, literal))}; set expand = true in "
+               f"{options.config} to expand them in the job, or expand = false to keep them")
+    hours, minutes, seconds = map(int, plan.clock(options.time).split(":"))
+    limit = 3600 * hours + 60 * minutes + seconds
+    if run.warn_seconds >= limit and re.search(r"(?m)^#(SBATCH --signal|BSUB .*-wt)", text):
+        yield (f"warn_seconds={run.warn_seconds} in a job of {limit} s: it is asked to stop as "
+               "soon as it starts; lower warn_seconds or raise --time")
+    script = str(run.program[0]) if run.program else "-"
+    expanded = plan.quote(script, run.expand) != shlex.quote(script)  # known only in the job
+    if not (script.startswith("-") or expanded or options.kind == "apptainer"
+            or os.path.exists(script)):
+        yield f"{script!r}: no such script, seen from {os.getcwd()!r}; the job fails without it"
 
 
 def unused(stem, ending):
@@ -103,9 +137,9 @@ def _options(argv):
     add = parser.add_argument
     add("config", metavar="CONFIG", help="what to run, a TOML file: see jobs/train_text.toml")
     add("--site", required=True, help="the name of a profile in jobs/sites/, or a TOML file")
-    add("--nodes", type=int, default=1)
-    add("--time", default="60", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
-        "(%(default)s)")
+    add("--nodes", type=int, help="default: CONFIG's nodes, or 1")
+    add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
+        "(default: CONFIG's time, or 60)")
     add("--chain", type=int, default=1, metavar="K", help="K jobs, each goes on after the one "
         "before: for sites that allow no requeue")
     add("--array", default="", metavar="TASKS", help="as many runs as tasks, 0-9 or 1,3,5, or "
@@ -146,7 +180,8 @@ def site_file(folder, name):
         return name
     known = sorted(path.stem for path in (folder / "sites").glob("*.toml"))
     if name not in known and name.lower() in CLOSED:
-        raise UsageError(f"--site={name!r}: this system is closed; for another with its scheduler "
-                         f"take {CLOSED[name.lower()]!r}")
+        print(f"mpitrain submit: --site={name!r} is deprecated: this system is closed; for another "
+              f"with its scheduler take {CLOSED[name.lower()]!r}", file=sys.stderr)
+        return installed.find(f"jobs/sites/deprecated/{name.lower()}.toml")
     config.check_choice("--site", name, known)
     return folder / "sites" / f"{name}.toml"

@@ -25,6 +25,8 @@ KINDS = {
 }
 # what a word of the program may hold: the shell's word for it
 PLACES = {"{run_dir}": '"$run_dir"', "{task}": '"$SLURM_ARRAY_TASK_ID"'}
+VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~(?=/|$)"
+ACCOUNT = {"slurm": ("--account", "-A"), "pbs": ("-A",), "lsf": ("-P",), "local": ()}
 # how a value of a type is written in TOML
 WRITTEN = {str: 'text in quotes, as "a"', int: "a whole number without quotes, as 4",
            bool: "true or false, without quotes", list: 'a list, as ["a", "b"]',
@@ -65,6 +67,14 @@ class Run:
     warn_seconds: int = 180  # before the limit
     spares: int = 0          # nodes beyond those that train
     preflight: bool = True
+    run_dir: str = ""        # '': below runs/; $NAME and ~ are expanded, {task} too
+    expand: bool = False     # whether $NAME and ~ are expanded in program, env and python
+    nodes: int = 1           # unless --nodes is given
+    time: str = ""           # as Slurm reads it; unless --time is given
+
+
+class Quoted(str):
+    """A word that is already quoted for the shell."""
 
 
 def made(kind, table, where):
@@ -94,8 +104,14 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         raise UsageError(f"name={run.name!r}: it becomes part of paths; give letters and digits")
     if array and (site.scheduler != "slurm" or kind != "train"):
         raise UsageError(f"--array={array}: only of training jobs under Slurm")
-    if not array and any("{task}" in str(word) for word in run.program):
+    if not array and any("{task}" in str(word) for word in [*run.program, run.run_dir]):
         raise UsageError("the program's {task} is a task of an array: give --array, as 0-9")
+    if "{run_dir}" in run.run_dir:
+        raise UsageError(f"run_dir={run.run_dir!r} refers to itself; give a path")
+    if array and run.run_dir and "{task}" not in run.run_dir:
+        raise UsageError(f"run_dir={run.run_dir!r}: the tasks of an array would overwrite each "
+                         "other; put {task} in it")
+    env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
     per_node = run.ranks_per_node or site.ranks_per_node
     spares = run.spares if kind == "train" and site.scheduler == "slurm" else 0
     found = {
@@ -104,14 +120,23 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "scheduler": site.scheduler, "nodes": nodes, "spares": spares,
         "ranks_per_node": per_node, "cpus_per_rank": run.cpus_per_rank or site.cpus_per_rank,
         "time": clock(time), "time_hhmm": clock(time).rpartition(":")[0],
-        "directives": [*site.directives, *_queue(site, run, nodes), *run.directives],
+        "directives": [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives],
         "setup": [*site.setup, *run.setup],
-        "env": {**site.env, **run.env}, "python": shlex.quote(run.python),
-        "program": words(run.program), "preflight": run.preflight,
+        "env": {**site.env, **env}, "python": quote(run.python, run.expand),
+        "own_run_dir": run.run_dir and quote(run.run_dir, True),
+        "program": words(run.program, run.expand), "preflight": run.preflight,
         "most_restarts": run.most_restarts, "warn_seconds": run.warn_seconds,
     }
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"])
     return KINDS[kind] or TEMPLATES[site.scheduler][0], found
+
+
+def _site_directives(site, run):
+    """Return the site's directives, without its account if the user names one."""
+    options = ACCOUNT[site.scheduler]
+    named = any(word.startswith(options) for line in run.directives for word in str(line).split())
+    return [line for line in site.directives
+            if not (named and str(line).startswith(options) and " -" not in line)]
 
 
 def _queue(site, run, nodes):
@@ -139,11 +164,28 @@ def _launch_line(site, kind, per_node, cpus):
     return line + f' \\\n    {keep}--run-dir "$run_dir" "${{program[@]}}"'
 
 
-def words(program):
+def words(program, expand=False):
     """Return the words as bash reads them inside (...); {run_dir} and {task} become variables."""
-    return " ".join("".join(PLACES.get(part) or shlex.quote(part) for part in parts if part) or "''"
-                    for parts in (re.split(r"(\{run_dir\}|\{task\})", str(word))
-                                  for word in program))
+    return " ".join(quote(word, expand) for word in program)
+
+
+def quote(word, expand):
+    """Return one word for bash. expand: $NAME, ${NAME} and ~ are variables; nothing else is."""
+    pattern = "|".join([*map(re.escape, PLACES), *[VARIABLE] * expand])
+    parts = re.split(f"({pattern})", str(word))
+    parts[::2] = [text and shlex.quote(text) for text in parts[::2]]
+    parts[1::2] = [{**PLACES, "~": '"$HOME"'}.get(name, f'"{name}"') for name in parts[1::2]]
+    return Quoted("".join(parts) or "''")
+
+
+def slurm_time(text):
+    """Return the key `time` as HH:MM:SS. As in Slurm, '30:00' is minutes and seconds."""
+    match = re.fullmatch(r"(\d+):(\d\d)", text)
+    try:
+        return clock(f"{int(match[1]) // 60}:{int(match[1]) % 60:02}:{match[2]}" if match else text)
+    except UsageError:
+        raise UsageError(f"time={text!r}: give a minute or more, as MM, MM:SS, HH:MM:SS or "
+                         "D-HH:MM:SS") from None
 
 
 def clock(text):

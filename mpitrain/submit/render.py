@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mpitrain import textfile
 from mpitrain.errors import UsageError
+from mpitrain.submit.plan import Quoted
 
 REMEDY = "pip install 'mpitrain[cli]'"
 
@@ -23,7 +24,8 @@ def render(folder, template, values, explain=False):
         loader=jinja2.FunctionLoader(lambda name: _source(Path(folder, name))),
         trim_blocks=True, lstrip_blocks=True, undefined=jinja2.StrictUndefined,
         keep_trailing_newline=True, autoescape=False)
-    environment.filters["q"] = lambda text: shlex.quote(str(text))
+    environment.filters["q"] = lambda text: (
+        text if isinstance(text, Quoted) else shlex.quote(str(text)))
     try:
         return reasons(environment.get_template(template).render(values), explain)
     except jinja2.TemplateNotFound as error:

@@ -158,7 +158,6 @@ def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
     (["--site", "lumi", "--nodes", "0"], "--nodes=0"),
     (["--site", "polaris", "--kind", "bench"], "only under Slurm"),
     (["--site", "lumi", "--kind", "trian"], "did you mean 'train'"),
-    (["--site", "Summit"], "--site='Summit': this system is closed"),
     (["--site", "lumi", "--chain", "0"], "--chain=0"),
     (["--site", "lumi", "--array", "1..3"], "--array='1..3': give tasks, as 0-9"),
     (["--site", "polaris", "--array", "1-3"], "only of training jobs under Slurm")])
@@ -252,3 +251,46 @@ def test_without_the_scheduler_the_remedy_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UsageError, match="'qsub': no such command"):
         main([*ASK[1:], "--site", "polaris", "--jobs", str(JOBS)])
+
+
+def printed(capsys, keys, *options, site="lumi"):
+    Path("run.toml").write_text(f'name = "a"\n{keys}')
+    assert main(["run.toml", "--site", site, "--print", *options]) == 0
+    return capsys.readouterr()
+
+
+@pytest.mark.parametrize("site", ["lumi", "polaris", "generic-lsf", "local"])
+@pytest.mark.parametrize("expand, expected", [
+    ("expand = true", ["/s s/hf", "/s s/out", "--in=/h/data"]),
+    ("", ["${S}/hf", "$S/out", "--in=~/data"])])
+def test_bash_expands_variables_on_request_and_nothing_else(capsys, project, site, expand,
+                                                            expected):
+    out, err = printed(capsys, expand + """
+        program = ["$S/out", "--in=~/data", "a~ $(echo b) `echo c` * it's"]
+        run_dir = "$S/my run"
+        env = {HF = "${S}/hf"}""", site=site)
+    lines = re.findall(r"(?m)^(?:run_dir|program|export HF)=.*\n", out)
+    script = "".join(lines) + 'printf "%s\\n" "$run_dir" "$HF" "${program[@]}"'
+    words = subprocess.check_output(["bash", "-c", script], env={"S": "/s s", "HOME": "/h"},
+                                    stdin=subprocess.DEVNULL, text=True).splitlines()
+    assert words == ["/s s/my run", *expected, "a~ $(echo b) `echo c` * it's"]
+    assert ("stay literal" in err) == (not expand)
+
+
+def test_nodes_time_and_account_come_from_the_configuration(capsys, project):
+    keys = 'program = ["gone.py"]\nnodes = 3\ntime = "90:30"\ndirectives = ["-A lab"]'
+    out, err = printed(capsys, keys)
+    assert "--nodes=3\n" in out and "--time=01:30:30\n" in out and "YOURS" not in out
+    assert "'gone.py': no such script" in err and "warn_seconds" not in err
+    out, err = printed(capsys, keys, "--nodes", "2", "--time", "2")
+    assert "--nodes=2\n" in out and "warn_seconds=180 in a job of 120 s" in err
+
+
+def test_the_tasks_of_an_array_cannot_share_a_run_directory(capsys, project):
+    with pytest.raises(UsageError, match="would overwrite each other"):
+        printed(capsys, 'program = ["a.py"]\nrun_dir = "out"', "--array", "0-2")
+
+
+def test_summit_is_deprecated_and_still_rendered(capsys, project):
+    out, err = printed(capsys, 'program = ["a.py"]', site="summit")
+    assert '--by "jsrun -n $ranks -a 1 -c 7 -b packed:7"' in out and "deprecated" in err
