@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from queue import SimpleQueue
 from types import ModuleType, TracebackType
+from typing import Any
 
 from mpitrain import config, failing, rdma
 from mpitrain.errors import PeerFailed, Timeout
@@ -44,9 +45,24 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
           _after(seconds, lambda: failing.fail(Timeout(explain(seconds)), rank))):
         _call(MPI, "MPI_Init_thread", None, None, getattr(MPI, f"THREAD_{level.upper()}"),
               ctypes.byref(ctypes.c_int()))
-    # MPI deletes this attribute first in MPI_Finalize, also where the program calls that itself.
-    key = MPI.Comm.Create_keyval(delete_fn=lambda *_: _await_all(MPI, False))
-    MPI.COMM_SELF.Set_attr(key, None)
+    before_finalize(MPI, lambda: _await_all(MPI, False))
+
+
+@cache
+def before_finalize(MPI: ModuleType, function: Callable[[], object]) -> None:
+    """Have MPI_Finalize begin with `function`, whoever calls it. The last registered runs first."""
+    def delete(*_: object) -> None:
+        function()
+
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=delete), None)
+
+
+def create_group(parent: Any, ranks: list[int]) -> Any:
+    """Return a communicator of these ranks of `parent`; end the process if one does not call it."""
+    seconds, rank = config.environment().timeout, parent.rank
+    late = Timeout(f"not all of the ranks {ranks} have called init with this list in {seconds:g} s")
+    with _after(seconds, lambda: failing.fail(late, rank)):
+        return parent.Create_group(parent.Get_group().Incl(ranks))
 
 
 def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, bool], None]) -> None:

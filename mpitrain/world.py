@@ -15,6 +15,7 @@ from mpitrain.executors.watch import clocks, neighbours
 
 _world = None  # the Communicator of this process, once initialised
 _sound = True  # whether all that were shut down were in order: then MPI can be ended
+_in_use = False  # from `connect` to `shutdown`: other ranks may be waiting for this one
 _warned_of_tcp = False
 
 
@@ -28,13 +29,15 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     for what every rank does and when, for `mpitrain trace` (default MPITRAIN_TRACE, else none).
 
     If the program has imported torch, this rank's GPU becomes torch's current one: `comm.device`.
-    A second call returns the same Communicator.
+    A second call returns the same Communicator; for other ranks, call `shutdown` first.
 
     Raises UsageError for a bad argument or for ranks that do not see each other, Timeout if some
     have not come in time. If MPI_Init itself exceeds the timeout (at least 20 s), the process ends.
     """
-    global _sound, _world
+    global _world
     if _world is not None:
+        if comm is not None:
+            _check_same_ranks(comm)
         return _world
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         failing.refuse_worker()
@@ -43,17 +46,8 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     if not timeout > 0:
         raise UsageError(f"timeout={timeout!r}: give a number of seconds above 0")
     _take_device()
-    MPI = launch.load_mpi(timeout=timeout)
-    launch.check_world(MPI)
-    parent = MPI.COMM_WORLD if comm is None else comm
-    if parent.Is_inter():
-        raise UsageError("comm is an intercommunicator; merge it first: comm.Merge()")
-    try:
-        roll_call.await_all(MPI, parent, timeout)  # the duplication that follows has no deadline
-    except Timeout:
-        _sound = False  # MPI's own end would wait for the others without one
-        atexit.register(_at_exit)
-        raise
+    parent = connect(comm, timeout)
+    MPI = launch.load_mpi()
     from mpitrain.communicator import Communicator
 
     mine = parent.Dup()
@@ -69,15 +63,89 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     _trace(_world, environment.trace if trace is None else trace)
     _watch(MPI, _world, environment)
     if "torch" in sys.modules:
-        from mpitrain.compiler import leave_asleep
-
-        leave_asleep()
         _world.device  # noqa: B018, chosen now if it was not before
-    atexit.register(_at_exit)
-    os.register_at_fork(after_in_child=lambda: atexit.unregister(_at_exit))
+    _register_exit()
+    mpi_runtime.before_finalize(MPI, _before_finalize)
     _cut(_world)
     _check_transport(_world)
     return _world
+
+
+def connect(comm=None, timeout=None):
+    """Start MPI and return `comm`, default COMM_WORLD, once all its ranks are here. Collective."""
+    global _in_use, _sound
+    MPI = launch.load_mpi(timeout=timeout)
+    if MPI.Is_finalized():
+        raise UsageError("MPI.Finalize() has been called, and MPI cannot start again; call it last")
+    launch.check_world(MPI)
+    parent = MPI.COMM_WORLD if comm is None else comm
+    _check_comm(MPI, parent)
+    _in_use = True
+    if _world is None:
+        _register_exit()
+    try:  # the collectives that follow have no deadline
+        roll_call.await_all(MPI, parent, timeout or config.environment().timeout)
+    except Timeout:
+        _sound = False  # MPI's own end would wait for the others without one
+        raise
+    return parent
+
+
+def init_ranks(ranks):
+    """Call `init` on these ranks of COMM_WORLD. Collective over them only."""
+    if _world is None:
+        _take_device()
+    everyone = launch.load_mpi().COMM_WORLD
+    rank, size = everyone.rank, everyone.size
+    if rank not in ranks or len(set(ranks) & set(range(size))) < len(ranks):
+        raise UsageError(f"comm={ranks!r}: give different ranks from 0 to {size - 1}, with this "
+                         f"rank, {rank}, among them")
+    comm = mpi_runtime.create_group(everyone, ranks)
+    try:
+        return init(comm)
+    finally:
+        comm.Free()
+
+
+def _check_comm(MPI, comm):
+    if not isinstance(comm, MPI.Comm) or comm == MPI.COMM_NULL:
+        raise UsageError(f"comm={comm!r}: give an mpi4py communicator that contains this rank")
+    if comm.Is_inter():
+        raise UsageError("comm is an intercommunicator; merge it first: comm.Merge()")
+
+
+def _check_same_ranks(comm):
+    if comm is _world:
+        return
+    MPI = launch.load_mpi()
+    _check_comm(MPI, comm)
+    if MPI.Comm.Compare(comm, _world.mpi) not in (MPI.IDENT, MPI.CONGRUENT):
+        raise UsageError(f"comm makes this process rank {comm.rank} of {comm.size}, but mpitrain "
+                         f"is already initialized on another group, as rank {_world.rank} of "
+                         f"{_world.size}; call shutdown() first, or use Communicator.split()")
+
+
+def _register_exit():
+    """Let `_at_exit` run once, before the exit handlers that are registered so far."""
+    atexit.unregister(_at_exit)
+    atexit.register(_at_exit)
+    os.register_at_fork(after_in_child=lambda: atexit.unregister(_at_exit))
+
+
+def _before_finalize():
+    """Shut down while MPI still works, if the program calls MPI.Finalize() itself."""
+    if _world is None:
+        return
+    # In `finally: MPI.Finalize()`, the program's exception is why the ranks do not meet.
+    cause, failure = sys.exc_info()[1], _world._engine.broken
+    if isinstance(cause, Exception):  # another rank may end the job before it is raised
+        mpi_runtime.warn(launch.identity().rank, f"MPI.Finalize() while handling {cause!r}")
+    try:
+        shutdown()
+    except Error as error:
+        failure = error
+    if failure is not None:
+        failing.fail(cause if isinstance(cause, Exception) else failure, launch.identity().rank)
 
 
 def _environment():
@@ -115,10 +183,10 @@ def current():
 
 def shutdown():
     """Wait for what is pending, then free the Communicator. Collective; MPI itself stays up."""
-    global _sound, _world
+    global _in_use, _sound, _world
     if _world is None:
         return
-    world, _world = _world, None
+    world, _world, _in_use = _world, None, False
     sound, _sound = _sound, False  # until the end is reached
     engine = world._engine
     if engine.broken is None:
@@ -274,9 +342,10 @@ def _at_exit():
 
     Then the process leaves as it is, and mpiexec ends the other ranks.
     """
-    well = _sound
-    if _world is not None:  # last_value: the exception that ends the program, if one does
-        well = well and _world._engine.broken is None and not hasattr(sys, "last_value")
+    # last_value: the exception that ends the program, if one does
+    well = _sound and not (_in_use and hasattr(sys, "last_value"))
+    if _world is not None:
+        well = well and _world._engine.broken is None
         if not well:
             for lane in _world._engine.lanes:
                 lane.give_up()
