@@ -2,13 +2,13 @@
 
 tests/pure/test_torch_names.py says which of them a torch lacks. Those of objects are looked up
 where they are used, since a call in between would take time: `ATTRIBUTES` lists them. Importing
-this loads nothing of torch that `import torch` does not.
+this loads nothing of torch that `import torch` does not. Registering the backend must not depend
+on these names: what it needs is in `backend/c10d`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import sys
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType
@@ -80,7 +80,6 @@ def top_dispatch_mode() -> Any:
 compiler_of_frames = torch._C._dynamo.eval_frame.get_eval_frame_callback
 
 
-COMPILER = "torch._dynamo"                          # see `mpitrain.compiler`
 uncompiled = torch._disable_dynamo                  # torch.compiler.disable, which loads nothing
 
 
@@ -95,8 +94,9 @@ def leave_alone(dynamo: Any, code: CodeType) -> None:
         dynamo.config.skip_tensor_guards_with_matching_dict_tags = False
 
 
-def leave_all_alone(dynamo: Any, *classes: type) -> None:
+def leave_all_alone(*classes: type) -> None:
     """Let the compiler pass over the methods of `classes`, and over all that these call."""
+    dynamo = torch._dynamo
     kinds = dynamo.types
     skip = kinds.FrameExecStrategy(kinds.FrameAction.SKIP, kinds.FrameAction.SKIP)
     for method in (value for kind in classes for value in vars(kind).values()):
@@ -149,17 +149,6 @@ def end_record(record: Any, future: Any) -> None:
         torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(record, future)
 
 
-def asked(function: str) -> dict[str, Any]:
-    """Return what the innermost call of `function`, torch's, that leads here was given; or {}.
-
-    torch tells some of it to no backend.
-    """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_name != function:
-        frame = frame.f_back
-    return dict(frame.f_locals) if frame is not None else {}
-
-
 def saving() -> bool:
     """Say whether torch.distributed.checkpoint has called what leads here."""
     frame: FrameType | None = sys._getframe(1)
@@ -173,24 +162,3 @@ def saving() -> bool:
 def register_hook(reducer: Any, state: Any, hook: Callable[..., Any]) -> None:
     """Let hook(state, bucket) exchange the gradients of a DDP."""
     torch.distributed._register_comm_hook(reducer, state, hook)
-
-
-def replace_rendezvous(scheme: str, function: Callable[..., Any]) -> None:
-    """Have function(before, url, ...) meet for `scheme`://; before: what did it until now."""
-    handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
-    handlers[scheme] = functools.partial(function, handlers[scheme])
-
-
-def replace_c10d(name: str, function: Callable[..., Any]) -> None:
-    """Have function(before, ...) do what torch.distributed calls `name`."""
-    before = getattr(torch.distributed, name)
-    made = functools.wraps(before)(functools.partial(function, before))
-    setattr(torch.distributed, name, made)
-    setattr(torch.distributed.distributed_c10d, name, made)
-
-
-def offer_mpi(group: type) -> None:
-    """Let group.create(ranks) make torch's groups named "mpi", in a torch built without MPI."""
-    c10d: Any = torch.distributed.distributed_c10d
-    c10d._MPI_AVAILABLE = True
-    c10d.ProcessGroupMPI = group

@@ -9,12 +9,18 @@ travels is carried by the lanes of a Communicator, as everything else of mpitrai
 
 from __future__ import annotations
 
+import logging
+
 
 def register() -> None:
-    """Make the backend known to torch, unless MPITRAIN_BACKEND=0. Local; loads no MPI."""
-    from mpitrain import config
-
-    if config.backend_wanted():
+    """Make the backend known to torch, unless MPITRAIN_BACKEND=0. Loads no MPI, never raises."""
+    try:
+        from mpitrain import config
         from mpitrain.backend import doors
 
-        doors.open_all()
+        if config.backend_wanted():
+            doors.open_all()
+    except Exception as error:  # it would fail `import torch`, as would a warning under -W error
+        logging.getLogger(__name__).warning(
+            "mpitrain: could not register the torch.distributed backend (%s: %s); set "
+            "MPITRAIN_BACKEND=0 if you do not need it", type(error).__name__, error)

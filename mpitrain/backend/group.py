@@ -15,13 +15,13 @@ import torch.distributed.distributed_c10d as c10d
 from mpitrain import private
 from mpitrain.backend import moved, summed
 from mpitrain.backend.barriers import barrier, monitored_barrier
+from mpitrain.backend.c10d import arguments_of
 from mpitrain.backend.members import Circle
 from mpitrain.backend.messages import Received
 from mpitrain.backend.records import recorded
 from mpitrain.backend.reductions import WORDS
 from mpitrain.backend.way import Way
 from mpitrain.backend.works import DONE, Act, Done, Future, as_torch, together
-from mpitrain.compiler import when_awake
 from mpitrain.errors import Error, UsageError
 
 # What needs no look at the operand
@@ -133,7 +133,7 @@ class Group(private.ProcessGroup):
     def _device_types(self) -> list[torch.device]:
         # None while torch makes the group: from 2.16 on it attaches a recorder to one that has
         # some, which fails where the group is written in Python.
-        made = not private.asked("_new_process_group_helper")
+        made = not arguments_of("_new_process_group_helper")
         return [torch.device("cpu")] if made else []
 
     def _get_backend(self, device: Any) -> Any:
@@ -214,4 +214,4 @@ for names, row in TABLE.items():
         setattr(Group, each, _method(each, *row))
 
 # DDP, in C++, calls them while a compiled model runs, when whatever runs in Python is compiled
-when_awake(lambda dynamo: private.leave_all_alone(dynamo, Group, Act, Done, Future))
+private.leave_all_alone(Group, Act, Done, Future)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import socket
 import uuid
+from collections.abc import Callable
 from multiprocessing.util import get_temp_dir
 from typing import Any
 
@@ -24,10 +25,15 @@ def store_of(comm: Any) -> Any:
     if comm.node_count == 1:
         made = os.path.join(get_temp_dir(), uuid.uuid4().hex) if comm.rank == 0 else ""
         return dist.FileStore(comm.broadcast_object(made), comm.size)
-    if comm.rank == 0:
+    return tcp_store(comm.rank, comm.broadcast_object)
+
+
+def tcp_store(rank: int, broadcast: Callable[[Any], Any]) -> Any:
+    """Return a store that rank 0 serves on a free port. Collective."""
+    if rank == 0:
         host = socket.gethostname()
         store = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False)
-        comm.broadcast_object((host, store.port))
+        broadcast((host, store.port))
         return store
-    host, port = comm.broadcast_object(None)
+    host, port = broadcast(None)
     return dist.TCPStore(host, port, is_master=False)

@@ -19,8 +19,9 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from mpitrain import backend, private
+from mpitrain import backend
 from mpitrain.backend import doors
+from mpitrain.backend.c10d import arguments_of
 
 NAMES = ("mpi", "gloo")
 TIMEOUT = timedelta(seconds=20)
@@ -80,7 +81,7 @@ class Gloo(metaclass=Ours):
     """Our group under the name of gloo."""
 
     def __new__(cls, store, rank, size, timeout):
-        ranks = private.asked("_new_process_group_helper")["global_ranks_in_group"]
+        ranks = arguments_of("_new_process_group_helper")["global_ranks_in_group"]
         group = doors._group("gloo", list(ranks), timeout)
         group.options = types.SimpleNamespace()
         group._set_sequence_number_for_group = lambda: None

@@ -1,0 +1,106 @@
+"""Installing mpitrain changes nothing for other programs, and a requested rank is never ignored."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from launched import COMMAND, LIMIT, PROGRAMS
+
+pytestmark = pytest.mark.long
+PYTHON = [sys.executable]
+LAUNCH = [*COMMAND, "launch", "-n"]
+SRUN = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1"}
+PMI = {"PMI_RANK": "0", "PMI_SIZE": "1"}
+HEAD = """
+import os, sys, pytest, torch, torch.distributed as dist
+
+def joined(*backend, **options):
+    dist.init_process_group(*backend, **options)
+    x = torch.ones(1)
+    dist.all_reduce(x, group=dist.new_group())
+    dist.barrier()
+    result = dist.get_backend_config().split(":")[-1], dist.get_rank(), x.item()
+    dist.destroy_process_group()
+    return result
+"""
+
+
+@pytest.fixture
+def run(environ, tmp_path):
+    def run(command, text, code=0, **variables):
+        (tmp_path / "program.py").write_text(text)
+        ended = subprocess.run([*command, "program.py"], env=environ | variables, cwd=tmp_path,
+                               capture_output=True, text=True, timeout=LIMIT, check=False)
+        assert ended.returncode == code, ended.stderr
+        return ended
+    return run
+
+
+@pytest.mark.parametrize("command, variables", [(PYTHON, SRUN | PMI), ([*LAUNCH, "1"], {})])
+def test_children_of_a_rank_get_the_ranks_they_ask_for(run, command, variables):
+    assert "spawned ok" in run(command, (PROGRAMS / "spawned.py").read_text(), **variables).stdout
+
+
+def test_an_address_set_after_the_import_leaves_everything_to_torch(run):
+    run(PYTHON, HEAD + """
+os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+assert joined(rank=0, world_size=1) == ("gloo", 0, 1)
+assert not {"mpi4py", "mpitrain.private"} & set(sys.modules)
+assert dist.monitored_barrier.__code__.co_filename == dist.distributed_c10d.__file__
+""", **SRUN, **PMI)
+
+
+def test_a_requested_rank_is_kept_or_refused(run):
+    run([*LAUNCH, "3"], HEAD + """
+rank = int(os.environ["RANK"])
+assert joined(rank=rank, world_size=3) == ("mpitrain", rank, 3)
+assert joined(rank=2 - rank, world_size=3) == ("gloo", 2 - rank, 3)
+for name in (None, "mpitrain"):
+    with pytest.raises(ValueError, match="rank=0, world_size=3 .* on MPI rank 1 of 3"):
+        joined(name, rank=0, world_size=3)
+for name in ("mpi", "mpitrain"):
+    with pytest.raises(ValueError, match="world_size=4 .* of 3"):
+        joined(name, rank=rank, world_size=4)
+assert joined("mpi", rank=0, world_size=0) == ("mpi", rank, 3)
+os.environ["MASTER_PORT"] = "0"
+assert joined(rank=0, world_size=1) == ("gloo", 0, 1)
+assert joined() == ("mpitrain", rank, 3)
+
+torch._C._get_accelerator = lambda: torch.device("cuda")  # as in a CUDA build without a GPU
+assert joined() == ("mpitrain", rank, 3)
+""")
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_gloo_needs_no_address_under_mpiexec_and_an_exception_ends_the_job(run, code):
+    run([Path(sys.executable).with_name("mpiexec"), "-n", "3", *PYTHON], HEAD + """
+assert "MASTER_ADDR" not in os.environ
+result = joined("gloo")
+from mpi4py import MPI
+assert result == ("gloo", MPI.COMM_WORLD.rank, 3)
+""" + code * """
+assert result[1] != 1
+__import__("threading").Event().wait()
+""", code, OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+        PRTE_MCA_rmaps_default_mapping_policy=":oversubscribe")
+
+
+def test_gloo_does_not_rely_on_a_guessed_address(run):
+    run([*LAUNCH, "2"], HEAD + """
+from mpitrain import launch
+del os.environ["MASTER_ADDR"]
+os.environ.update(MPI_LOCALRANKID="0", MPI_LOCALNRANKS="1", OMPI_COMM_WORLD_LOCAL_RANK="0",
+                  OMPI_COMM_WORLD_LOCAL_SIZE="1", LSB_HOSTS="localhost", MASTER_PORT="unusable")
+launch.export(launch.identity())  # as on two nodes
+assert joined("gloo") == ("gloo", int(os.environ["RANK"]), 2)
+""")
+
+
+@pytest.mark.parametrize("first, value, registered", [
+    ("mpitrain.private", "", True), ("torch", "perhaps", False)])
+def test_import_torch_never_fails(run, first, value, registered):
+    ended = run(PYTHON, f"import {first}, torch\n"
+                "print(torch.distributed.is_backend_available('mpitrain'))", MPITRAIN_BACKEND=value)
+    assert ended.stdout.strip() == str(registered)
+    assert ("MPITRAIN_BACKEND='perhaps'" in ended.stderr) != registered
