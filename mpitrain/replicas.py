@@ -4,6 +4,7 @@
 step gradients do that, and `buffers` for what is no parameter.
 """
 
+import contextlib
 import hashlib
 import re
 from collections import Counter
@@ -27,12 +28,23 @@ def broadcast_parameters(model, comm=None, root=0):
     Cost: one broadcast per 32 MiB and dtype.
     """
     if isinstance(model, torch.nn.Module):
-        tensors = [*model.parameters(), *model.buffers()]
-    elif not hasattr(model, "values"):
+        named = [*model.named_parameters(), *model.named_buffers()]
+    elif not hasattr(model, "items"):
         raise UsageError(f"model={model!r:.60}: give a torch.nn.Module, or a state dict of tensors")
     else:
-        tensors = [value for value in model.values() if torch.is_tensor(value)]
-    _broadcast(tensors, comm or current(), root)
+        named = model.items()
+    broadcast_named(named, comm or current(), root)
+
+
+def broadcast_named(named, comm, root):
+    """Broadcast the tensors of (name, value) pairs; those of one name match in their order."""
+    if comm.size == 1:
+        return
+    named = sorted(((repr(name), x) for name, x in named if torch.is_tensor(x)),
+                   key=lambda pair: pair[0])
+    compare([(f"tensor {name}", f"{tuple(x.shape)} of {x.dtype}") for name, x in named], comm,
+            "; broadcast_parameters needs the same names, shapes and dtypes on all ranks")
+    _broadcast([x for _, x in named], comm, root)
 
 
 def broadcast_optimizer_state(optimizer, comm=None, root=0):
@@ -46,7 +58,23 @@ def broadcast_optimizer_state(optimizer, comm=None, root=0):
         return
     state = optimizer.state_dict()  # on all ranks: where it refuses, none waits for the others
     # the root, too: after a load ranks may have to agree on what their next step does
-    optimizer.load_state_dict(broadcast_tree(state, comm, root))
+    with keeping_param_groups(optimizer):
+        optimizer.load_state_dict(broadcast_tree(state, comm, root))
+
+
+@contextlib.contextmanager
+def keeping_param_groups(optimizer):
+    """Let `load_state_dict` update the parameter groups in place; torch makes new dicts.
+
+    A scheduler may reach the old ones through another optimizer that shares them.
+    """
+    groups = list(optimizer.param_groups)
+    yield
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        if group is not loaded:
+            group.clear()
+            group.update(loaded)
+    optimizer.param_groups[:] = groups
 
 
 def broadcast_tree(tree, comm, root=0):

@@ -7,6 +7,7 @@
 
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.horovod.compression import Compression
+from mpitrain.horovod.exceptions import HorovodInternalError
 from mpitrain.horovod.optimizer import DistributedOptimizer
 from mpitrain.horovod.sets import (
     ProcessSet,
@@ -72,6 +73,7 @@ from mpitrain.horovod.verbs import (
     poll,
     reducescatter,
     reducescatter_async,
+    sparse_allreduce_async,
     synchronize,
 )
 
@@ -87,4 +89,5 @@ __all__ = [
     "grouped_allreduce_async_", "grouped_reducescatter", "grouped_reducescatter_async", "init",
     "is_homogeneous", "is_initialized", "join", "local_rank", "local_size", "mpi_built",
     "mpi_enabled", "mpi_threads_supported", "nccl_built", "poll", "rank", "reducescatter",
-    "reducescatter_async", "remove_process_set", "rocm_built", "shutdown", "size", "synchronize"]
+    "reducescatter_async", "remove_process_set", "rocm_built", "shutdown", "size", "synchronize",
+    "HorovodInternalError", "sparse_allreduce_async"]

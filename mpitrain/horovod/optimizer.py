@@ -18,6 +18,7 @@ from mpitrain.horovod import verbs
 from mpitrain.horovod.compression import Compression
 from mpitrain.horovod.sets import ProcessSet, global_process_set
 from mpitrain.horovod.state import tensors_of
+from mpitrain.replicas import keeping_param_groups
 
 AT_ONCE = 64 << 20  # bytes of gradients that travel together
 
@@ -31,7 +32,8 @@ def DistributedOptimizer(  # noqa: N802, Horovod's name
     """Return `optimizer` as one that steps with the gradients of all ranks.
 
     named_parameters: of all its parameters, or None. backward_passes_per_step: after so many
-    backwards the program steps; their gradients are added. op: Average, Sum or Adasum.
+    backwards the program steps; their gradients are added. op: Average or Sum of the gradients,
+    or Adasum of the updates that each rank's optimizer makes from its own gradients.
     gradient_predivide_factor: part of an average's division, before the sum. num_groups, groups:
     without effect, for gradients travel together in any case.
     """
@@ -44,7 +46,8 @@ def DistributedOptimizer(  # noqa: N802, Horovod's name
         raise UsageError(f"backward_passes_per_step={backward_passes_per_step!r}: at least 1")
     _check_names(optimizer, named_parameters)
     kind = type(optimizer)
-    made: Any = object.__new__(type(kind.__name__, (Distributed, kind), {}))
+    mixin = DistributedAdasum if op == verbs.Adasum else Distributed
+    made: Any = object.__new__(type(kind.__name__, (mixin, kind), {}))
     made.__dict__.update(optimizer.__dict__)
     made.__dict__.pop("step", None)  # of a scheduler that has the optimizer already: not this one's
     made._exchange = Exchange(compression, op, gradient_predivide_factor, sparse_as_dense,
@@ -75,39 +78,63 @@ class Exchange:
     def __init__(self, compression: Any, op: str, predivide: float, sparse_as_dense: bool,
                  process_set: ProcessSet) -> None:
         self.skipped = False  # whether `step` leaves the gradients as they are
-        self._compression, self._dense, self._set = compression, sparse_as_dense, process_set
+        self.op, self.process_set = op, process_set
+        self._compression, self._dense = compression, sparse_as_dense
         self._options = {"op": op, "prescale_factor": 1 / predivide, "postscale_factor": predivide,
                          "process_set": process_set}
 
     @torch.no_grad()
-    def __call__(self, params: list[torch.Tensor]) -> None:
-        """Combine the gradients; a rank without one takes part with zeros."""
-        if self._set.size() == 1:
-            return
+    def prepare(self, params: list[Any], sparse_only: bool) -> None:
+        """Fill in missing gradients with zeros, and apply `sparse_as_dense`.
+
+        sparse_only: the optimizer refuses dense gradients. The others give the same result with
+        dense ones, and most refuse sparse ones.
+        """
         for p in params:
             if p.grad is None:
-                p.grad = torch.zeros_like(p)
-            elif p.grad.is_sparse and self._dense:
+                p.grad = torch.zeros_like(p).to_sparse(1) if sparse_only else torch.zeros_like(p)
+            elif p.grad.is_sparse and self._dense and not sparse_only:
                 p.grad = p.grad.to_dense()
-        for part in _parts([p for p in params if not p.grad.is_sparse]):  # type: ignore[union-attr]
-            small, kept = zip(*(self._compression.compress(p.grad) for p in part), strict=True)
-            results = verbs.grouped_allreduce_(small, **self._options)
-            for p, result, ctx in zip(part, results, kept, strict=True):
-                p.grad.copy_(self._compression.decompress(result, ctx))  # type: ignore[union-attr]
+
+    @torch.no_grad()
+    def reduce_gradients(self, params: list[Any]) -> None:
+        """Combine the gradients; each keeps its layout."""
+        self.reduce([p.grad for p in params if not p.grad.is_sparse])
         for p in params:
-            if p.grad is not None and p.grad.is_sparse:
-                verbs.allreduce_(p.grad, **self._options)
+            if p.grad.is_sparse and self._dense:
+                dense = p.grad.to_dense()
+                self.reduce([dense])
+                p.grad = dense.to_sparse()
+            elif p.grad.is_sparse:
+                p.grad = verbs.sparse_allreduce_async(p.grad, None, self.op, self.process_set)()
+
+    def reduce(self, tensors: list[torch.Tensor]) -> None:
+        """Combine dense tensors in place."""
+        for part in _parts(tensors):
+            small, kept = zip(*map(self._compression.compress, part), strict=True)
+            results = verbs.grouped_allreduce_(small, **self._options)
+            for x, result, ctx in zip(part, results, kept, strict=True):
+                x.copy_(self._compression.decompress(result, ctx))
+
+    def reduce_loss(self, loss: Any) -> Any:
+        """Return the loss that belongs to the combined gradients, if `loss` is one number."""
+        if isinstance(loss, float):
+            return self.reduce_loss(torch.tensor(loss, dtype=torch.float64)).item()
+        if torch.is_tensor(loss) and loss.numel() == 1:
+            return verbs.allreduce(loss.detach(), **self._options)
+        return loss
 
 
-def _parts(params: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield runs of parameters of one dtype, and of AT_ONCE bytes at most, or one."""
+def _parts(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Yield runs of tensors of one dtype, and of AT_ONCE bytes at most, or one."""
     part: list[torch.Tensor] = []
-    for p in params:
-        full = sum(each.nbytes for each in part) + p.nbytes > AT_ONCE
-        if part and (full or p.dtype != part[0].dtype):
+    nbytes = 0
+    for x in tensors:
+        if part and (nbytes + x.nbytes > AT_ONCE or x.dtype != part[0].dtype):
             yield part
-            part = []
-        part.append(p)
+            part, nbytes = [], 0
+        part.append(x)
+        nbytes += x.nbytes
     if part:
         yield part
 
@@ -120,7 +147,18 @@ class Distributed(torch.optim.Optimizer):
 
     def synchronize(self) -> None:
         """Combine the gradients now, to clip them, say."""
-        self._exchange(tensors_of(self.param_groups))
+        if self._exchange.process_set.size() > 1:
+            self._exchange.reduce_gradients(self._prepare_gradients())
+
+    def _prepare_gradients(self) -> list[Any]:
+        params = tensors_of(self.param_groups)
+        self._exchange.prepare(params, isinstance(self, torch.optim.SparseAdam))
+        return params
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state; a scheduler that was made before the wrap stays in effect."""
+        with keeping_param_groups(self):
+            super().load_state_dict(state_dict)
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
@@ -132,11 +170,60 @@ class Distributed(torch.optim.Optimizer):
             self._exchange.skipped = False
 
     def step(self, closure: Any = None) -> Any:
-        """Combine the gradients, but within `skip_synchronize`, and step."""
-        if not self._exchange.skipped:
+        """Combine the gradients, except within `skip_synchronize`, and step.
+
+        With a closure they are combined after each call of it. The optimizer also sees the combined
+        loss, so that a line search decides alike on all ranks; `step` returns this rank's own.
+        """
+        if self._exchange.skipped or self._exchange.process_set.size() == 1:
+            return super().step(closure)
+        if closure is None:
             self.synchronize()
-        return super().step(closure)
+            return super().step(None)
+        losses = []
+
+        def synchronized() -> Any:
+            loss = closure()
+            self.synchronize()
+            losses.append((loss, self._exchange.reduce_loss(loss)))
+            return losses[-1][1]
+        result = super().step(synchronized)
+        if not losses:
+            raise UsageError(f"{type(self).__name__}.step has not called its closure, so the "
+                             "gradients were not combined; call step() without one")
+        return next((own for own, combined in losses if combined is result), result)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Step after another number of backwards."""
         self.backward_passes_per_step = passes
+
+
+class DistributedAdasum(Distributed):
+    """Each rank steps on its own gradients, and Adasum combines the updates."""
+
+    @torch.no_grad()
+    def synchronize(self) -> None:
+        """Keep the gradients local, but share an overflow: a GradScaler must skip on all ranks."""
+        if self._exchange.process_set.size() == 1:
+            return
+        gradients = [p.grad for p in self._prepare_gradients()]
+        finite = all((x.coalesce().values() if x.is_sparse else x).isfinite().all()
+                     for x in gradients)
+        if verbs.allreduce(torch.tensor(int(not finite)), op=verbs.Sum,
+                           process_set=self._exchange.process_set):
+            for x in gradients:
+                x.mul_(torch.nan)
+
+    def step(self, closure: Any = None) -> Any:
+        """Step and combine the updates, also within `skip_synchronize`."""
+        local_step = super(Distributed, self).step
+        if self._exchange.process_set.size() == 1:
+            return local_step(closure)
+        params = tensors_of(self.param_groups) if closure else self._prepare_gradients()
+        starts = [p.detach().clone() for p in params]
+        loss = local_step(closure)
+        updates = [p.detach().sub_(start) for p, start in zip(params, starts, strict=True)]
+        self._exchange.reduce(updates)
+        for update, start in zip(updates, starts, strict=True):
+            update.add_(start)
+        return loss

@@ -17,6 +17,7 @@ from torch.distributed import AllreduceOptions, ReduceOp
 
 from mpitrain.errors import Disagreement
 from mpitrain.horovod.calls import TABLE
+from mpitrain.horovod.exceptions import translate_errors
 
 JOINED = -(1 << 40)  # below every digest, and below its negative
 
@@ -109,6 +110,7 @@ class Rounds:
             handle.done = True
         return ready is not None
 
+    @translate_errors()
     def _common(self, joined: bool, wants: dict[str, Request]) -> list[tuple[str, Request]] | None:
         """Return what all ranks that have not joined ask for, in one order; None if all have."""
         told = self.group.circle.comm.all_gather_object(None if joined else wants)

@@ -3,25 +3,46 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
+from numbers import Integral
 from typing import Any
 
 from mpitrain import world
 from mpitrain.errors import UsageError
 
 
+def _is_mpi_comm(value: Any) -> bool:
+    return hasattr(value, "Get_group")  # importing mpi4py for isinstance would start MPI
+
+
+def _is_rank_list(value: Any) -> bool:
+    return isinstance(value, Collection) and len(value) > 0 and all(
+        isinstance(each, Integral) for each in value)
+
+
 class ProcessSet:
     """Some ranks, to communicate among themselves. Made known by `init` or `add_process_set`.
 
-    ranks: a list of ranks, or none of it for all.
+    ranks_or_comm: a list of ranks, an mpi4py communicator, or None for all ranks.
+    ranks: another name for it.
     """
 
-    def __init__(self, ranks: Sequence[int] | None = None) -> None:
-        self.ranks = None if ranks is None else sorted(ranks)
+    def __init__(self, ranks_or_comm: Any = None, *, ranks: Sequence[int] | None = None) -> None:
+        members: Any = ranks if ranks_or_comm is None else ranks_or_comm
+        self.mpi_comm = members if _is_mpi_comm(members) else None
+        self._ranks = None if members is None or _is_mpi_comm(members) else sorted(members)
+        self.process_set_id: int | None = None
         self._rounds: Any = None
 
     def __repr__(self) -> str:
-        return f"ProcessSet({'all ranks' if self.ranks is None else self.ranks})"
+        return f"ProcessSet({'all ranks' if self is global_process_set else self.ranks})"
+
+    @property
+    def ranks(self) -> list[int] | None:
+        """The sorted ranks; None while they are not known."""
+        if self is global_process_set and is_initialized():
+            return list(range(size()))
+        return self._ranks
 
     @property
     def rounds(self) -> Any:
@@ -41,20 +62,22 @@ class ProcessSet:
         from mpitrain.horovod.rounds import Rounds
 
         everyone = whole()
-        if self.ranks is None:
+        if self._ranks is None:
             self._rounds = Rounds(Group(everyone, "horovod"))
-        elif everyone.comm.rank in self.ranks:
-            self._rounds = Rounds(Group(circle_of(everyone, self.ranks, None), "horovod"))
+        elif everyone.comm.rank in self._ranks:
+            self._rounds = Rounds(Group(circle_of(everyone, self._ranks, None), "horovod"))
 
     def close(self) -> None:
         """Let go of it. Local."""
-        if self._rounds is not None and self.ranks is not None:
+        if self._rounds is not None and self._ranks is not None:
             self._rounds.group.shutdown()
         self._rounds = None
+        if self is not global_process_set:
+            self.process_set_id = None
 
     def included(self) -> bool:
         """Say whether this rank is one of them."""
-        return self.ranks is None or rank() in self.ranks
+        return self._ranks is None or rank() in self._ranks
 
     def rank(self) -> int:
         """Return this rank's number among them."""
@@ -62,29 +85,49 @@ class ProcessSet:
 
     def place_of(self, rank: int) -> int:
         """Return the number among them of one of all ranks; UsageError if it is none of them."""
-        if self.ranks is None:
+        if self._ranks is None:
             return rank
-        if rank not in self.ranks:
+        if rank not in self._ranks:
             raise UsageError(f"rank {rank} is not in {self}: name one that is; on other ranks ask "
                              "`included()` first")
-        return self.ranks.index(rank)
+        return self._ranks.index(rank)
 
     def size(self) -> int:
         """Return how many there are."""
-        return size() if self.ranks is None else len(self.ranks)
+        return size() if self._ranks is None else len(self._ranks)
 
 
 global_process_set = ProcessSet()
+global_process_set.process_set_id = 0
 _known: list[ProcessSet] = []
 
 
-def init(process_sets: Any = None, comm: Any = None) -> None:
-    """Begin. Collective. process_sets: a list of ProcessSets; comm: an mpi4py communicator."""
-    if isinstance(comm, (list, tuple)):
-        raise UsageError(f"init(comm={comm!r}): a list of ranks is a ProcessSet here: "
-                         "init(process_sets=[ProcessSet([...])])")
-    world.init(comm)
-    for each in process_sets if isinstance(process_sets, (list, tuple)) else ():
+def init(*arguments: Any, comm: Any = None, process_sets: Any = None) -> None:
+    """Initialize on the ranks of `comm`. All of them must call it.
+
+    Args:
+        arguments: `comm` and `process_sets`, in either order: their types differ.
+        comm: an mpi4py communicator or a list of ranks of COMM_WORLD; default all ranks.
+        process_sets: a list of ProcessSets, or "dynamic". More can always be added later.
+    """
+    for value in arguments:
+        is_comm = _is_mpi_comm(value) or _is_rank_list(value)
+        if is_comm and comm is None:
+            comm = value
+        elif not is_comm and not process_sets:
+            process_sets = value
+        elif is_comm or value:
+            raise UsageError(f"init({value!r}): give comm and process_sets once each")
+    if process_sets is None or isinstance(process_sets, str):
+        process_sets = ()
+    if not isinstance(process_sets, Iterable):
+        raise UsageError(f"init({process_sets!r}): give an mpi4py communicator, a list of ranks "
+                         "or a list of ProcessSets")
+    if _is_rank_list(comm):
+        world.init_ranks([int(each) for each in comm])
+    else:
+        world.init(None if comm in ([], ()) else comm)
+    for each in process_sets:
         add_process_set(each)
 
 
@@ -104,12 +147,22 @@ def is_initialized() -> bool:
 def add_process_set(process_set: Any) -> ProcessSet:
     """Make a ProcessSet, or a list of ranks, known. Every rank calls it, in the same order."""
     made = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
-    if made.ranks is None or not made.ranks or made.ranks[-1] >= size() or made.ranks[0] < 0 or (
-            len(set(made.ranks)) < len(made.ranks)):
+    if made in (global_process_set, *_known):
+        return made
+    if made.mpi_comm is not None:  # COMM_NULL, which is false, on the ranks outside
+        made._ranks = sorted(_translate_ranks(made.mpi_comm)) if made.mpi_comm else []
+    ranks = made.ranks or []
+    if len(set(ranks) & set(range(size()))) < len(ranks) or not ranks and made.mpi_comm is None:
         raise UsageError(f"{made}: give different ranks from 0 to {size() - 1}")
     made.open()
+    made.process_set_id = min(set(range(1, len(_known) + 2))
+                              - {each.process_set_id for each in _known})
     _known.append(made)
     return made
+
+
+def _translate_ranks(comm: Any) -> list[int]:
+    return list(comm.Get_group().Translate_ranks(range(comm.size), world.current().mpi.Get_group()))
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from mpitrain import replicas
+from mpitrain.horovod.exceptions import translate_errors
 from mpitrain.horovod.sets import ProcessSet, global_process_set
 
 
@@ -15,23 +16,30 @@ def _place(process_set: ProcessSet, root: int) -> tuple[Any, int]:
     return comm, process_set.place_of(root)
 
 
+@translate_errors()
 def broadcast_parameters(params: Any, root_rank: int,
                          process_set: ProcessSet = global_process_set) -> None:
     """Overwrite tensors with the root's. params: a state dict, or parameters, named or not."""
-    if not isinstance(params, Mapping):
-        params = dict(each if isinstance(each, tuple) else (place, each)
-                      for place, each in enumerate(params))
+    named = params.items() if isinstance(params, Mapping) else [
+        each if isinstance(each, tuple) else (place, each) for place, each in enumerate(params)]
     comm, root = _place(process_set, root_rank)
-    replicas.broadcast_parameters(params, comm, root)
+    replicas.broadcast_named(named, comm, root)
 
 
-def broadcast_optimizer_state(optimizer: Any, root_rank: int,
+@translate_errors()
+def broadcast_optimizer_state(optimizer: Any, root_rank: int, model: Any = None,
                               process_set: ProcessSet = global_process_set) -> None:
-    """Give every rank the root's state and hyper-parameters of an optimizer."""
+    """Give every rank the root's state and hyper-parameters of an optimizer.
+
+    model: not needed. Horovod uses it for a step on zero gradients, which is not taken here.
+    """
+    if isinstance(model, ProcessSet):  # also accepted as the third argument
+        process_set = model
     comm, root = _place(process_set, root_rank)
     replicas.broadcast_optimizer_state(optimizer, comm, root)
 
 
+@translate_errors()
 def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None,
                      process_set: ProcessSet = global_process_set) -> Any:
     """Return the root's object on every rank."""
@@ -39,10 +47,11 @@ def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None,
     return comm.broadcast_object(obj, root)
 
 
+@translate_errors()
 def allgather_object(obj: Any, name: str | None = None,
                      process_set: ProcessSet = global_process_set) -> list[Any]:
     """Return the objects of all ranks."""
-    comm, _ = _place(process_set, 0 if process_set.ranks is None else process_set.ranks[0])
+    comm = process_set.rounds.group.circle.comm
     return list(comm.all_gather_object(obj))
 
 

@@ -101,6 +101,24 @@ def allreduce(tensor: Tensor, *arguments: Any, **more: Any) -> Tensor:
     return grouped_allreduce([tensor], *arguments, **more)[0]
 
 
+def sparse_allreduce_async(tensor: Tensor, name: str | None, op: str,
+                           process_set: ProcessSet = global_process_set) -> Callable[[], Tensor]:
+    """Begin to sum or average a sparse COO tensor; return a function that waits for the result."""
+    if op not in (Sum, Average) or not tensor.is_sparse:
+        raise UsageError(f"sparse_allreduce_async: op={op!r}, layout {tensor.layout}; give Sum or "
+                         "Average, and a sparse COO tensor")
+    local = tensor.detach().coalesce()
+    # two requests, because a rank that has joined makes all tensors of one with the same dtype
+    rows = allgather_async(local.indices().t(), name and f"{name} (indices)", process_set)
+    values = allgather_async(local.values(), name and f"{name} (values)", process_set)
+
+    def wait() -> Tensor:
+        total = torch.sparse_coo_tensor(synchronize(rows).t(), synchronize(values), local.shape,
+                                        check_invariants=False).coalesce()
+        return total if op == Sum else total / process_set.size()
+    return wait
+
+
 # -- the others ------------------------------------------------------------------------------------
 
 
@@ -206,6 +224,9 @@ def grouped_reducescatter_async(tensors: Sequence[Tensor], name: str | None = No
                                 prescale_factor: float = 1.0,
                                 postscale_factor: float = 1.0) -> Any:
     """Begin to combine tensors over the ranks and to divide their rows; return a handle."""
+    if op == Adasum:
+        raise UsageError(f"reducescatter: op={op!r} needs whole tensors; use allreduce, or one of "
+                         f"{', '.join(OPS)}")
     options = _op(None, op), float(prescale_factor), float(postscale_factor)
     return _ask("reducescatter", name, [x.detach().clone() for x in tensors], options, process_set)
 
@@ -221,7 +242,8 @@ def grouped_reducescatter(tensors: Sequence[Tensor], name: str | None = None,
 
     def back(*gradients: Tensor) -> list[Tensor]:
         whole = grouped_allgather(list(gradients), process_set=process_set)
-        return [x * factor / (process_set.size() if op == Average else 1) for x in whole]
+        # Horovod's convention, which is the number of ranks times the derivative
+        return [x * factor * (process_set.size() if op == Sum else 1) for x in whole]
     results = _through(lambda *parts: synchronize(grouped_reducescatter_async(
         parts, name, op, process_set, prescale_factor, postscale_factor)), back, *small)
     return [compression.decompress(x, ctx) for x, ctx in zip(results, kept, strict=True)]

@@ -6,6 +6,7 @@ import numpy
 import pytest
 import torch
 
+import mpitrain
 import mpitrain.horovod as hvd
 from mpitrain import backend, errors
 from mpitrain.errors import UsageError
@@ -217,3 +218,166 @@ def test_the_wrapped_optimizer_is_one_of_its_kind():
 def test_options_that_cannot_be_meant(options, said):
     with pytest.raises(UsageError, match=said):
         hvd.DistributedOptimizer(torch.optim.SGD(net().parameters(), lr=0.1), **options)
+
+
+def test_a_process_set_from_a_communicator(comm, rank, size):
+    from mpi4py import MPI
+
+    for odd in (1, MPI.UNDEFINED):
+        part = hvd.ProcessSet(MPI.COMM_WORLD.Split(odd if rank % 2 else 0))
+        hvd.init([part])
+        assert part.included() == (odd == 1 or rank % 2 == 0) and part.process_set_id == 1
+        if part.included():
+            members = list(range(rank % 2, size, 2))
+            assert hvd.allgather_object(rank, process_set=part) == part.ranks == members
+            optimizer = torch.optim.SGD(net().parameters(), lr=rank)
+            hvd.broadcast_optimizer_state(optimizer, members[-1], part)
+            assert optimizer.param_groups[0]["lr"] == members[-1]
+        hvd.remove_process_set(part)
+    assert hvd.global_process_set.ranks == list(range(size))
+
+
+@pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
+def test_the_gradient_of_reducescatter_has_horovods_scale(rank, size, op):
+    x = torch.ones(size, requires_grad=True)
+    hvd.reducescatter(x, op=op, prescale_factor=0.5).backward(torch.tensor([rank + 1.0]))
+    assert x.grad.tolist() == [(r + 1) / 2 * (size if op == hvd.Sum else 1) for r in range(size)]
+    with pytest.raises(UsageError, match="op='Adasum' needs whole tensors"):
+        hvd.reducescatter(x, op=hvd.Adasum)
+
+
+def test_sparse_allreduce_also_with_a_rank_that_has_joined(rank, size):
+    x = (torch.eye(size)[rank] + torch.eye(size)[0]).to_sparse()
+    if rank:
+        result = hvd.sparse_allreduce_async(x, "x", hvd.Sum)()
+    hvd.join()
+    if rank:
+        assert result.is_sparse and result.to_dense().tolist() == [size - 1] + [1] * (size - 1)
+
+
+@pytest.mark.parametrize("broadcast", [
+    lambda named: hvd.broadcast_parameters(named, 0),
+    lambda named: hvd.broadcast_parameters(dict(named), 0),
+    lambda named: mpitrain.broadcast_parameters(dict(named)),
+    lambda named: mpitrain.broadcast_parameters(torch.nn.ParameterDict(named))])
+def test_parameters_are_matched_by_name(rank, broadcast):
+    named = [("a", torch.tensor([1.0 + 10 * rank])), ("b", torch.tensor([2.0 + 10 * rank]))]
+    broadcast(named[::-1] if rank else named)
+    assert [x.item() for _, x in named] == [1, 2]
+    with pytest.raises(errors.Disagreement, match="needs the same names"):
+        broadcast([named[rank % 2]])
+
+
+def test_parameters_of_two_models_may_share_names(rank):
+    named = [("weight", torch.tensor(rank + i)) for i in range(2)]
+    hvd.broadcast_parameters(named, 0)
+    assert [x.item() for _, x in named] == [0, 1]
+
+
+def test_a_failed_collective_is_a_horovod_internal_error(rank):
+    with pytest.raises(hvd.HorovodInternalError):
+        hvd.allreduce(torch.ones(1 + rank))
+    hvd.global_process_set.rounds._pending.clear()
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_scheduler_made_before_the_wrap_sets_the_rate(rank):
+    p = torch.nn.Parameter(torch.zeros(1))
+    optimizer = torch.optim.SGD([p], lr=1.0 + rank)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    optimizer = hvd.DistributedOptimizer(optimizer)
+    optimizer.load_state_dict(optimizer.state_dict())
+    hvd.broadcast_optimizer_state(optimizer, 0, model=torch.nn.ParameterList([p]))
+    for _ in range(3):
+        p.grad = torch.ones(1)
+        optimizer.step()
+        scheduler.step()
+    assert p.item() == pytest.approx(-1.75)
+
+
+def adasum(updates):
+    if len(updates) == 1:
+        return updates[0]
+    half = 1 << (len(updates) - 1).bit_length() - 1
+    a, b = adasum(updates[:half]), adasum(updates[half:])
+    return a + b - (a @ b) / 2 * (a / (a @ a) + b / (b @ b))
+
+
+def test_adasum_combines_the_updates_of_local_optimizers(rank, size):
+    p, *copies = (torch.nn.Parameter(torch.zeros(9).double()) for _ in range(size + 1))
+    optimizer = hvd.DistributedOptimizer(torch.optim.Adam([p], lr=0.1), op=hvd.Adasum)
+    local, expected = torch.optim.Adam(copies, lr=0.1), torch.zeros(9).double()
+    for gradients in torch.randn(4, size, 9, generator=torch.Generator().manual_seed(0)).double():
+        p.grad = gradients[rank].clone()
+        optimizer.step()
+        for each, gradient in zip(copies, gradients, strict=True):
+            each.data, each.grad = expected.clone(), gradient
+        local.step()
+        expected += adasum([each.detach() - expected for each in copies])
+    torch.testing.assert_close(p.detach(), expected)
+
+
+def test_with_adasum_an_overflow_on_one_rank_skips_the_step_on_all(rank, size):
+    p, scaler = torch.nn.Parameter(torch.zeros(size)), torch.amp.GradScaler("cpu")
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([p], lr=1.0), op=hvd.Adasum)
+    for factor in (torch.inf if rank == 1 else 1.0, 2.0):
+        optimizer.zero_grad()
+        scaler.scale(p[rank] * factor).backward()
+        optimizer.synchronize()
+        with optimizer.skip_synchronize():
+            scaler.step(optimizer)
+        scaler.update()
+    assert p.tolist() == [-2] * size
+
+
+@pytest.mark.parametrize("kind, as_dense", [
+    (torch.optim.SparseAdam, True), (torch.optim.SparseAdam, False), (torch.optim.Adam, True)])
+def test_sparse_gradients_train_as_in_one_process(rank, size, kind, as_dense):
+    model, alone = (torch.nn.Embedding.from_pretrained(torch.ones(size + 3, 2), False, sparse=flag)
+                    for flag in (True, kind is torch.optim.SparseAdam))
+    optimizer = hvd.DistributedOptimizer(kind(model.parameters(), eps=1), sparse_as_dense=as_dense)
+    theirs = kind(alone.parameters(), eps=1)
+    for step in range(3):
+        optimizer.zero_grad()
+        theirs.zero_grad()
+        first = int(step == 1)  # then rank 0 has no gradient
+        if rank >= first:
+            model(torch.tensor([rank + step])).sum().backward()
+        (alone(torch.arange(first, size) + step).sum() / size).backward()
+        optimizer.step()
+        theirs.step()
+    torch.testing.assert_close(model.weight, alone.weight)
+
+
+@pytest.mark.parametrize("make", [
+    lambda params: torch.optim.SGD(params, lr=0.01),
+    lambda params: torch.optim.LBFGS(params, max_iter=3, line_search_fn="strong_wolfe")])
+def test_steps_with_a_closure_train_as_in_one_process(rank, size, make):
+    targets = torch.randn(size, 5, generator=torch.Generator().manual_seed(0)).double()
+
+    def train(rows, wrap):
+        p = torch.nn.Parameter(torch.zeros(5).double())
+        optimizer = wrap(make([p]))
+
+        def closure():
+            optimizer.zero_grad()
+            loss = (p - rows).pow(4).mean()
+            loss.backward()
+            return loss
+        assert optimizer.step(closure) == rows.pow(4).mean()
+        optimizer.step(closure)
+        return p
+    torch.testing.assert_close(train(targets[rank], hvd.DistributedOptimizer),
+                               train(targets, lambda optimizer: optimizer))
+
+
+def test_storage_may_move_between_steps(rank, size):
+    p = torch.nn.Parameter(torch.zeros(1000))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([p], lr=1.0), op=hvd.Sum)
+    for move in (lambda x: x.share_memory_(), lambda x: setattr(x, "data", x.data.clone()), id):
+        optimizer.zero_grad(set_to_none=False)
+        p.sum().backward()
+        optimizer.step()
+        move(p)
+        move(p.grad)
+    assert p.tolist() == [-3 * size] * 1000
