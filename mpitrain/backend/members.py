@@ -12,10 +12,13 @@ from typing import Any
 
 import numpy
 import torch.distributed as dist
+from mpi4py import MPI
 
 from mpitrain import config, world
 from mpitrain.backend.messages import Messages
+from mpitrain.backend.works import as_torch
 from mpitrain.communicator import Communicator
+from mpitrain.errors import PeerFailed
 from mpitrain.executors.engine.lane import Lane
 
 A_GROUP = 1 << 32  # numbers of monitored barriers that a group may use
@@ -85,7 +88,15 @@ def circle_of(everyone: Circle, ranks: list[int], seconds: float | None) -> Circ
     if common:
         circle = made[(common & -common).bit_length() - 1]
     else:
-        circle = _circle(everyone.comm, ranks, len(made))
+        try:
+            circle = _circle(everyone.comm, ranks, len(made))
+        except (PeerFailed, MPI.Exception) as error:
+            count = sum(map(len, everyone.parts.values()))
+            raise as_torch(PeerFailed(
+                f"MPI could not create a process group beside the {count} that this rank has. Each "
+                "takes 5 communicators, and MPICH has about 2048: reuse groups, or release one of "
+                f"the same ranks with destroy_process_group(group). MPI reported: {error}")
+            ) from error
         made.append(circle)
     circle.used = True
     return circle

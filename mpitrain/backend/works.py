@@ -26,13 +26,18 @@ _kinds: dict[type[Error], type[Error]] = {}  # of mpitrain's errors: those that 
 
 def as_torch(error: Error) -> Error:
     """Return `error` as one that programs for torch catch: a DistBackendError, a RuntimeError."""
-    kind = type(error)
     if isinstance(error, DistBackendError):
         return error
-    if kind not in _kinds:
-        _kinds[kind] = type(kind.__name__, (kind, DistBackendError), {"__module__": __name__})
     late = "the timeout of an operation has passed: " if isinstance(error, Timeout) else ""
-    return _kinds[kind](f"{late}{error}")
+    return _backend_error(type(error), f"{late}{error}")
+
+
+def _backend_error(kind: type[Error], message: str) -> Error:
+    if kind not in _kinds:
+        _kinds[kind] = type(kind.__name__, (kind, DistBackendError), {
+            "__module__": __name__,  # where pickle would not find the class by its name
+            "__reduce__": lambda error: (_backend_error, (kind, str(error)))})
+    return _kinds[kind](message)
 
 
 class Act(private.Work):
@@ -173,17 +178,28 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
         self.set_result(Failed(error))
 
 
-class Failed:
-    """Stands for a list of tensors that is not there: C++ looks into it, and raises why."""
+class Failed(torch.Tensor):
+    """The value of a failed future: a tensor whose every use raises the error.
 
-    def __init__(self, error: Exception) -> None:
-        self._error = error
+    Python cannot set the error state of a future, so DDP's C++ code reads the value in any case.
+    """
 
-    def __len__(self) -> int:
-        return 1
+    error: Exception
+    __torch_function__ = private.no_function  # type: ignore[assignment]
 
-    def __getitem__(self, _: int) -> Any:
-        raise self._error
+    def __new__(cls, error: Exception) -> Failed:
+        """Make a tensor without storage."""
+        failed: Any = private.without_memory(cls, (1,), device=torch.device("cpu"))
+        failed.error = error
+        return failed
+
+    @classmethod
+    def __torch_dispatch__(cls, _: Any, types: Any, args: Any = (),  # type: ignore[override]
+                           kwargs: Any = None) -> Any:
+        error = next(x.error for x in private.tree_leaves((args, kwargs)) if isinstance(x, cls))
+        if isinstance(error, RuntimeError):
+            raise error
+        raise RuntimeError(f"{type(error).__name__}: {error}") from error  # the class gloo raises
 
 
 class Follower:

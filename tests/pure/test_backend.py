@@ -1,5 +1,6 @@
 """The backend for torch.distributed without ranks: when it offers itself, and its parts."""
 
+import pickle
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -57,6 +58,8 @@ def test_errors_are_those_of_mpitrain_and_of_torch():
     error = works.as_torch(Timeout("rank 1 did not come"))
     assert isinstance(error, Timeout) and isinstance(error, torch.distributed.DistBackendError)
     assert "rank 1 did not come" in str(error) and works.as_torch(error) is error
+    copy = pickle.loads(pickle.dumps(error))
+    assert type(copy) is type(error) and str(copy) == str(error)
 
 
 def test_a_callback_may_wait_for_another_future():
