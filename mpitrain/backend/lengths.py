@@ -11,6 +11,7 @@ from mpi4py import MPI
 
 from mpitrain.backend.way import Way
 from mpitrain.errors import UsageError
+from mpitrain.executors.runners.spans import check_one
 
 Tensors = Sequence[torch.Tensor]
 
@@ -61,6 +62,22 @@ def divide(whole: torch.Tensor, bounds: Sequence[int], parts: Tensors) -> None:
     """Copy a flat tensor into those whose bounds in it are given."""
     for part, (lo, hi) in zip(parts, pairwise(bounds), strict=True):
         part.copy_(whole[lo:hi].view_as(part))
+
+
+def check_storage(verb: str, *tensors: torch.Tensor) -> None:
+    """Raise UsageError unless the tensors have memory whose address can be given to MPI."""
+    for x in tensors:
+        check_one(x, verb)
+        if x.is_meta:
+            raise UsageError(f"{verb}: a tensor on 'meta' has no storage; materialize it first")
+
+
+def readable(verb: str, x: torch.Tensor) -> torch.Tensor:
+    """Return the values of an input, flat; raise UsageError if it has no storage."""
+    if type(x) not in (torch.Tensor, torch.nn.Parameter):
+        x = x.clone()  # a plain tensor if `x` is the pending result of a functional collective
+    check_storage(verb, x)
+    return x.reshape(-1)
 
 
 def memory(x: torch.Tensor) -> Any:

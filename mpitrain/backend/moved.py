@@ -15,10 +15,12 @@ from mpitrain.backend.lengths import (
     Tensors,
     bounds_of,
     check_list,
+    check_storage,
     counts,
     divide,
     memory,
     one,
+    readable,
     root_of,
     rows,
     short,
@@ -47,11 +49,13 @@ def all_gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts
         raise UsageError(f"all_gather: the output has {output.numel()} elements of {output.dtype}; "
                          f"for an input of {source.numel()} of {source.dtype} on each of "
                          f"{way.size} ranks it must have {source.numel() * way.size}")
+    check_storage("all_gather", output)
+    source = readable("all_gather", source)
     whole = output if output.is_contiguous() else torch.empty_like(
         output, memory_format=torch.contiguous_format)
     mine = whole.view(way.size, -1)[way.rank] if source.numel() else source
     if mine.data_ptr() != source.data_ptr():
-        mine.copy_(source.reshape(-1))
+        mine.copy_(source)
     work = way.start(opts, "all_gather", movable(whole))
     return way.act(opts, work, [output],
                    None if whole is output else lambda: output.copy_(whole))
@@ -67,7 +71,7 @@ def all_gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any
                          f"of {parts[way.rank].dtype}")
     bounds = bounds_of(parts)
     whole = source.new_empty(bounds[-1])
-    whole[bounds[way.rank]:bounds[way.rank + 1]] = source.reshape(-1)
+    whole[bounds[way.rank]:bounds[way.rank + 1]] = readable("all_gather", source)
     return way.act(opts, way.start(opts, "all_gather", movable(whole), bounds=bounds), list(parts),
                    lambda: divide(whole, bounds, parts))
 
@@ -87,7 +91,7 @@ def all_gather_coalesced(way: Way, outputs: Sequence[Tensors], sources: Tensors,
 
 def gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
     """Fill the root's list of tensors with those of all ranks."""
-    source, root = one(sources).contiguous(), root_of(way, opts)
+    source, root = readable("gather", one(sources)).contiguous(), root_of(way, opts)
     what = f"gather {short(source)} x {source.numel()} to rank {root}"
     kind = KINDS[source.element_size()]
     if way.rank != root:
@@ -116,6 +120,7 @@ def gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: An
 def scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -> Act:
     """Give each rank its tensor of the root's list."""
     output, root = one(outputs), root_of(way, opts)
+    check_storage("scatter", output)
     mine = output if output.is_contiguous() else torch.empty_like(
         output, memory_format=torch.contiguous_format)
     what = f"scatter {short(output)} x {output.numel()} from rank {root}"
@@ -125,7 +130,7 @@ def scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -
         parts = one(sources)
         check_list(way, parts, "input")
         bounds = bounds_of(parts)
-        whole = torch.cat([part.reshape(-1) for part in parts])
+        whole = torch.cat([readable("scatter", part) for part in parts])
         given = [memory(whole), counts(bounds), bounds[:-1], kind]
     finish = None if mine is output else lambda: output.copy_(mine)
     return way.act(opts, way.library(opts, what, lambda comm: Call(comm.Iscatterv(
@@ -140,7 +145,8 @@ def all_to_all_single(way: Way, output: torch.Tensor, source: torch.Tensor,
     received = rows(way, output, output_splits, "output")
     mine = output if output.is_contiguous() else torch.empty_like(
         output, memory_format=torch.contiguous_format)
-    work = _all_to_all(way, mine, source.contiguous().view(-1), received, sent, opts)
+    flat = readable("all_to_all", source).contiguous()
+    work = _all_to_all(way, mine, flat, received, sent, opts)
     return way.act(opts, work, [output], None if mine is output else lambda: output.copy_(mine))
 
 
@@ -150,13 +156,14 @@ def all_to_all(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
     check_list(way, sources, "input")
     bounds = bounds_of(outputs)
     whole = outputs[0].new_empty(bounds[-1])
-    flat = torch.cat([source.reshape(-1) for source in sources])
+    flat = torch.cat([readable("all_to_all", source) for source in sources])
     work = _all_to_all(way, whole, flat, bounds, bounds_of(sources), opts)
     return way.act(opts, work, list(outputs), lambda: divide(whole, bounds, outputs))
 
 
 def _all_to_all(way: Way, output: torch.Tensor, flat: torch.Tensor, received: Sequence[int],
                 sent: Sequence[int], opts: Any) -> Work:
+    check_storage("all_to_all", output)
     what = f"all_to_all {short(flat)}"
     mine, room = counts(sent)[way.rank], counts(received)[way.rank]
     if mine != room or flat.element_size() != output.element_size():

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.backend.lengths import Tensors, bounds_of, check_list, one
+from mpitrain.backend.lengths import Tensors, bounds_of, check_list, one, readable
 from mpitrain.backend.reductions import BITS, Reduction, movable, reduction
 from mpitrain.backend.way import Way
 from mpitrain.backend.works import Act, together
@@ -70,7 +70,8 @@ def reduce_scatter_single(way: Way, output: torch.Tensor, source: torch.Tensor,
         raise UsageError(f"reduce_scatter: the input has {source.numel()} elements of "
                          f"{source.dtype}; for an output of {output.numel()} of {output.dtype} on "
                          f"each of {way.size} ranks it must have {output.numel() * way.size}")
-    return _scattered(way, output, source.reshape(-1), way.rank * output.numel(), None, opts)
+    flat = readable("reduce_scatter", source)
+    return _scattered(way, output, flat, way.rank * output.numel(), None, opts)
 
 
 def reduce_scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -> Act:
@@ -80,7 +81,7 @@ def reduce_scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts:
     if parts[way.rank].numel() != output.numel():
         raise UsageError(f"reduce_scatter: the output has {output.numel()} elements, and this "
                          f"rank's input {parts[way.rank].numel()}")
-    flat = torch.cat([part.reshape(-1) for part in parts])
+    flat = torch.cat([readable("reduce_scatter", part) for part in parts])
     bounds = bounds_of(parts)
     return _scattered(way, output, flat, bounds[way.rank], bounds, opts, own=True)
 

@@ -87,3 +87,48 @@ def test_the_next_group_of_all_ranks_brings_its_own_timeout(monkeypatch, only_to
 def test_a_group_of_two_backends_is_refused():
     with pytest.raises(ValueError, match="make two groups"):
         dist.new_group(backend="cpu:mpitrain,cuda:gloo")
+
+
+@pytest.mark.parametrize("as_view", [False, True])
+def test_backward_raises_the_error_of_a_hooks_callback(as_view):
+    def decode(future):
+        raise LookupError("no codebook")
+
+    def hook(state, bucket):
+        future = dist.all_reduce(bucket.buffer(), async_op=True).get_future()
+        return future.then(decode).then(lambda done: done.value())
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1),
+                                                      gradient_as_bucket_view=as_view)
+    model.register_comm_hook(None, hook)
+    with pytest.raises(RuntimeError, match="LookupError: no codebook"):
+        model(torch.ones(1, 2)).sum().backward()
+
+
+def without_storage(kind, size):
+    from torch._subclasses import FakeTensorMode
+    from torch.distributed.tensor import DTensor, init_device_mesh
+
+    x = torch.ones(size)
+    if kind == "freed":
+        x.untyped_storage().resize_(0)
+        return x
+    if kind == "dtensor":
+        return DTensor.from_local(x, init_device_mesh("cpu", (size,)))
+    return x.to("meta") if kind == "meta" else FakeTensorMode().from_tensor(x)
+
+
+@pytest.mark.filterwarnings("ignore:Accessing the data pointer")
+@pytest.mark.parametrize("kind", ["freed", "meta", "fake", "dtensor"])
+def test_a_tensor_without_storage_is_refused(size, kind):
+    x, rank = without_storage(kind, size), dist.get_rank()
+    parts = None if rank else [torch.ones(size) for _ in range(size)]
+    for call in (lambda: dist.all_reduce(x), lambda: dist.broadcast(x, 0),
+                 lambda: dist.gather(x, parts), lambda: dist.scatter(x, parts),
+                 lambda: dist.all_to_all_single(x, torch.ones(size)),
+                 lambda: dist.all_to_all_single(torch.ones(size), x),
+                 lambda: dist.all_gather_into_tensor(x, torch.ones(1)),
+                 lambda: dist.all_gather_into_tensor(torch.ones(size * size), x),
+                 lambda: dist.reduce_scatter_tensor(torch.ones(1), x),
+                 lambda: dist.send(x, (rank + 1) % size), lambda: dist.recv(x, (rank + 1) % size)):
+        with pytest.raises(ValueError, match="storage|meta"):
+            call()
