@@ -288,11 +288,13 @@ def test_training_goes_on_while_a_checkpoint_is_saved(tmp_path):
     assert x.item() == dist.get_world_size()
 
 
-def test_a_group_that_torch_makes_has_no_devices_yet():  # for 2.16 would attach a recorder, in vain
-    def _new_process_group_helper(pg):
-        return pg._device_types
-    assert _new_process_group_helper(dist.group.WORLD) == []
-    assert dist.group.WORLD._device_types == [torch.device("cpu")]
+def test_a_group_that_torch_makes_has_no_devices_yet(monkeypatch):
+    """From 2.16 on torch attaches a recorder to a group with devices, which fails for ours."""
+    kind, seen = type(dist.group.WORLD), []
+    monkeypatch.setattr(kind, "setGroupDesc", lambda group, _: seen.append(group._device_types))
+    group = dist.new_group()
+    assert seen == [[]] and group._device_types == [torch.device("cpu")]
+    dist.destroy_process_group(group)
 
 
 def test_a_profile_has_operations_with_the_shapes_of_what_was_given():
