@@ -283,6 +283,9 @@ def _watch(MPI, world, environment):
     from mpitrain.executors.watch.watch import Watch
 
     run = world.broadcast_object(uuid.uuid4().hex[:12])
+    # Pages are named by rank, and every sub-communicator has a rank 0: only one can use run_dir.
+    if MPI.COMM_WORLD.Get_group().Translate_ranks([0], world.mpi.Get_group()) == [MPI.UNDEFINED]:
+        run_dir = ""
     token = token_of(run_dir) if run_dir else run
     comm = None
     if world.size > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:

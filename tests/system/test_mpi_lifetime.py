@@ -67,6 +67,7 @@ for init in (lambda: hvd.init(part), lambda: hvd.init(members), lambda: hvd.init
     assert hvd.global_process_set.ranks == list(range(part.size))
     hvd.shutdown()
 assert mt.init(part) is mt.init()
+assert len(set(world.allgather(mt.init()._engine.witness._page.path))) == 3
 dist.init_process_group()
 assert (dist.get_rank(), dist.get_world_size()) == (part.rank, part.size)
 MPI.Finalize()
