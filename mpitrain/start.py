@@ -8,16 +8,12 @@ into the end of all ranks. `mpitrain launch` starts ranks through it; an mpiexec
 import atexit
 import contextlib
 import faulthandler
-import multiprocessing
-import multiprocessing.forkserver
-import multiprocessing.util
 import os
 import pkgutil
 import runpy
 import signal
 import sys
 import sysconfig
-import tempfile
 import threading
 import traceback
 import types
@@ -38,7 +34,6 @@ from mpitrain import (
 from mpitrain import trace as traces
 from mpitrain.launcher import cause, records
 
-LONGEST_FOLDER = 75  # bytes: a socket's path has 107, and what is appended takes 32
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 # Exceptions whose message says it all, with the program's line; of others the traceback is shown.
 PLAIN = (errors.UsageError, errors.Disagreement, errors.CheckpointError)
@@ -60,7 +55,7 @@ def main(argv):
         atexit.register(records.ended, run_dir, me.rank)
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
-    _prepare_workers(launch.launch_name())
+    workers.prepare(launch.launch_name())
     relay.install()
     if run_dir:
         leftovers.note(run_dir, me.rank)
@@ -85,41 +80,12 @@ def _end(run_dir, me, error):
     """End every rank because of `error`. Never returns."""
     if isinstance(error, KeyboardInterrupt):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
-    if _lost_workers(error):
-        error = errors.UsageError(failing.GUARD).with_traceback(error.__traceback__)
+    error = workers.explain(error)
     if not isinstance(error, PLAIN) and error.__traceback__:
         _fail(run_dir, me, type(error).__name__, str(error), _trace(error), 1)
     place = _place(error)
     message = str(error) if place.removeprefix("; ") in str(error) else f"{error}{place}"
     _fail(run_dir, me, type(error).__name__, message, "", 1)
-
-
-def _lost_workers(error):
-    """Say whether `error` is a loader's whose workers have begun to run the program again."""
-    loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return any(getattr(worker, "exitcode", None) == failing.AGAIN
-               for loader in loaders for worker in getattr(loader, "_workers", None) or ())
-
-
-def _prepare_workers(name):
-    """Make worker processes safe: they are forked by a server that has never seen MPI.
-
-    The server must start before MPI_Init: an MPI's memory and connections do not survive a fork,
-    and the failure is silent corruption more often than an error. A program may choose another way.
-    """
-    if name:
-        leftovers.name_semaphores(name)
-    usual = tempfile.gettempdir()
-    if len(os.fsencode(usual)) > LONGEST_FOLDER:  # of a job's own on some sites
-        tempfile.tempdir = "/tmp"
-        multiprocessing.util.get_temp_dir()  # it is made once, for sockets
-        tempfile.tempdir = usual
-    # the default, as in Python 3.14: what is set, the program could not set again
-    multiprocessing.context._default_context._default_context = multiprocessing.get_context(
-        "forkserver")
-    multiprocessing.forkserver.ensure_running()
-    multiprocessing.set_start_method(None, force=True)
-    workers.prepare()
 
 
 def run(argv):

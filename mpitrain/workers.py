@@ -1,6 +1,6 @@
 """Workers: let programs send worker processes what forked ones would have, such as a lambda.
 
-Workers of a launched rank come from a forkserver (why: see `start`), so what a DataLoader or a
+Workers of a launched rank come from a forkserver, so what a DataLoader or a
 Process is given travels as a pickle. What has no name to be found by goes by value, by cloudpickle.
 """
 
@@ -8,22 +8,51 @@ from __future__ import annotations
 
 import importlib
 import io
+import multiprocessing
+import multiprocessing.forkserver
+import multiprocessing.util
+import os
 import pickle
 import sys
+import tempfile
+import traceback
 import types
 from multiprocessing import reduction
 from typing import Any
 
+from mpitrain import failing, leftovers
 from mpitrain.errors import UsageError
 
+LONGEST_FOLDER = 75  # bytes: a socket's path has 107, and what is appended takes 32
 UNSENT = (pickle.PicklingError, AttributeError, TypeError)  # what pickling raises
 _plain = reduction.dump
 
 
-def prepare() -> None:
-    """Let new processes of this one be sent functions and classes without a name, too. Local."""
+def prepare(launch_name: str | None) -> None:
+    """Start the forkserver and make it the default start method. Local; call it before MPI_Init."""
+    if launch_name:
+        leftovers.name_semaphores(launch_name)
+    usual = tempfile.gettempdir()
+    if len(os.fsencode(usual)) > LONGEST_FOLDER:  # of a job's own on some sites
+        tempfile.tempdir = "/tmp"
+        multiprocessing.util.get_temp_dir()  # it is made once, for sockets
+        tempfile.tempdir = usual
+    # the default, as in Python 3.14: what is set, the program could not set again
+    context: Any = multiprocessing.context
+    context._default_context._default_context = multiprocessing.get_context("forkserver")
+    multiprocessing.forkserver.ensure_running()
+    multiprocessing.set_start_method(None, force=True)
     used: Any = reduction
     used.dump = _dump
+
+
+def explain(error: BaseException) -> BaseException:
+    """Return the error to report: a UsageError if loader workers ran the program again."""
+    loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if any(getattr(worker, "exitcode", None) == failing.AGAIN
+           for loader in loaders for worker in getattr(loader, "_workers", None) or ()):
+        return UsageError(failing.GUARD).with_traceback(error.__traceback__)
+    return error
 
 
 def _dump(value: Any, file: Any, protocol: int | None = None) -> None:
