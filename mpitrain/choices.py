@@ -6,12 +6,14 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from mpitrain import compressors, synchronizers
 from mpitrain.collectives import TABLE as ALGORITHMS
 from mpitrain.compressors.talks import two_step
 from mpitrain.config import check_choice, check_names
 from mpitrain.errors import UsageError
+from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
 
 
@@ -45,6 +47,16 @@ def checked(unknown: Iterable[str], optimizer: Any, model: Any, wrapper: type,
         raise UsageError(f"shard_state={options['shard_state']!r}: True only with schedule='dear', "
                          "False to keep the state whole on every rank there; else leave it out")
     return options
+
+
+def check_storage(model: torch.nn.Module) -> None:
+    """Raise UsageError for a parameter that cannot be replicated, such as a DTensor."""
+    for name, param in model.named_parameters():
+        if param.layout is torch.strided and not is_lazy(param) and not has_storage(param):
+            raise UsageError(
+                f"parameter {name!r} is a {type(param).__name__} on {param.device} without "
+                "ordinary storage: DistributedOptimizer needs the whole model on every rank. With "
+                "FSDP2 or tensor parallelism, use the torch optimizer without wrapping it")
 
 
 def _check_pairs(options: dict[str, Any], optimizer: Any) -> None:

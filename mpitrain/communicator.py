@@ -181,7 +181,7 @@ class Communicator:
     def bind(self, collective, x, op="sum", algorithm="auto", root=0):
         """Return a Bound: `collective` prepared for `x`, to be called many times. Local.
 
-        It saves about 2 us a call, for short messages in a loop. collective: all_reduce,
+        For short messages in a loop. It follows x if its storage moves. collective: all_reduce,
         reduce_scatter, all_gather, broadcast or reduce. x: a contiguous host tensor or array; an
         all_gather's has room for the chunks of all ranks, cut as those of `reduce_scatter`. root:
         of broadcast and reduce. Raises UsageError for what would be copied, or is part of a loss.

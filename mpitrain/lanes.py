@@ -1,8 +1,9 @@
 """What a Communicator hands out beside verbs: lanes of their own order, and bound collectives."""
 
+from mpitrain.errors import UsageError
 from mpitrain.executors.engine import alone, swapping
 from mpitrain.executors.runners.prepared import BRIEFLY
-from mpitrain.executors.runners.spans import empty_like, span_of
+from mpitrain.executors.runners.spans import empty_like, is_tensor, span_of
 
 
 class Bound:
@@ -11,33 +12,60 @@ class Bound:
     what: names the operand in errors and traces, if it is to be another name than the call's.
     """
 
-    __slots__ = ("_again", "_call", "_caller", "_lane", "_operation", "_source", "_span", "_value",
-                 "_what")
+    __slots__ = ("_address", "_again", "_call", "_caller", "_lane", "_locate", "_nbytes",
+                 "_operand", "_operation", "_source", "_span", "_value", "_what")
 
     def __init__(self, caller, lane, call, span, value, source=None, what=None):
         self._caller, self._lane, self._call = caller, lane, call
-        self._span, self._value, self._what = span, value, what
-        # what is copied into the span before each call, if anything: its values, not its history
-        self._source = source.detach() if hasattr(source, "detach") else source
+        self._value, self._what = value, what
+        self._source = source  # what is copied into the span before each call, if anything
+        self._bind(span)
+
+    def _bind(self, span):
+        caller, lane, call = self._caller, self._lane, self._call
+        self._span = span
+        self._address = span.address if span else 0  # 0 on a device, where the tensor is used
+        if self._address:
+            self._operand, self._nbytes = span.owner, span.owner.nbytes
+            # numpy moves an array only to resize it, which changes nbytes
+            self._locate = span.owner.data_ptr if is_tensor(span.owner) else lambda: span.address
         self._again = None      # what does it where nothing else is under way
         self._operation = None  # kept between calls: making one is a tenth of a short call
         if call.plan is not None and lane.twin is None:
-            operation = caller.operation(lane, call, span, value, what)
+            operation = caller.operation(lane, call, span, self._value, self._what)
             operation.work.ended = True
             if operation.single:
                 self._operation = operation
-                if source is None:
+                if self._source is None:
                     self._again = alone.again(caller.engine, lane, operation, call.digest)
+
+    def _rebind(self):
+        """Follow an operand whose storage has moved, as after share_memory_() or set_()."""
+        if self._operation is not None and not self._operation.work.ended:
+            self._operation.work.wait()
+        old, new = self._span, span_of(self._operand, "bind")
+        if (new.count, new.dtype, new.settle, new.device) != (old.count, old.dtype, None, None):
+            raise UsageError(f"the operand of the bound {self._call.what} is now {new.dtype.name} "
+                             f"x {new.count}, or is no longer contiguous in host memory; call "
+                             "comm.bind again")
+        self._bind(new)
+
+    def _copy_source(self):
+        source = self._source
+        self._span.owner[...] = source.detach() if is_tensor(source) else source
 
     def __call__(self):
         """Do it; return the operand. Collective, blocking."""
+        if self._address and (self._locate() != self._address
+                              or self._operand.nbytes != self._nbytes):
+            self._rebind()
         if self._again is not None and self._again.do():
             return self._value
         operation, lane = self._operation, self._lane
         if operation is not None and not operation.work.ended:
             self._caller.engine.wait(operation.work)  # an exception has interrupted the last call
         if self._source is not None:
-            self._span.owner[...] = self._source
+            self._copy_source()
         if operation is None:
             return self._caller.launch(lane, self._call, self._span, self._value,
                                        blocking=True).result()
@@ -54,13 +82,16 @@ class Bound:
 
         What was started before must have arrived.
         """
+        if self._address and (self._locate() != self._address
+                              or self._operand.nbytes != self._nbytes):
+            self._rebind()
         if self._again is not None and (work := self._again.start()):
             return work
         operation, lane = self._operation, self._lane
         if operation is not None and not operation.work.ended:
             operation.work.wait()  # an exception has interrupted who waited for it
         if self._source is not None:
-            self._span.owner[...] = self._source
+            self._copy_source()
         if operation is None:
             return self._caller.launch(lane, self._call, self._span, self._value, self._what)
         lane.books.compare(self._call.digest)

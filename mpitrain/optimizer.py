@@ -81,6 +81,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.inner = optimizer
         super().__setstate__({})  # what torch does for an optimizer whose state is there already
         self.comm = comm = comm or current()
+        if comm.size > 1:
+            choices.check_storage(model)
         self.check_every = check_every
         self.steps = 0
         self._saves = comm.control.saves, comm.control.saves  # asked for up to the last two steps

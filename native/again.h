@@ -16,7 +16,7 @@
     name(broken) name(call) name(claims) name(driver) name(dtype) name(ended) name(engine) \
     name(entry) name(is_neg) name(lane) name(lock) name(on) name(pending) name(prepared) \
     name(put_off) name(release) name(requires_grad) name(resting) name(seat) name(wait) \
-    name(waited) name(work)
+    name(storage_offset) name(waited) name(work)
 #define MT_EXTERN(name) extern PyObject *s_##name;
 MT_NAMES(MT_EXTERN)
 

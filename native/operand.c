@@ -40,6 +40,17 @@ PyObject *mt_know_tensors(PyObject *module, PyObject *type)
     Py_RETURN_NONE;
 }
 
+/* Return zero if the tensor's storage was freed: its address is then only its offset. An address
+ * from 1 TiB on cannot be an offset, which saves the call. */
+static int has_storage(PyObject *x, const void *address, int itemsize)
+{
+    if ((uint64_t)(uintptr_t)address >> 40) return 1;
+    PyObject *found = PyObject_CallMethodObjArgs(x, s_storage_offset, NULL);
+    int64_t offset = found ? PyLong_AsLongLong(found) : -1;
+    Py_XDECREF(found);
+    return offset >= 0 && (uintptr_t)address > (uint64_t)offset * itemsize;
+}
+
 int64_t mt_operand(PyObject *x, void **address)
 {
     if ((PyObject *)Py_TYPE(x) != tensor_type) {
@@ -60,5 +71,5 @@ int64_t mt_operand(PyObject *x, void **address)
     Py_XDECREF(negative);
     if (negative != Py_False) return -1;
     *address = (char *)it.data + it.byte_offset;
-    return count * it.dtype.bits / 8;
+    return has_storage(x, *address, it.dtype.bits / 8) ? count * it.dtype.bits / 8 : -1;
 }

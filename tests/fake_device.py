@@ -26,7 +26,7 @@ from mpitrain.executors.devices import staging
 
 WHERE = torch.device("privateuseone", 0)
 POISON = 0x5B
-NOT_AN_ADDRESS = 0x10
+NOT_AN_ADDRESS = 1 << 60
 # what reads and writes no elements
 _FREE = {"__get__", "__set__", "__getitem__", "__len__", "view", "detach", "numel", "dim", "size",
          "stride", "is_contiguous", "is_conj", "is_neg", "element_size", "new_empty", "as_strided",

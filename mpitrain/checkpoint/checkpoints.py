@@ -14,6 +14,7 @@ from mpitrain.checkpoint.layout import file_name
 from mpitrain.checkpoint.load import load_parts, newest_sound
 from mpitrain.checkpoint.opening import Lister
 from mpitrain.checkpoint.prune import Pruner
+from mpitrain.checkpoint.rawbytes import check_unsharded
 from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
@@ -153,6 +154,8 @@ class Checkpoints:
         """
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra}
+        for name, param in getattr(model, "named_parameters", tuple)():
+            check_unsharded(param, f"parameter {name!r}")
         self._finish()
         self.skipped = []
         if hasattr(data, "follow_scheduler"):

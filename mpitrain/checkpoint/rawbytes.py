@@ -8,11 +8,18 @@ from mpitrain.checkpoint.dtypes import dtype_name
 from mpitrain.errors import UsageError
 
 
+def check_unsharded(tensor, path):
+    """Raise UsageError if `tensor` is a DTensor."""
+    if type(tensor).__name__ == "DTensor":
+        raise UsageError(f"{path} is a DTensor, and mpitrain.Checkpoints holds whole tensors only; "
+                         "save and load a model of FSDP2 or tensor parallelism with "
+                         "torch.distributed.checkpoint")
+
+
 def check_plain(tensor, path):
     """Raise UsageError unless `tensor` is dense data in memory."""
     if isinstance(tensor, torch.Tensor):
-        if type(tensor).__name__ == "DTensor":
-            raise UsageError(f"{path} is a DTensor, which this version does not save")
+        check_unsharded(tensor, path)
         if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
             what = "on the meta device" if tensor.is_meta else f"of layout {tensor.layout}"
             raise UsageError(f"{path} is {what}; a checkpoint holds dense tensors with data")

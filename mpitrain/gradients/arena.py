@@ -22,6 +22,8 @@ from operator import attrgetter
 
 import torch
 
+from mpitrain.executors.runners.storage import retained
+
 ALIGN = 64  # bytes: a cache line, and the widest vector register
 BUCKET_BYTES = 25 << 20  # of the middle buckets, until tuning measures better
 EDGE_BYTES = 1 << 20  # of the first, so that it starts early, and the last, which nothing hides
@@ -189,7 +191,7 @@ class Arena:
             totals[kind] += count
         totals[self._last] += flags
         self.flats = {kind: torch.zeros(total, device="cpu") if kind == "flags" else
-                      torch.zeros(total, dtype=kind[0], device=kind[1])
+                      retained(torch.zeros(total, dtype=kind[0], device=kind[1]))
                       for kind, total in totals.items()}
         self.slots = [Slot(i, params[i], view_like(self.flats[kind], offset, params[i]))
                       for i, kind, offset in zip(order, kinds, self._offsets, strict=True)]
@@ -242,7 +244,7 @@ class Arena:
     def move(self, kind):
         """Go on in new memory for what is of one kind, and forget what lay in the old."""
         old = place_of(self.flats[kind])
-        new = self.flats[kind] = torch.zeros_like(self.flats[kind])
+        new = self.flats[kind] = retained(torch.zeros_like(self.flats[kind]))
 
         def moved(view):
             return (torch.as_strided(new, view.size(), view.stride(), view.storage_offset())

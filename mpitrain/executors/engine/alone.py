@@ -49,6 +49,8 @@ def enter(engine: Any, lane: Any, operation: Any, waits: int, begun: bool) -> No
     """
     seat, work = engine.seat, operation.work
     work.ended, operation.run = False, None  # it may have served before: see `Call.do`
+    if not waits and isinstance(operation, Operation):
+        operation.guard_operand()
     operation.queued = monotonic() if trace.on else None
     if begun and not waits and operation.plan.rests:
         engine.resting, operation.begun = operation, monotonic()

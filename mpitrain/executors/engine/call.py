@@ -40,7 +40,7 @@ class Call:
         """Return the Operation that does it on `span`, in host memory."""
         if self.library is None:
             return Operation(work, self.plan, span.address, None, keep, self.prepared)
-        return Operation(work, call=lambda: self.library(work.lane.comm, span), keep=keep)
+        return Operation(work, None, span.address, lambda: self.library(work.lane.comm, span), keep)
 
     def begin(self, lane: Any, address: int, owner: Any, work: Work) -> Work:
         """Submit the plan for memory that begins at `address`, as `work`; return that."""

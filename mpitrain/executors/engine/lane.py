@@ -7,6 +7,8 @@ from collections import deque
 
 from mpitrain.errors import Broken, PeerFailed
 from mpitrain.executors.engine.books import Books
+from mpitrain.executors.runners import storage
+from mpitrain.executors.runners.spans import is_tensor
 from mpitrain.executors.runners.stages import Progress, Staged
 
 TAGS = 32768  # MPI guarantees tags up to 32767; far more than can be under way in one lane
@@ -120,6 +122,11 @@ class Operation:
     def quick(self):
         """Whether it takes but a moment to start."""
         return self.single and (self.plan.shared or not self.plan.prescale)
+
+    def guard_operand(self):
+        """Have `Work.wait` check that the tensor is still where the result is written."""
+        if self.work._settle is None and self.address and is_tensor(self.keep):
+            self.work._settle = storage.guard(self.keep, self.address, self.work.what)
 
     def start(self, runner):
         """Start what may start: all of it, or those stages whose turn has come; return the Runs."""

@@ -12,6 +12,7 @@ import numpy
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices.device import device_of
 from mpitrain.executors.runners.dtypes import dtype_of, known
+from mpitrain.executors.runners.storage import has_storage
 
 _strided = set()  # torch's layout of that name: to ask for the name takes longer
 _memory = c_char.from_buffer
@@ -49,6 +50,17 @@ def check_one(x, verb):
     if not (is_tensor(x) or is_array(x)):
         raise UsageError(f"{verb} takes one torch tensor or numpy array, not {type(x).__name__} "
                          f"{x!r:.60}")
+    if is_tensor(x):
+        _check_storage(x, verb)
+
+
+def _check_storage(x, verb):
+    if x.layout not in _strided:
+        _check_layout(x, verb)
+    if not has_storage(x) and not x.is_meta:  # device_of has the message for meta tensors
+        raise UsageError(f"{verb}: this {type(x).__name__} has no ordinary storage: it wraps other "
+                         "tensors, or its storage was freed; pass a plain tensor, such as "
+                         "x.to_local() of a DTensor")
 
 
 def span_of(x, verb, writable=True):
@@ -70,8 +82,7 @@ def span_of(x, verb, writable=True):
 
 
 def _tensor_span(x, verb):
-    if x.layout not in _strided:
-        _check_layout(x, verb)
+    _check_storage(x, verb)
     dtype = known.get(x.dtype) or dtype_of(x)
     plain = x.is_contiguous() and not x.is_neg() and not (dtype.kind == "complex" and x.is_conj())
     if plain and x.is_cpu:
@@ -101,7 +112,8 @@ def address_in(x):
 def _tensor_address(x):
     if x.requires_grad or not (x.is_cpu and x.is_contiguous()) or x.is_neg():
         return None
-    return x.data_ptr()
+    address = x.data_ptr()
+    return address if address > x.storage_offset() * x.itemsize else None  # else no storage
 
 
 def _array_address(x):
@@ -152,6 +164,8 @@ def _fused_span(parts, verb, writable):
     if is_tensor(parts[0]):
         import torch
 
+        for part in parts:
+            _check_storage(part, verb)
         device = _common_device(parts, verb)
         staged = torch.cat([part.detach().reshape(-1) for part in parts])
         address, count = 0 if device else staged.data_ptr(), staged.numel()
