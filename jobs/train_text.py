@@ -131,7 +131,6 @@ def train_step(step, model, opt, scheduler, read, told):
 def endless(train, sampler, workers):
     """Yield batches, epoch after epoch, from where the sampler stands."""
     loader = DataLoader(train, batch_sampler=sampler, num_workers=workers,
-                        multiprocessing_context="forkserver" if workers else None,
                         persistent_workers=workers > 0, worker_init_fn=ignore_signals,
                         generator=torch.Generator())   # else it draws from the one that is saved
     while True:

@@ -73,7 +73,8 @@ class Facts:
     in_prefix: bool = True    # whether the MPI library lies in this environment: from a wheel
     job: str = ""             # the batch job that this process is in
     job_nodes: int = 0
-    start_method: str = "forkserver"  # of multiprocessing, in a rank that `launch` starts
+    start_method: str = "fork"  # of multiprocessing, in a rank that `launch` starts
+    fork_hazard: str = ""       # why a fork after MPI_Init is unsafe on this node
     shm_free: int = 1 << 40   # bytes
     shm_total: int = 1 << 40
     h5py: str = ""
@@ -90,7 +91,8 @@ def gather():
         facts["pointers"] = pointers.answer(pointers.command())[1]
     facts |= installation.memory()
     job = launch.allocation()
-    facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock()}
+    facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
+              "fork_hazard": rdma.fork_hazard()}
     return Facts(**facts)
 
 
@@ -231,10 +233,11 @@ def check_allocation(facts):
 
 def check_fork(facts):
     found = f"workers of a launched rank are started by {facts.start_method!r}"
-    if facts.start_method in ("forkserver", "spawn"):
+    if not facts.fork_hazard:
         return "PASS", found, ""
-    return ("FAIL", found, "workers forked after MPI_Init can hang or corrupt memory: give "
-            "DataLoader multiprocessing_context='forkserver'")
+    return ("WARN", f"{found}, because {facts.fork_hazard}",
+            "they import the program again: guard it with `if __name__ == '__main__':`, and store "
+            "the rank in the dataset")
 
 
 def check_shared_memory(facts):

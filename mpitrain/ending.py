@@ -17,6 +17,7 @@ becomes of the run is left for the batch script, see `outcome`. Standard library
 
 import contextlib
 import math
+import os
 import signal
 import time
 
@@ -183,4 +184,9 @@ class Ending:
             self._ask(OF_SIGNAL[number])
             signal.signal(number, before[number])
 
+        def restore_in_child():  # multiprocessing ends its workers with SIGTERM
+            if signal.getsignal(signal.SIGTERM) is ask:
+                signal.signal(signal.SIGTERM, before[signal.SIGTERM])
+
         before = {number: signal.signal(number, ask) for number in SIGNALS}
+        os.register_at_fork(after_in_child=restore_in_child)

@@ -277,20 +277,33 @@ def is_child():
 
 
 def watch_forks():
-    """Warn, once a place, of a fork() in a process that runs MPI, and name the remedy. Local."""
+    """Prepare each fork() after MPI_Init, or warn where it is unsafe. Local."""
     global _watches
     if not _watches:
         _watches = True
-        os.register_at_fork(before=_warn_of_fork)
+        os.register_at_fork(before=_before_fork, after_in_child=_close_pmi)
 
 
-def _warn_of_fork():
+def _runs_mpi():
     MPI = sys.modules.get("mpi4py.MPI")
-    if MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized():
-        warnings.warn("fork() after MPI_Init can corrupt memory or hang. Start the program with "
-                      "`mpitrain launch`, where workers come from a forkserver; or give DataLoader "
-                      "multiprocessing_context='forkserver'; or fork before mpitrain.init()",
-                      RuntimeWarning, stacklevel=3)
+    return MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized()
+
+
+def _before_fork():
+    if not _runs_mpi():
+        return
+    if hazard := rdma.fork_hazard():
+        warnings.warn(f"fork() after MPI_Init can corrupt memory or hang on this node: {hazard}. "
+                      "Give DataLoader multiprocessing_context='forkserver', which is the default "
+                      "here under `mpitrain launch`", RuntimeWarning, stacklevel=3)
+    elif rdma.active_ports():
+        rdma.inherit_pinned_memory()
+
+
+def _close_pmi():
+    """Hydra learns of a rank's death when its PMI socket closes: a child must not keep it open."""
+    if _runs_mpi():
+        relay.close_inherited()
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
-"""This node's RDMA ports: whether data goes through them, and the locked memory that they need."""
+"""This node's RDMA ports: whether data goes through them, locked memory, and fork safety."""
 
 import contextlib
+import ctypes
 import resource
 import time
 from collections.abc import Callable
@@ -8,6 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 DEVICES = Path("/sys/class/infiniband")
+SLINGSHOT_DEVICES = Path("/sys/class/cxi")
+IBV_FORK_UNNEEDED = 2    # infiniband/verbs.h: the kernel copies pinned pages at a fork
+MADV_DOFORK = 11         # asm-generic/mman-common.h
 MIN_MEMLOCK = 128 << 20  # bytes, as UCX's documentation recommends
 CAP_IPC_LOCK = 14        # linux/capability.h: exempt from the limit
 ARPHRD_INFINIBAND = 32   # linux/if_arp.h: an interface for IP over InfiniBand
@@ -84,6 +88,48 @@ def memlock_warning() -> str:
     """Return `low_memlock` with its remedy, or ""."""
     problem = low_memlock()
     return problem and f"{problem}; {MEMLOCK_REMEDY}"
+
+
+def fork_hazard() -> str:
+    """Say why a fork after MPI_Init is unsafe on this node; "" if it is safe.
+
+    A fork makes pages copy-on-write. The parent's next write then moves it to a new page while the
+    network card goes on using the pinned old one, which corrupts data silently. RDMAV_FORK_SAFE and
+    CXI_FORK_SAFE protect only the parent: the child cannot read what was ever sent or received.
+    """
+    if any(SLINGSHOT_DEVICES.glob("cxi*")):
+        return "Slingshot does not support access to pinned memory from a child"
+    ports = active_ports()
+    if ports and not _kernel_copies_on_fork():
+        return (f"the RDMA port {', '.join(ports)} is active, and libibverbs does not report that "
+                "the kernel copies pinned pages")
+    return ""
+
+
+def inherit_pinned_memory() -> None:
+    """Let the next fork inherit memory that is registered for RDMA. Only without a `fork_hazard`.
+
+    UCX calls ibv_fork_init even where the kernel makes it needless, and older libibverbs then marks
+    registered pages MADV_DONTFORK: a worker would crash on a dataset that its rank has received.
+    """
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+    for line in _read(Path("/proc/self/maps")).splitlines():
+        if " /dev/" not in line or " /dev/shm/" in line:  # a device's own memory stays as it is
+            start, end = (int(address, 16) for address in line.split()[0].split("-"))
+            madvise(start, end - start, MADV_DOFORK)
+
+
+def _kernel_copies_on_fork() -> bool:
+    try:
+        verbs = ctypes.CDLL("libibverbs.so.1")
+    except OSError:
+        return False
+    try:
+        return (hasattr(verbs, "ibv_is_fork_initialized")
+                and verbs.ibv_is_fork_initialized() == IBV_FORK_UNNEEDED)
+    finally:  # an MPI with its own copy of the library would otherwise get this one
+        ctypes.CDLL(None).dlclose(ctypes.c_void_p(verbs._handle))
 
 
 def _rdma_bytes() -> int | None:

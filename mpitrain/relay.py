@@ -16,7 +16,7 @@ import socket
 import stat
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 
 LONGEST = 1000   # bytes of a request: Slurm takes 1024 (MAX_READLINE in its plugin mpi/pmi2)
 PARTS = b"parts:"  # a value that begins so is the first of several; MPICH's are of hex digits
@@ -36,6 +36,13 @@ def install(variables: Mapping[str, str] = os.environ) -> None:
                                            stdin=theirs.fileno(), stdout=slurm,
                                            stderr=subprocess.DEVNULL))
         os.dup2(ours.fileno(), slurm)
+
+
+def close_inherited(variables: MutableMapping[str, str] = os.environ) -> None:
+    """Close the PMI socket in a forked child of a rank."""
+    descriptor = int(variables.pop("PMI_FD", -1))
+    if _is_socket(descriptor):
+        os.close(descriptor)
 
 
 def _is_socket(descriptor: int) -> bool:

@@ -63,6 +63,12 @@ def stop():
         atexit.unregister(stop)
 
 
+def forget():
+    """Stop recording without writing: in a forked child, whose parent goes on with the file."""
+    global on, _file
+    on, _file = False, None
+
+
 def started():
     """Say whether a trace is being kept, also in a step of which nothing is recorded."""
     return _file is not None

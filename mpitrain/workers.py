@@ -1,12 +1,14 @@
-"""Workers: let programs send worker processes what forked ones would have, such as a lambda.
+"""Prepare a launched rank for worker processes, such as those of a DataLoader.
 
-Workers of a launched rank come from a forkserver, so what a DataLoader or a
-Process is given travels as a pickle. What has no name to be found by goes by value, by cloudpickle.
+Where a fork after MPI_Init is safe, Python's start method is left alone. Elsewhere the default is a
+forkserver. Its workers receive their arguments as a pickle; functions and classes that have no
+importable name, such as lambdas, are then sent by value with cloudpickle.
 """
 
 from __future__ import annotations
 
 import importlib
+import inspect
 import io
 import multiprocessing
 import multiprocessing.forkserver
@@ -20,16 +22,19 @@ import types
 from multiprocessing import reduction
 from typing import Any
 
-from mpitrain import failing, leftovers
+from mpitrain import failing, launch, leftovers, mpi_runtime, rdma
 from mpitrain.errors import UsageError
 
 LONGEST_FOLDER = 75  # bytes: a socket's path has 107, and what is appended takes 32
 UNSENT = (pickle.PicklingError, AttributeError, TypeError)  # what pickling raises
+FUNCTIONS = (types.FunctionType, staticmethod, classmethod)
 _plain = reduction.dump
+_notice = ""  # printed when the first worker starts
 
 
 def prepare(launch_name: str | None) -> None:
-    """Start the forkserver and make it the default start method. Local; call it before MPI_Init."""
+    """Choose how workers start on this node. Local; call it before MPI_Init."""
+    global _notice
     if launch_name:
         leftovers.name_semaphores(launch_name)
     usual = tempfile.gettempdir()
@@ -37,13 +42,22 @@ def prepare(launch_name: str | None) -> None:
         tempfile.tempdir = "/tmp"
         multiprocessing.util.get_temp_dir()  # it is made once, for sockets
         tempfile.tempdir = usual
-    # the default, as in Python 3.14: what is set, the program could not set again
+    used: Any = reduction
+    used.dump = _dump  # only spawn and forkserver call it, whoever has chosen them
+    if hazard := rdma.fork_hazard():
+        _default_to_forkserver()
+        if launch.identity().rank == 0:
+            _notice = (f"worker processes start from a forkserver, because fork() is unsafe here: "
+                       f"{hazard}. They import the program again and do not see its later state; "
+                       "torch.distributed is not initialized in them, so give the dataset its rank")
+
+
+def _default_to_forkserver() -> None:
+    # Only the default: after set_start_method, the program's own call of it would fail.
     context: Any = multiprocessing.context
     context._default_context._default_context = multiprocessing.get_context("forkserver")
     multiprocessing.forkserver.ensure_running()
     multiprocessing.set_start_method(None, force=True)
-    used: Any = reduction
-    used.dump = _dump
 
 
 def explain(error: BaseException) -> BaseException:
@@ -57,6 +71,10 @@ def explain(error: BaseException) -> BaseException:
 
 def _dump(value: Any, file: Any, protocol: int | None = None) -> None:
     """Pickle as multiprocessing does, and by value what that can't."""
+    global _notice
+    if _notice:
+        mpi_runtime.warn(0, _notice)
+        _notice = ""
     buffer = io.BytesIO()
     try:
         _plain(value, buffer, protocol)
@@ -79,13 +97,47 @@ def _by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> 
                           **reduction.ForkingPickler(io.BytesIO()).dispatch_table}
 
         def reducer_override(self, one: Any) -> Any:
-            return NotImplemented if _has_name(one) else super().reducer_override(one)
+            if _has_name(one):
+                return NotImplemented
+            if isinstance(one, types.FunctionType):
+                name = one.__globals__.get("__name__", "")
+                if getattr(sys.modules.get(name), "__dict__", None) is one.__globals__:
+                    self.globals_ref.setdefault(id(one.__globals__), _ModuleGlobals(name))
+            return super().reducer_override(one)
 
     try:
         Pickler(file, protocol).dump(value)
     except UNSENT as other:
         raise UsageError(f"{sent if str(other) == str(error) else f'{sent}; {other}'}; let the "
                          "worker make that itself, when it needs it first") from other
+
+
+class _ModuleGlobals:
+    """Unpickles to a module's globals in the worker.
+
+    With cloudpickle's private copy of them, a lambda would miss what `worker_init_fn` assigns, and
+    all workers would draw from one state of a global random generator.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _globals_of, (self.name,)
+
+
+def _globals_of(name: str) -> dict[str, Any]:
+    """Return the globals that the functions of module `name` use."""
+    module = importlib.import_module(name)
+    if name == "__main__":  # multiprocessing's holds only a copy of the script's globals
+        values = list(vars(module).values())
+        members = [member for value in values if isinstance(value, type)
+                   for member in vars(value).values()]
+        for value in (*values, *members):
+            function = inspect.unwrap(value) if type(value) in FUNCTIONS else None
+            if isinstance(function, types.FunctionType) and function.__module__ == "__mp_main__":
+                return function.__globals__
+    return vars(module)
 
 
 def _has_name(value: Any) -> bool:

@@ -129,7 +129,15 @@ def _register_exit():
     """Let `_at_exit` run once, before the exit handlers that are registered so far."""
     atexit.unregister(_at_exit)
     atexit.register(_at_exit)
-    os.register_at_fork(after_in_child=lambda: atexit.unregister(_at_exit))
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def _after_fork():
+    """Leave a forked child the rank and size to read, but no way to act as the rank."""
+    atexit.unregister(_at_exit)
+    traces.forget()
+    if _world is not None:
+        _world._engine.disown()
 
 
 def _before_finalize():

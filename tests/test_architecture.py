@@ -23,7 +23,7 @@ PARTS = {
     "lookups": NOTHING,
     "filesystem": {"lookups"},
     "relay": NOTHING,
-    "workers": {"errors", "failing", "leftovers"},
+    "workers": {"errors", "failing", "launch", "leftovers", "mpi_runtime", "rdma"},
     "launch": {"config", "errors", "leftovers", "mpi_runtime", "outcome", "rdma", "relay"},
     "rdma": NOTHING,
     "mpi_runtime": {"config", "errors", "failing", "rdma"},

@@ -50,7 +50,7 @@ class Background:
                     stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL)
             self._socket = mine
-            self._end = weakref.finalize(self, _ended, mine, self._process)
+            self._end = weakref.finalize(self, _ended, mine, self._process, os.getpid())
         return self._process.pid
 
     def snapshot(self, job, source_of):
@@ -122,8 +122,10 @@ def _read_reply(line):
     return reply["error"]
 
 
-def _ended(sock, process):
+def _ended(sock, process, owner):
     """No further job will come: wait until the last one is written; say so if it failed."""
+    if os.getpid() != owner:  # a forked child would shut the socket down for its parent, too
+        return
     with sock, contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
         with sock.makefile("rb") as replies:

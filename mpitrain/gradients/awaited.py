@@ -12,6 +12,9 @@ Known and accepted: a tensor that shares memory with a parameter, taken before t
 `p.detach()`), is not asked: call `optimizer.synchronize()` before reading it.
 """
 
+import os
+import threading
+
 import torch
 from torch.nn import Parameter
 from torch.utils.weak import WeakIdKeyDictionary
@@ -65,6 +68,16 @@ def _arrive(values):
     for leaf in private.tree_leaves(values):
         if type(leaf) is Awaited:
             _waits[leaf].wait()
+
+
+def _wait_before_fork():
+    """Bring all parameters that are under way: a forked worker could not receive them."""
+    if threading.current_thread() is threading.main_thread():
+        for waiter in list(_waits.values()):
+            waiter.wait()
+
+
+os.register_at_fork(before=_wait_before_fork)
 
 
 class Waiter:

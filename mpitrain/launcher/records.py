@@ -101,8 +101,9 @@ def hold(run_dir, rank):
     """
     try:
         fd = os.open(Path(run_dir, f"alive.{rank}"), os.O_WRONLY | os.O_NONBLOCK)
-        fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250)
+        held = open(fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250), "wb", 0)  # noqa: SIM115
         os.close(fd)
+        os.register_at_fork(after_in_child=held.close)  # a worker may outlive its rank
     except OSError:
         pass  # not on the launcher's host
 

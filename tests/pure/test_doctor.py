@@ -24,7 +24,7 @@ FAULTS = {
     "torch": ({"torch": "2.7.1"}, "FAIL", "2.8"),
     "h5py": ({"h5py_error": "it is not installed"}, "WARN", "pip install h5py"),
     "allocation": ({"job": "17", "job_nodes": 4}, "WARN", "site's MPI"),
-    "fork": ({"start_method": "fork"}, "FAIL", "forkserver"),
+    "fork": ({"fork_hazard": "of Slingshot"}, "WARN", "__main__"),
     "shared memory": ({"shm_free": 1 << 20}, "WARN", "shm-size"),
     "locked memory": ({"memlock": "limited to 64 KiB"}, "WARN", "ulimit -l unlimited"),
 }

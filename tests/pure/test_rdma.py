@@ -1,5 +1,7 @@
 """Port counters of InfiniBand hardware, in a made-up sysfs. Soft-RoCE's are real in tests/rdma."""
 
+import re
+
 import pytest
 
 from mpitrain import rdma
@@ -25,3 +27,16 @@ def test_the_transport_follows_from_the_counters(tmp_path, monkeypatch, words, i
     count(0, 0, 0)
     assert list(rdma.active_ports()) == ["mlx5_0:1"]
     assert rdma.measure(lambda: count(words, ipoib_bytes, segments), NBYTES).transport == transport
+
+
+@pytest.mark.parametrize("device, state, kernel_copies, hazard", [
+    ("mlx5_0", "1: DOWN", False, "^$"), ("mlx5_0", "4: ACTIVE", True, "^$"),
+    ("mlx5_0", "4: ACTIVE", False, "mlx5_0:1"), ("cxi0", "", True, "Slingshot")])
+def test_a_fork_is_safe_without_rdma_or_if_the_kernel_copies(tmp_path, monkeypatch, device, state,
+                                                             kernel_copies, hazard):
+    (tmp_path / device / "ports/1").mkdir(parents=True)
+    (tmp_path / device / "ports/1/state").write_text(state)
+    monkeypatch.setattr(rdma, "DEVICES", tmp_path)
+    monkeypatch.setattr(rdma, "SLINGSHOT_DEVICES", tmp_path)
+    monkeypatch.setattr(rdma, "_kernel_copies_on_fork", lambda: kernel_copies)
+    assert re.search(hazard, rdma.fork_hazard())

@@ -14,12 +14,22 @@ from mpitrain.errors import UsageError
 PROGRAM = """
 import multiprocessing
 
+seed = 0
+
+class Worker:
+    @staticmethod
+    def seed(value):
+        global seed
+        seed = value
+
 def main():
+    multiprocessing.set_start_method("forkserver")
     results, factor = multiprocessing.SimpleQueue(), 3
     class Local:
         def get(self):
-            return factor * under_the_guard
-    process = multiprocessing.Process(target=lambda: results.put(Local().get()))
+            return factor * under_the_guard + seed
+    process = multiprocessing.Process(
+        target=lambda: (Worker.seed(100), results.put(Local().get())))
     process.start()
     print(results.get())
     process.join()
@@ -51,7 +61,7 @@ def test_a_worker_runs_what_a_forked_one_would(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     ended = subprocess.run([sys.executable, "-m", "mpitrain.start", tmp_path / "program.py"],
                            capture_output=True, text=True, timeout=120, check=False)
-    assert ended.stdout == "42\n", ended.stderr
+    assert ended.stdout == "142\n", ended.stderr
 
 
 def test_what_cannot_travel_is_named_with_a_remedy(monkeypatch):

@@ -24,6 +24,13 @@ def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
     assert "over TCP" not in output and "ulimit" not in output
 
 
+@pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
+def test_workers_are_forked_and_neither_they_nor_the_sums_are_corrupted(bed, mpi):
+    output = bed.launch("fork.py", mpi=mpi)
+    assert output.count("workers started by fork.") == 2
+    assert "MPI_Init" not in output and "over TCP" not in output
+
+
 @pytest.mark.rare
 def test_a_job_over_tcp_is_warned_once(bed):
     output = bed.launch("init.py", env=TCP, ppn=2)

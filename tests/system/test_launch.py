@@ -3,6 +3,7 @@
 How a launch ends: see test_launch_ends; which mpiexec or srun starts it: see test_launch_command.
 """
 
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -10,14 +11,16 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, mpitrain
 
+from mpitrain import rdma
 from mpitrain.launcher import command
 
 
 def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ended = run_launch(3, "who.py", "--steps", "7", variables={"OMP_NUM_THREADS": "2"})
     assert ended.code == 0, ended
+    method = "forkserver" if rdma.fork_hazard() else multiprocessing.get_all_start_methods()[0]
     assert sorted(ended.output) == [
-        f"[{rank}] {rank} 3 {rank} 3 {rank} 3 forkserver 2 True __main__ --steps 7"
+        f"[{rank}] {rank} 3 {rank} 3 {rank} 3 {method} 2 True __main__ --steps 7"
         for rank in range(3)]
 
 
@@ -68,22 +71,6 @@ def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
     assert sorted(ended.output) == sorted(expected)
     assert sorted(ended.errors) == [prefix.format(rank) + f"words of {rank} on the other stream"
                                     for rank in range(3)]
-
-
-@pytest.mark.long
-def test_loader_workers_run(run_launch):
-    ended = run_launch(2, "loader.py")
-    assert ended.code == 0, ended
-    assert ended.output == ["[0] totals [140, 140]"]
-    assert ended.errors == []
-
-
-def test_a_fork_is_warned_of_with_the_remedy(run_launch):
-    ended = run_launch(2, "fork.py")
-    assert ended.code == 0, ended
-    warned = [line for line in ended.errors if "fork() after MPI_Init" in line]
-    assert len(warned) == 2, ended
-    assert all("multiprocessing_context='forkserver'" in line for line in warned)
 
 
 @pytest.mark.parametrize("arguments, said", [

@@ -29,7 +29,7 @@ def test_what_is_printed_runs(environ):
     printed = mpitrain("launch", "-n", 2, "--print", PROGRAMS / "who.py", environ=environ, code=0)
     ended = subprocess.run(printed.stdout, shell=True, env=environ, capture_output=True, text=True,
                            timeout=LIMIT, check=True)
-    assert ended.stdout.count("forkserver") == 2
+    assert ended.stdout.count("__main__") == 2
 
 
 def test_singletons_are_refused_and_both_sizes_named(environ):
@@ -111,7 +111,7 @@ def test_in_a_job_of_one_node_its_ranks_are_started_without_srun(environ, tmp_pa
                 "SLURM_TASKS_PER_NODE": "2", "SLURM_CPUS_ON_NODE": "2"}
     ended = mpitrain("launch", "-n", 2, "--timeout", 200, PROGRAMS / "who.py", environ=environ,
                      code=0)
-    assert ended.stdout.count("forkserver") == 2
+    assert ended.stdout.count("__main__") == 2
 
 
 def in_slurm(environ, tmp_path, **variables):

@@ -63,6 +63,7 @@ class Engine:
         self.neighbours = None  # the node's processes, where a library's collectives hide a death
         self.verdict = None  # why what the program waits for will never end, if the witness says so
         self.broken = None
+        self._forked = None  # the error of every call in a forked child
         self.pending = 0  # operations submitted and not ended, but for the one at rest
         self.resting = None  # the only operation, begun, while others need no more of this rank
         self.unlaned = None  # (what, since when) of a call of MPI that no lane expresses
@@ -279,7 +280,24 @@ class Engine:
         self.pending = 0
         self.seat.tell()
 
+    def disown(self):
+        """Fail all use of this copy of the engine, in a forked child.
+
+        The child shares the node's slots and MPI's connections with its parent, and must not touch
+        them. Another thread may have held the lock at the fork.
+        """
+        self._lock._at_fork_reinit()
+        self.broken = self._forked = UsageError(
+            "a forked process, such as a DataLoader worker, cannot communicate: call collectives "
+            "in the rank's own process, or use num_workers=0")
+        for lane in self.lanes:
+            for work in filter(None, (operation.work for operation in lane.all())):
+                work.error, work.ended = self.broken, True
+        self.resting = self.witness = self.seat.driver = None
+
     def _raise_if_broken(self):
+        if self._forked is not None:
+            raise self._forked
         if self.broken is not None:
             raise Broken(f"the Communicator failed earlier: {self.broken}") from self.broken
         if self._closing:

@@ -11,7 +11,7 @@ import mpitrain as mt
 
 if __name__ == "__main__":
     comm = mt.init()
-    queue = multiprocessing.Queue()
+    queue = multiprocessing.get_context("forkserver").Queue()  # its semaphores keep their names
     multiprocessing.Process(target=time.sleep, args=(60,), daemon=True).start()
     mapped = re.findall(r"(/dev/shm/\S+)$", Path("/proc/self/maps").read_text(), re.MULTILINE)
     semaphores = [f"/dev/shm/sem.{lock._semlock.name[1:]}"

@@ -1,0 +1,48 @@
+"""How the workers of launched ranks start, and what a forked one must not keep alive."""
+
+import multiprocessing
+import subprocess
+import sys
+
+import pytest
+from launched import LIMIT, PROGRAMS, mpitrain
+
+# `mpitrain.start` on a node that seems to have Slingshot
+ON_SLINGSHOT = """
+import pathlib, sys
+from mpitrain import rdma, start
+rdma.SLINGSHOT_DEVICES = pathlib.Path(sys.argv[1])
+start.main(sys.argv[2:])
+"""
+
+
+@pytest.mark.long
+def test_workers_start_as_under_plain_python_where_a_fork_is_safe(run_launch):
+    ended = run_launch(2, "workers.py", "fork")
+    forked = multiprocessing.get_all_start_methods()[0] == "fork"  # not from Python 3.14 on
+    assert ended.code == 0, ended
+    assert ended.output == [f"[0] [[100, 201], {[102, 203] if forked else [100, 201]}]"]
+    assert not [line for line in ended.errors if "forkserver" in line]
+
+
+@pytest.mark.long
+def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_path):
+    (tmp_path / "cxi0").mkdir()
+    ended = mpitrain("launch", "-n", 2, "--", sys.executable, "-c", ON_SLINGSHOT, tmp_path,
+                     PROGRAMS / "workers.py", "fork", environ=environ, code=0)
+    assert "[[100, 201], [100, 201]]" in ended.stdout  # the lambda sees what set_offset assigns
+    assert ended.stderr.count("start from a forkserver, because fork() is unsafe here: Sling") == 1
+    assert ended.stderr.count("fork() after MPI_Init can corrupt memory") == 2
+
+
+def test_a_killed_rank_ends_the_job_although_its_forked_worker_lives(run_launch):
+    ended = run_launch(3, "orphan.py")
+    assert ended.code == 137 and ended.output == [], ended
+    assert "rank 1 of 3" in ended.errors[-1] and "SIGKILL" in ended.errors[-1]
+
+
+def test_a_plain_mpiexec_ends_such_a_job_too(environ):
+    printed = mpitrain("launch", "-n", 3, "--print", PROGRAMS / "orphan.py", environ=environ).stdout
+    ended = subprocess.run(printed, shell=True, env=environ, capture_output=True, text=True,
+                           timeout=LIMIT, check=False)
+    assert ended.returncode != 0 and "not ended" not in ended.stdout
