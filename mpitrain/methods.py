@@ -8,6 +8,7 @@ What both keep between steps is here, for `step`, `zero_grad` and checkpoints.
 
 from __future__ import annotations
 
+import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -22,8 +23,10 @@ from mpitrain.buffers import Buffers
 from mpitrain.compressors import Compressor, Kept, Seat
 from mpitrain.compressors.auto import Auto
 from mpitrain.compressors.chosen import phases, usual
+from mpitrain.compressors.kept import TURN
 from mpitrain.debts import Debts, parted, told
 from mpitrain.errors import UsageError
+from mpitrain.hyperparameters import warn
 from mpitrain.synchronizers.apart import Apart
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.coded import Coded
@@ -78,9 +81,11 @@ class Method:
         self._kept: list[tuple[str, Kept]] = []  # with what it is
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._sends_gradients = getattr(synchronizer, "sends_gradients", False)
+        self.stateful = bool(compressor or synchronizer)
+        self._averaged = True  # whether all ranks keep the same, as after `level`
         self._pays = not self._sends_gradients and options["schedule"] not in ("priority", "dear")
         self._keeps = () if self._sends_gradients else getattr(synchronizer, "keeps", ("moves",))
-        if compressor or synchronizer:
+        if self.stateful:
             self._combine(options, optimizer, plain, feed)
         code = usual(self.codes, params)
         if code is not None and not self._nodes and comm.control.timed:
@@ -197,6 +202,7 @@ class Method:
         """
         if self._codes_gradients:
             self.transport.kept.commit()
+        self._averaged = False
         met = self.rounds.step()
         self._meter.step(self._nbytes)
         if met and self._worth is not None:
@@ -264,6 +270,7 @@ class Method:
         self._debts.level(mean)
         if self.rounds.local:
             level_state(optimizer, self._comm)
+        self._averaged = True
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint holds, after `level` the same on every rank. Local."""
@@ -289,6 +296,34 @@ class Method:
             self._debts.take(what, rest.pop((what, ""), {}))
         return told(rest)
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's `state`, with the names that it is keyed by. Local."""
+        if not self.rounds.resumable:
+            warn("optimizer.state_dict() lacks the updates that this synchronizer has in flight: "
+                 "call optimizer.synchronize() on all ranks first, or save with mt.Checkpoints")
+        state = self.state()
+        own = self._comm.size > 1 and not self._averaged and (
+            not self.rounds.level or any(tensors.keys() - {TURN} for what, tensors
+                                         in state["kept"].items() if what in RESIDUALS))
+        return {**state, "names": list(self._names),
+                "owner": [self._comm.rank, self._comm.size] if own else None}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a copy of what `state_dict` returned. Parameters match by position, as in torch."""
+        names = dict(zip(state["names"], self._names, strict=False))
+        state = copy.deepcopy(state)  # its tensors may be views of the buffers that are loaded
+        kept = {what: {_renamed(key, names): tensor for key, tensor in tensors.items()}
+                for what, tensors in state["kept"].items()}
+        dropped = self.load({**state, "kept": kept})
+        self._averaged = state["owner"] is None
+        rank, size = self._comm.rank, self._comm.size
+        if dropped and rank == 0:
+            warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
+        if state["owner"] not in (None, [rank, size]) and rank < 2:
+            warn("rank {} of {} loads the state_dict() of rank {} of {}, so the residuals and "
+                 "local steps of the other ranks are lost: save one on each rank, or call "
+                 "full_state_dict() on all ranks and save that".format(rank, size, *state["owner"]))
+
     def _goes_on(self, what: str, note: str, index: int) -> bool:
         """Say whether the method goes on with what it was, of one parameter. note: see `Notes`."""
         if what == "gradients":
@@ -301,6 +336,12 @@ class Method:
         code: Any = self.codes.get(index)
         return here and code is not None and (
             note in getattr(code, "notes", ()) if note else code.feedback)
+
+
+def _renamed(key: str, names: Mapping[str, str]) -> str:
+    """Return a key of `Kept.named`, "NAME" or ":note:NAME", with the name replaced."""
+    cut = key.find(":", 1) + 1 if key.startswith(":") else 0
+    return key[:cut] + names.get(key[cut:], key[cut:])
 
 
 def _node_of(comm: Any) -> Any:

@@ -151,20 +151,39 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return f"DistributedOptimizer({self.inner!r})"
 
     def state_dict(self):
-        """Return the plain torch state dict. Local: UsageError where ranks hold a part each."""
-        return self._update.state_dict()
+        """Return this rank's state dict. Local: UsageError where ranks hold a part each.
+
+        It is torch's. With a compressor or synchronizer, the key "mpitrain" adds this rank's
+        residuals, the outer momentum and the position in the round. Warns if updates are in flight.
+        """
+        return self._with_method(self._update.state_dict())
 
     def full_state_dict(self):
-        """Return the plain torch state dict of all ranks. Collective.
+        """Return one state dict for all ranks. Collective.
 
-        It is gathered if they hold a part each, and the mean if each has its own.
+        It is gathered if they hold a part each, and the mean if each has its own. It ends a round
+        of local steps, so take the model's state dict after it.
         """
         self._method.level(self.inner)
-        return self._update.full_state_dict()
+        return self._with_method(self._update.full_state_dict())
+
+    def _with_method(self, state_dict):
+        if not self._method.stateful:
+            return state_dict
+        return {**state_dict, "mpitrain": {"plan": self.communication_plan(),
+                                           "method": self._method.state_dict()}}
 
     def load_state_dict(self, state_dict):
-        """Load the plain torch `state_dict`. Local: give every rank the same one."""
-        self._update.load_state_dict(state_dict)
+        """Load what `state_dict`, `full_state_dict` or a torch optimizer returned. On all ranks.
+
+        Without the key "mpitrain", the state of compressor and synchronizer stays as it is.
+        """
+        plain = dict(state_dict)
+        ours = plain.pop("mpitrain", None)
+        self._update.load_state_dict(plain)
+        if ours is not None:
+            self.resume_plan(ours["plan"])
+            self._method.load_state_dict(ours["method"])
 
     def add_param_group(self, param_group):
         """Raise NotInThisVersion: add a `param_group` to the torch optimizer before wrapping it."""

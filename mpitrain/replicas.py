@@ -57,6 +57,7 @@ def broadcast_optimizer_state(optimizer, comm=None, root=0):
     if comm.size == 1:
         return
     state = optimizer.state_dict()  # on all ranks: where it refuses, none waits for the others
+    state.pop("mpitrain", None)  # residuals and the position in a round stay each rank's own
     # the root, too: after a load ranks may have to agree on what their next step does
     with keeping_param_groups(optimizer):
         optimizer.load_state_dict(broadcast_tree(state, comm, root))

@@ -58,6 +58,10 @@ class Way(Protocol):
     def drift(self) -> float:
         """See `Traffic`."""
 
+    @property
+    def resumable(self) -> bool:
+        """Whether `state` is complete now, without a synchronization first."""
+
     def hold(self) -> None:
         """All ranks have the same parameters now, and are about to go. Local."""
 
@@ -127,6 +131,11 @@ class Apart:
         """How far this rank was from the others at the last meeting."""
         return self._way.drift
 
+    @property
+    def resumable(self) -> bool:
+        """Whether `state` is complete now, without a synchronization first."""
+        return self._way.resumable
+
     def begin(self) -> None:
         """Remember where all ranks are, before the first step away from there."""
         if self.local and not self._held:
@@ -163,6 +172,8 @@ class Apart:
 
     def finish(self) -> None:
         """Make one model of all ranks. Collective."""
+        if not self._way.level:
+            self.begin()  # a state that was saved within a round may just have been loaded
         if self.local and (self.uneven or self._held and not self._way.level):
             rows = self._tell(FINISH)
             while parted(rows):

@@ -153,6 +153,11 @@ class Served:
         rates.take_over(self._tools, [row.steps for row in rows])
         self._calls, self.level = int(max(row.steps for row in rows)), True
 
+    @property
+    def resumable(self) -> bool:
+        """Whether no update is in flight."""
+        return self.level
+
     def state(self) -> dict[str, Any]:
         """There is nothing to return."""
         return {}

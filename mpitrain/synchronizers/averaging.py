@@ -113,6 +113,12 @@ class Averaging:
         self._age = 0        # steps of the round under way
         self._rounds = 0
         self._common = False  # whether the ranks are known to have the same common point
+        self._loaded: dict[int, Any] = {}  # the common point of a state saved within a round
+
+    @property
+    def resumable(self) -> bool:
+        """Whether no all-reduce is in flight."""
+        return not any(share.left for share in self._shares)
 
     @property
     def drift(self) -> float:
@@ -127,8 +133,8 @@ class Averaging:
                 self._shares.append(Share(Replica(params, self._tools.codes, order),
                                           self._tools.carry(), self._rule()))
         for share in self._shares:
-            share.replica.hold()
-        self._common = False
+            share.replica.hold_at(self._loaded)
+        self._common, self._loaded = False, {}
 
     def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
         """Take a step of this rank's own."""
@@ -188,17 +194,24 @@ class Averaging:
         self.level, self._age = True, 0
 
     def state(self) -> dict[str, Any]:
-        """Return where the pace stands."""
-        return {"pace": self._pace.state(), "rounds": self._rounds}
+        """Return the period; within a round also the position and the common point."""
+        state = {"pace": self._pace.state(), "rounds": self._rounds}
+        if not self.level:
+            state["age"] = self._age
+            state["anchors"] = self._loaded or {
+                index: anchor for share in self._shares
+                for index, anchor in share.replica.anchors_by_index().items()}
+        return state
 
     def load(self, state: dict[str, Any]) -> None:
-        """Go on from there, at the beginning of a round; moves under way are of another run."""
+        """Resume from `state`; all-reduces in flight belong to another run and are dropped."""
         for share in self._shares:
             if share.left:
                 share.receive()
         self._pace.load(state.get("pace", {}))
         self._rounds = state.get("rounds", 0)
-        self._age, self.level = 0, True
+        self._age = min(state.get("age", 0), self._pace.every - 1)  # the period may be shorter now
+        self._loaded, self.level = state.get("anchors", {}), "age" not in state
 
     def _agree(self) -> None:
         """Take rank 0's common point: a forward that changes weights has given each its own."""
@@ -218,7 +231,7 @@ class Averaging:
         last = self._shares[-1]
         replica = Replica(params, tools.codes,
                           [*(slot.index for slot in last.replica.arena.slots), *new])
-        replica.follow(last.replica)
+        replica.hold_at(last.replica.anchors_by_index())
         last.replica = replica
 
     def _land(self, share: Share) -> None:

@@ -136,15 +136,24 @@ class Mixing:
         self.level, self._age = True, 0
 
     def state(self) -> dict[str, Any]:
-        """Return how many exchanges and steps there were."""
-        return {"exchanges": self._count, "steps": self._steps}
+        """Return how many exchanges and steps there were, and the steps since the last."""
+        state = {"exchanges": self._count, "steps": self._steps}
+        if self.level:
+            return state
+        # without waiting, ranks are at different exchanges, and would not find their peers
+        return {"age": 0} if self.loose else {**state, "age": self._age}
+
+    @property
+    def resumable(self) -> bool:
+        """Whether nothing is in flight, and there are no push-sum weights or peer estimates."""
+        return self.level or not (self.loose or self._letters or self._balances or self._known)
 
     def load(self, state: dict[str, Any]) -> None:
         """Go on with the next; what is under way is of another run."""
         if not self.level:
             self._catch_up(self._drop)
         self._count, self._steps = state.get("exchanges", 0), state.get("steps", 0)
-        self._age, self.level = 0, True
+        self._age, self.level = state.get("age", 0), "age" not in state
 
     # -- an exchange -----------------------------------------------------------------------------
 

@@ -41,14 +41,17 @@ class Replica:
         self._anchored: list[torch.Tensor] = []
 
     @torch.no_grad()
-    def follow(self, other: Replica) -> None:
-        """Take the common point of `other` for the parameters that it has. Local."""
+    def hold_at(self, anchors: Mapping[int, torch.Tensor]) -> None:
+        """Take `anchors` for the common point, and the parameters where they lack one. Local."""
         self.hold()
-        places = {slot.index: anchored for slot, anchored in zip(
-            other.arena.slots, other._anchored, strict=True)}
-        for slot, anchored in zip(self.arena.slots, self._anchored, strict=True):
-            if slot.index in places:
-                anchored.copy_(places[slot.index])
+        for index, anchor in self.anchors_by_index().items():
+            if index in anchors:
+                anchor.copy_(anchors[index])
+
+    def anchors_by_index(self) -> dict[int, torch.Tensor]:
+        """Return views of the common point, by the index of the parameter."""
+        return {slot.index: anchor
+                for slot, anchor in zip(self.arena.slots, self._anchored, strict=True)}
 
     def views_of(self, flats: Flats) -> list[torch.Tensor]:
         """Return the parameters' places in `flats`, which are laid out like the arena."""

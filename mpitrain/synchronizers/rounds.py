@@ -54,6 +54,10 @@ class Rounds(Protocol):
     def clerk(self) -> Any:
         """Who stands in for this rank where others go on without it, see `clerk`; or None."""
 
+    @property
+    def resumable(self) -> bool:
+        """Whether `state` is complete now, without a synchronization first."""
+
     def begin(self) -> None:
         """The parameters are about to be updated. Local."""
 
@@ -70,7 +74,7 @@ class Rounds(Protocol):
         """
 
     def state(self) -> dict[str, Any]:
-        """Return what a checkpoint holds: plain values and tensors, equal on all ranks. Local."""
+        """Return what a checkpoint holds: plain values and tensors. Local."""
 
     def load(self, state: dict[str, Any]) -> None:
         """Go on from what `state` has returned. Local."""
@@ -81,7 +85,7 @@ class EveryStep:
 
     stays = False
     local = False
-    level = True
+    level = resumable = True
     uneven = False
     clerk = None
     drift = 0.0

@@ -115,6 +115,11 @@ class Bounded:
         self._flights.replica.hold()
         self.level = True
 
+    @property
+    def resumable(self) -> bool:
+        """Whether no update is in flight."""
+        return self.level
+
     def state(self) -> dict[str, Any]:
         """Return how many steps there were."""
         return {"steps": self._count}

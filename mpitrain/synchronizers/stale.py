@@ -127,6 +127,11 @@ class Delayed:
             broadcast_optimizer_state(self._tools.optimizer, comm, leader)
         self.level, self._behind = True, False
 
+    @property
+    def resumable(self) -> bool:
+        """Whether no update is in flight."""
+        return self.level
+
     def state(self) -> dict[str, Any]:
         """Return how many steps there were."""
         return {"steps": self._count}
