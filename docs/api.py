@@ -27,15 +27,16 @@ COLUMNS = 100  # of the sources, and of the page's code
 # What a program calls an object of each class.
 HANDLES = {mpitrain.Communicator: "comm", Work: "work", Bound: "bound", mpitrain.Sampler: "sampler",
            mpitrain.DistributedOptimizer: "optimizer", mpitrain.SyncBatchNorm: "norm",
-           mpitrain.Checkpoints: "checkpoints", Traffic: "traffic", Ending: "ending"}
+           mpitrain.Checkpoints: "checkpoints", Traffic: "traffic", Ending: "ending",
+           mpitrain.Loop: "loop"}
 RETURNED = (mpitrain.Communicator, Work, Bound, Traffic)  # no program makes one itself
 # What the module itself does not name, and after which of its names it stands.
 BESIDE = {"Work": "Communicator", "Bound": "Communicator", "Traffic": "DistributedOptimizer",
           "Ending": "Checkpoints"}
 # Methods for other parts of the package, and what the docstring of the class says.
 INSIDE = {"communication_state", "load_communication_state", "note_step", "lane", "retire",
-          "chosen", "fail", "check_state_dict", "follow_scheduler", "param_groups", "state",
-          "defaults", "forward", "listen", "follow", "exchange"}
+          "chosen", "fail", "check_state_dict", "follow_scheduler", "follow_state", "param_groups",
+          "state", "defaults", "forward", "listen", "follow", "exchange"}
 
 HEAD = """# API
 

@@ -133,8 +133,9 @@ def endless(train, sampler, workers):
     loader = DataLoader(train, batch_sampler=sampler, num_workers=workers,
                         persistent_workers=workers > 0, worker_init_fn=ignore_signals,
                         generator=torch.Generator())   # else it draws from the one that is saved
-    while True:
-        yield from loader
+    for _ in sampler.epochs():
+        for _, batch in sampler.batches(loader):
+            yield batch
 
 
 def ignore_signals(worker):

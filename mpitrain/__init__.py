@@ -15,7 +15,7 @@ __version__ = "0.1.0"
 _HOMES = {
     "init": "world", "shutdown": "world", "is_initialized": "world",
     "Communicator": "communicator",
-    "Sampler": "data",
+    "Sampler": "data", "Loop": "resume", "check_data": "datasets",
     "DistributedOptimizer": "optimizer",
     "broadcast_parameters": "replicas", "broadcast_optimizer_state": "replicas",
     **dict.fromkeys(("BF16", "DGC", "FP16", "QSGD", "EFSign", "GTopK", "Int4", "Int8", "Natural",

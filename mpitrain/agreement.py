@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from mpitrain import datasets, replicas
+from mpitrain.companions import Companions
 from mpitrain.drift import Drift
 from mpitrain.hyperparameters import REMEDY, Also, Hyperparameters, Told
 
@@ -22,11 +23,11 @@ class Agreement:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, params: Sequence[torch.nn.Parameter],
-                 names: Sequence[str], comm: Any) -> None:
+                 names: Sequence[str], comm: Any, companions: Companions) -> None:
         self._hyperparameters = Hyperparameters(
             optimizer, lambda found: replicas.compare(found, comm, f": {REMEDY}"))
         self._drift = Drift(params, names, comm)
-        self._comm = comm
+        self._comm, self._companions = comm, companions
 
     @property
     def scale(self) -> Any:
@@ -44,8 +45,9 @@ class Agreement:
         if self._comm.size == 1 or rounds.uneven:  # who follows has hyper-parameters of before
             return None
         alone = gradients.attendance.joining or rounds.local  # a GradScaler of its own, or none
-        told = (self._hyperparameters.tell(alone, "", rounds.asked.groups) if rounds.local else
-                self._hyperparameters.tell(alone, gradients.places.format))
+        scaler = None if alone else self._companions.active_scaler()
+        told = (self._hyperparameters.tell(scaler, "", rounds.asked.groups) if rounds.local else
+                self._hyperparameters.tell(scaler, gradients.places.format))
         if step == 0:
             return datasets.beside(told, self._comm)
         readable = gradients.keeper is None and rounds.level  # all parameters, equal on all ranks

@@ -3,8 +3,10 @@
 Not a loader: hand it to torch's own.
 
     sampler = mpitrain.Sampler(len(dataset), batch_size=32, seed=1)
-    for batch in DataLoader(dataset, batch_sampler=sampler, num_workers=2):
-        ...
+    loader = DataLoader(dataset, batch_sampler=sampler, num_workers=2)
+    for epoch in sampler.epochs(10):
+        for index, batch in sampler.batches(loader):
+            ...
 
 **Order.** An epoch is one permutation of all samples, the same on every rank: a function of seed,
 epoch and length alone. Its next size * batch_size samples are the next global batch, of which rank
@@ -15,18 +17,14 @@ also if that number changes in mid-epoch, save for the tail: fewer samples than 
 the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
 would make the mean over ranks differ from the mean over samples.
 
-**Position.** It counts the samples that the training loop has been handed, the batch in its hands
-included: with worker processes the loader asks for batches long before the loop sees them, so what
-was asked for is not what was learnt from. The loader's iterator knows how many batches it handed
-out, and it is the caller of `Sampler.__iter__`: there the Sampler finds it. Between that loader and
-this Sampler nothing may stand that asks ahead by itself; if something does, tell the Sampler with
-`advance()`.
+**Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
+included, however far workers or a prefetcher have read ahead: see `resume`.
 
-**The end of an epoch.** A checkpoint saved after the last batch, before the program has gone on to
-what follows its loop (`scheduler.step()`, a validation), is continued there: `epoch` is still that
-epoch, and the first loop over it has no batch. See `loops`. A program that cannot do so, since it
-reads what the batches have made (`sequel`) or counts epochs itself, begins the next epoch; only the
-scheduler's step is made up for (`pace`).
+**Without `epochs`** a frozen fallback serves released programs. Every loop over the loader counts
+as training, by the count of the loader's iterator, which is the caller of `Sampler.__iter__`, or by
+`advance()`. After a save at the last batch of an epoch, `epoch` is still that epoch and its loop is
+empty, if the code after the loop can run so (`loops`, `sequel`). Otherwise the next epoch begins,
+and its first batch makes up the scheduler's step if that is still missing (`pace`).
 
 **Random numbers.** A DataLoader draws a seed for its workers from torch's global generator whenever
 a loop begins. A loop that continues a saved epoch would draw once more than the run it continues,
@@ -35,20 +33,23 @@ anew, with other seeds: for random augmentation that does not depend on when a r
 on workers or ranks, wrap the dataset in `Seeded`.
 """
 
-import logging
 import random
 import sys
+from itertools import islice
 
 import numpy
 import torch
 
+from mpitrain import datasets
 from mpitrain.alone import communicator_or_alone
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.loops import Pass
 from mpitrain.pace import Pace
+from mpitrain.resume import Phase, Position, draw_loader_seed
 
-LOG = logging.getLogger("mpitrain.data")
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
+EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "
+            "sampler.batches(loader):`")
 
 
 class Sampler(torch.utils.data.Sampler):
@@ -58,11 +59,22 @@ class Sampler(torch.utils.data.Sampler):
     step. shuffle: False reads in the order of the dataset. seed: of the permutations, the same on
     every rank. comm: a Communicator (default: that of mpitrain.init, or a single process).
 
-    A second loop over it begins the next epoch, or goes on where a loop that was left stopped.
+    Train with `epochs` and `batches`. Until `epochs` is called, every loop over it moves the
+    position: the next loop continues where it stopped, or begins the next epoch.
     len() is the number of batches of a whole epoch. Local: no rank communicates.
     """
 
     drop_last = True
+    replicated = True   # for checkpoints: ranks that step together have the same state
+
+    # Class-level defaults, since pickles of earlier versions lack these attributes.
+    _explicit = False   # whether the position is `_marked`; all below is for the fallback
+    _pending = False    # whether a loop without a batch comes first, to end an epoch
+    _numbers = False    # whether the program has asked which epoch is to come
+    _told = False       # whether the last whole loop was told of its end
+    _catches_up = True  # whether the scheduler may count epochs
+    _step_due = False   # whether the next batch makes up a missing step of the scheduler
+    _noted = False      # whether `datasets` knows the dataset
 
     def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None):
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
@@ -79,9 +91,8 @@ class Sampler(torch.utils.data.Sampler):
                              f"({comm.size} ranks x batch_size {batch_size} = "
                              f"{self.global_batch}); take a smaller batch_size")
         self._epoch, self._start, self._pass = 0, 0, None
-        self._pending = False   # whether a loop without a batch comes first, to end an epoch
-        self._numbers = False   # whether the program has asked which epoch is to come
-        self._told = False      # whether the last whole loop was told of its end
+        self._marked = Position(self.rank)  # which only `epochs` and `batches` move
+        self._begun = None      # (epoch, first sample) of the last loop over the marked position
         self._pace = Pace()     # see `follow_scheduler`
         self._resumed = False   # whether a saved epoch is to be continued
         self._generator = None  # what torch's generator was before the loader drew from it
@@ -89,16 +100,100 @@ class Sampler(torch.utils.data.Sampler):
     def __len__(self):
         return self.length // self.global_batch
 
+    def __setstate__(self, state):
+        vars(self).update({"_pace": Pace(), "_begun": None, **state})
+        if "_marked" not in state:  # pickled by an earlier version
+            self._marked = Position(self.rank)
+            self._marked.seek(self._epoch, self._start)
+
+    def epochs(self, count=None):
+        """Yield the numbers of the remaining epochs: from 0, or from where a checkpoint was saved.
+
+        From this call on, only `batches` moves the position, and earlier loops over the loader do
+        not count. A resumed epoch is entered from its top; `batches` then undoes what that code did
+        to the learning rate, the random generators and the objects given to `Checkpoints.load`,
+        except the model.
+
+        count: epochs of the whole run; None for no end.
+        """
+        epochs = self._marked.epochs(count)
+        self._explicit, self._pass, self._generator = True, None, None
+        return epochs
+
+    def batches(self, loader, limit=None):
+        """Yield (index in the epoch, batch) for the remaining batches of the current epoch.
+
+        A save inside this loop resumes at the next batch; after the last batch the loop is then
+        empty. A save below the loop resumes at the next epoch.
+
+        loader: a DataLoader over this Sampler, or a wrapper such as a prefetcher that starts it in
+        this epoch and yields one item for each batch. limit: end the epoch after so many batches.
+        """
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise UsageError(f"limit={limit!r}: give an integer, at least 1, or None")
+        return self._marked.batches(self._remaining(loader, limit), self.global_batch)
+
+    def _remaining(self, loader, limit):
+        """Yield the items of `loader`; raise if they cannot be this epoch's remaining batches."""
+        epoch, consumed = self._marked.current()
+        wanted = whole = (self.length - consumed) // self.global_batch
+        if limit is not None:
+            wanted = min(whole, limit - consumed // self.global_batch)
+        if wanted <= 0:
+            next(iter(loader), None)  # a prefetching thread must draw its seed now, not later
+            torch.set_rng_state(self._marked.generator)
+            return
+        self._note(getattr(loader, "dataset", None))
+        items, count = iter(loader), 0
+        for count, item in enumerate(islice(items, wanted), 1):
+            if count == 1 and self._begun != (epoch, consumed):
+                raise UsageError(f"batches({loader!r:.60}): it did not start a loop over this "
+                                 "Sampler in this epoch; pass DataLoader(dataset, "
+                                 "batch_sampler=sampler), or a wrapper of it")
+            yield item
+        if count < wanted or wanted == whole and any(True for _ in items):
+            raise UsageError(f"batches({loader!r:.60}): it yielded "
+                             f"{count if count < wanted else 'more'} items for {wanted} batches; "
+                             "it must yield one for each, and a loader with persistent workers "
+                             "cannot serve two loops at once. Shorten an epoch with limit=n")
+
+    def _indices(self, epoch, start):
+        """Yield the batches of one loop while the position is `_marked`."""
+        before, self._generator = self._generator, None
+        if start:
+            torch.set_rng_state(self._marked.generator)
+        elif before is not None and torch.equal(before, torch.get_rng_state()):
+            draw_loader_seed()  # persistent workers draw it in the first epoch after a start only
+        for first in range(start, self.length - self.global_batch + 1, self.global_batch):
+            yield self._batch(epoch, first)
+
+    def _note(self, dataset):
+        if dataset is not None and not self._noted:
+            self._noted = True
+            datasets.note(dataset, self.rank, self.size)
+
     def __iter__(self):
+        if self._explicit:
+            marked = self._marked
+            resumes = marked.phase is Phase.READY and (
+                self.length - marked.consumed >= self.global_batch)
+            self._begun = marked.epoch, marked.consumed if resumes else 0
+            marked.unmarked = True
+            if self._generator is None:  # a loader with workers calls this twice
+                self._generator = torch.get_rng_state()
+            return self._indices(*self._begun)
         new = Pass(self, sys._getframe(1))
+        self._note((new.loader or {}).get("_dataset"))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
             self.set_epoch(self._epoch + 1)
-            self._skip(self._pace.lacks_a_step(self._epoch))
+            self._skip(self._catches_up)
         if not self._pending and not (self._pass and self._pass.replaced_by(new)):
             epoch, self._start = self._position()
             if epoch > self._epoch and self._pass:
                 self._told = self._pass.ended
             self._epoch = epoch
+            if self._start:
+                self._warn_of_short_loop()
         new.empty, self._pending = self._pending, False
         self._pace.begin()
         self._pass = new.begin(self._epoch, self._start)
@@ -109,12 +204,16 @@ class Sampler(torch.utils.data.Sampler):
     @property
     def epoch(self):
         """The epoch of the next sample, from 0."""
+        if self._explicit:
+            return self._marked.current()[0]
         self._numbers = True
         return self._epoch if self._pending else self._position()[0]
 
     @property
     def consumed(self):
         """Samples of this epoch that the loops of all ranks have been handed."""
+        if self._explicit:
+            return min(self._marked.current()[1], self.length)
         return len(self) * self.global_batch if self._pending else self._position()[1]
 
     def set_epoch(self, epoch):
@@ -124,30 +223,39 @@ class Sampler(torch.utils.data.Sampler):
         """
         if type(epoch) is not int or epoch < 0:
             raise UsageError(f"epoch={epoch!r}: give an integer, at least 0")
-        if epoch != self.epoch:
+        if epoch != self.epoch and not (self._explicit and epoch == self._marked.epoch):
+            self._marked.seek(epoch, 0)
             self._epoch, self._start, self._pass = epoch, 0, None
-            self._pending = self._resumed = False
+            self._pending = self._resumed = self._step_due = False
 
     def advance(self, batches=1):
         """Count `batches` more as consumed; from the first call on, only what is told counts.
 
-        For loops whose batches do not come from a torch DataLoader over this very Sampler.
+        For loops without `epochs` and `batches`, which count by themselves.
         """
+        if self._explicit:
+            return
         if self._pass is None:
             self._pending = False  # whose batches come from elsewhere need no loop without one
             self.__iter__()
         self._pass.told = (self._pass.told or 0) + batches
 
     def state_dict(self):
-        """Return the position and what it is a position in; the same on every rank.
-
-        Its "then" is what comes first when the run is continued here. "follow": what follows the
-        loop over the epoch before. "step", "next": the next epoch, with or without a step of the
-        scheduler before, for the program cannot do what follows without a batch. "": nothing.
-        """
-        epoch, consumed = self._position()
+        """Return the position, and the length, seed and order that it refers to."""
+        # "then" is what a resume does first. "follow": the code after the last epoch's loop.
+        # "step", "next": skip that code, with or without making up the scheduler's step.
+        if self._explicit:
+            epoch, consumed = self._marked.save()
+            more = {"then": "step" if self._step_due else "", "explicit": True}
+            if self.length - consumed < self.global_batch:
+                epoch, consumed, more["then"] = epoch + 1, 0, "follow"
+        else:
+            epoch, consumed = self._position()
+            more = {"then": self._then(epoch)}
+            if more["then"] == "follow" and not self._catches_up:
+                more["catch_up"] = False
         return {"epoch": epoch, "consumed": consumed, "length": self.length, "seed": self.seed,
-                "shuffle": self.shuffle, "order": ORDER, "then": self._then(epoch)}
+                "shuffle": self.shuffle, "order": ORDER, **more}
 
     def check_state_dict(self, state):
         """Raise Mismatch if `state` is of another dataset or order; change nothing."""
@@ -165,13 +273,20 @@ class Sampler(torch.utils.data.Sampler):
         self.check_state_dict(state)
         self._epoch, self._start, self._pass = state["epoch"], state["consumed"], None
         then = state.get("then", "step" if self._pace.lacks_a_step(self._epoch) else "")
-        self._pending = then == "follow"
+        self._pending, self._step_due, self._generator = then == "follow", False, None
+        self._catches_up = state.get("catch_up", True)
+        self._explicit = self._marked.started or state.get("explicit", False)
         if self._pending:
             self._epoch, self._start = self._epoch - 1, self.length
             self._pace.resume()
         elif then and self._start == 0:
             self._skip(then == "step")
         self._resumed = self._start > 0
+        self._marked.seek(self._epoch, self._start)
+
+    def follow_state(self, state):
+        """Take the other objects of a checkpoint; `Checkpoints.load` calls it. Local."""
+        self._marked.state = state
 
     def follow_scheduler(self, scheduler):
         """Take a scheduler that steps once an epoch as a sign of how far the program is. Local.
@@ -182,24 +297,38 @@ class Sampler(torch.utils.data.Sampler):
 
     def _skip(self, step):
         """Begin this epoch without what follows the loop over the one before."""
-        if step:
-            self._pace.catch_up()
-        if self.rank == 0:
-            LOG.warning("saved after the last batch of epoch %d: the run goes on with epoch %d; "
-                        "what the program does between them, a validation say, is left out",
-                        self._epoch - 1, self._epoch)
+        self._step_due = step
+        self._pace.resume()
+        self._marked.warn(
+            f"saved after the last batch of epoch {self._epoch - 1}: resuming at epoch "
+            f"{self._epoch}, and the code between the two loops, such as a validation, is left "
+            f"out. To resume exactly, {EXPLICIT}")
+
+    def _warn_of_short_loop(self):
+        if self._pass is None:
+            self._marked.warn(
+                f"resuming in the middle of epoch {self._epoch}: the top of the epoch runs again, "
+                "the loop is shorter than len(loader), enumerate() counts from 0, and batches that "
+                f"a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
+        else:
+            self._marked.warn(
+                "a loop over the Sampler starts where an unfinished one stopped, so the batches "
+                "that it read, as in next(iter(loader)), are missing from this epoch. To count "
+                f"only training batches, {EXPLICIT}")
 
     def _then(self, epoch):
         """Return what comes first at the beginning of `epoch`: see `state_dict`."""
         last = self._pass
         if self._pending or last is None or epoch == self._epoch:
-            return "follow" if self._pending else ""
-        first = last.steps_before()
-        lacks = self._pace.rests() and self._pace.lacks_a_step(epoch) and not first
+            return "follow" if self._pending else "step" if self._step_due else ""
+        verdict = last.analyze(self._pace.scheduler)
+        first, self._catches_up = verdict.steps_before, not verdict.steps_inside
+        lacks = (self._catches_up and self._pace.rests() and self._pace.lacks_a_step(epoch)
+                 and not first)
         left = last.is_left(self._told)
         if not lacks and (left or self._pace.is_at(epoch)):
             return "next" if first and not left else ""
-        if last.can_follow() and not first:
+        if verdict.can_replay:
             return "follow"
         return "step" if lacks else "next"
 
@@ -217,7 +346,13 @@ class Sampler(torch.utils.data.Sampler):
 
     def _batch(self, epoch, first):
         """Return this rank's part of the global batch that begins at `first`."""
-        self._restore_generator()
+        if not self._explicit:
+            self._restore_generator()
+        if self._step_due and self._marked.started == self._explicit:
+            self._step_due = False
+            if self._pace.lacks_a_step(epoch):
+                self._pace.catch_up()
+                self._pace.begin()
         lo = first + self.rank * self.batch_size
         indices = numpy.arange(lo, lo + self.batch_size, dtype=numpy.uint64)
         if self.shuffle:

@@ -7,13 +7,13 @@ that it costs no message; the step after the one in which it differs ends on eve
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import warnings
 from collections.abc import Callable, Sequence
 from itertools import chain
 from operator import is_
-from types import FrameType
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -21,14 +21,13 @@ import numpy
 import torch
 
 from mpitrain.errors import NotInThisVersion
-from mpitrain.private import SCALED_STEP
 
 REMEDY = ("the ranks make different models from here on. Do the same to model and optimizer on all "
           "ranks; what a scheduler goes by, a validation loss say, is the same on all after "
           "comm.all_reduce(torch.tensor(loss), op='mean')")
 SCALE, FORMAT = "the scale of the GradScaler", "the memory format of the model"
-FOREIGN = tuple(os.path.dirname(str(file)) + os.sep for file in (__file__, torch.__file__))
-FRAMES = 6  # between the step of a GradScaler and ours: wrappers of torch's
+FOREIGN = (*(os.path.dirname(str(file)) + os.sep for file in (__file__, torch.__file__)),
+           contextlib.__file__)
 
 
 class Told(NamedTuple):
@@ -87,15 +86,15 @@ class Hyperparameters:
         self._hashes = [0] * len(self._subjects)
         self._changing: set[int] = set()  # those that can change and be the same object
 
-    def tell(self, joining: bool, memory_format: str,
+    def tell(self, scaler: Any, memory_format: str,
              asked: Sequence[dict[str, Any]] = ()) -> Told:
         """Return what this rank has stepped with. Called by the optimizer's step(); local.
 
-        joining: ranks may follow the others, whom no scaler calls. memory_format: of the model.
+        scaler: the GradScaler whose scale is compared, or None. memory_format: of the model.
         asked: what the program has set, if the optimizers of the ranks may have set something else.
         """
         self._check()
-        seen = [None if joining else _scale(), memory_format]
+        seen = [None if scaler is None else scaler._scale, memory_format]
         for group, keys in zip(asked or self._optimizer.param_groups, self._keys, strict=True):
             seen += map(group.get, keys)
         seen.append(self._groups)
@@ -136,12 +135,12 @@ class Hyperparameters:
         self._hashes[place] = crc32(f"{place} {value!r}".encode())
 
 
-def warn(text: str) -> None:
+def warn(text: str, category: type[Warning] = UserWarning) -> None:
     """Warn at the line of the program that has led here."""
     frame, level = sys._getframe(1), 2
     while frame.f_back is not None and frame.f_code.co_filename.startswith(FOREIGN):
         frame, level = frame.f_back, level + 1
-    warnings.warn(text, stacklevel=level)
+    warnings.warn(text, category, stacklevel=level)
 
 
 def _members(optimizer: torch.optim.Optimizer) -> list[list[int]]:
@@ -158,15 +157,3 @@ def _plain(value: Any) -> Any:
     if isinstance(value, (tuple, list)):
         return [_plain(item) for item in value]
     return value if isinstance(value, str) else None
-
-
-def _scale() -> torch.Tensor | None:
-    """Return the scale of the GradScaler that has called our step(), if one has."""
-    frame: FrameType | None = sys._getframe(4)
-    for _ in range(FRAMES):
-        if frame is None:
-            return None
-        if frame.f_code is SCALED_STEP:
-            return frame.f_locals["self"]._scale
-        frame = frame.f_back
-    return None

@@ -20,7 +20,6 @@ import contextlib
 
 import torch
 
-from mpitrain import companions
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
@@ -32,7 +31,8 @@ from mpitrain.objects import broadcast_object
 class Joining:
     """What `join` needs to know between the steps of one optimizer."""
 
-    def __init__(self, optimizer, gradients, comm, model, rounds):
+    def __init__(self, optimizer, gradients, comm, model, rounds, companions):
+        self._companions = companions
         self._optimizer = optimizer  # the wrapped one, for its options
         self._gradients = gradients
         self._comm = comm
@@ -91,9 +91,9 @@ class Joining:
         if min(steps) < max(steps):
             leader = steps.index(max(steps))
             stands = self._comm.broadcast_object(
-                companions.told(self._optimizer) if self._comm.rank == leader else None, leader)
+                self._companions.state() if self._comm.rank == leader else None, leader)
             if actions["count"](max(steps)) != steps[self._comm.rank]:
-                companions.take_over(self._optimizer, *stands)
+                self._companions.load(*stands)
 
     # -- ranks that train ------------------------------------------------------------------------
 
@@ -195,7 +195,7 @@ class Joining:
         behind = last = None
         while self._known_leaders():
             leads = self._leaders[0] == self._comm.rank
-            leader, action, payload = self._hear("leave", companions.told(self._optimizer)
+            leader, action, payload = self._hear("leave", self._companions.state()
                                                  if leads else None)
             if action == "pass":
                 self._pass(payload, actions)
@@ -209,7 +209,7 @@ class Joining:
             else:
                 actions[action](*payload)
         if behind:
-            companions.take_over(self._optimizer, *last)
+            self._companions.load(*last)
 
     def _pass(self, keeps, actions):
         if not keeps:

@@ -1,4 +1,4 @@
-"""Pass: one loop over a Sampler, and whether the program has left it.
+"""Frozen fallback: one loop over a Sampler without `epochs`, and whether the program has left it.
 
 After the last batch of an epoch a program goes on below its inner loop: the scheduler's step, the
 validation, the best model. A checkpoint that was saved before that must say so, or a resumed run
@@ -20,8 +20,9 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+import traceback
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -63,16 +64,20 @@ class Pass:
     frame: of who calls Sampler.__iter__.
     """
 
+    # Class-level defaults: pickles of earlier versions lack these attributes.
+    direct = False
+    tried = False                      # whether any batch was asked for, be there one or not
+    ended = False                      # whether the loop was told that there are no more
+    empty = False                      # a continued one, without a batch
+    last: For | None = None            # whose loop was handed the last batch
+    sites: Sequence[sequel.Site] = ()  # the call stack at that time
+
     def __init__(self, sampler: Any, frame: FrameType) -> None:
         self.sampler = sampler
         self.loader = _watched(frame)  # the attributes of the loader's iterator, or None
         self.direct = _is_direct(_program(frame))  # a `for` over the loader itself
         self.asked = 0                 # batches that were asked for
-        self.tried = False             # whether any was, be there one or not
         self.told: int | None = None   # batches that `advance` was told of
-        self.ended = False             # whether the loop was told that there are no more
-        self.last: For | None = None   # whose loop was handed the last batch
-        self.empty = False             # a continued one, without a batch
 
     def begin(self, epoch: int, start: int) -> Pass:
         """Stand before sample `start` of `epoch`; return this Pass."""
@@ -93,7 +98,7 @@ class Pass:
         self.next += self.sampler.global_batch
         self.asked += 1
         if self.loader is None and self._is_spent():
-            self.last = _for_of(sys._getframe(1))
+            self.note_last_batch(sys._getframe(1))
         return batch
 
     def _is_spent(self) -> bool:
@@ -127,19 +132,36 @@ class Pass:
             return True
         return not (self.direct or usually_told or self.last.runs(sys._getframe(1)))
 
-    def steps_before(self) -> bool:
-        """Say whether something steps before the loop, in each epoch."""
-        last = self.last
-        return last is not None and sequel.steps_before(last.code, last.offset, last.end)
+    def analyze(self, scheduler: Any) -> sequel.Verdict:
+        """Return what the code of the loop says about a resume after its last batch."""
+        if not self.sites:
+            return sequel.Verdict(can_replay=self.empty)  # which it has just shown
+        running = {(id(frame), frame.f_code): frame
+                   for frame, _ in traceback.walk_stack(sys._getframe())}
+        variables = [running[site[:2]].f_locals for site in self.sites if site[:2] in running]
+        try:
+            verdict = sequel.analyze(self.sites, variables, scheduler)
+        except Exception:  # it walks over arbitrary objects, and must not fail a save
+            return sequel.Verdict()
+        return verdict if self.told is None else verdict._replace(can_replay=False)
 
-    def can_follow(self) -> bool:
-        """Say whether the program can do what follows the loop after one without a batch."""
-        last = self.last
-        if last is None or self.told is not None:
-            return self.empty  # which it has just shown
-        frame = last.frame_among(sys._getframe(1))
-        variables = {**frame.f_globals, **frame.f_locals} if frame else {}
-        return not sequel.needs_batches(last.code, last.offset, last.end, variables, self.handed())
+    def note_last_batch(self, frame: FrameType | None) -> None:
+        """Record which code fetches the last batch through `frame`.
+
+        Generators in between, such as a progress bar, are passed through.
+        """
+        while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR \
+                and _operation(frame) in PASSED_ON:
+            frame = frame.f_back
+        if frame is None:
+            return
+        self.sites = [sequel.Site(id(caller), caller.f_code, _offset(caller), caller.f_globals)
+                      for caller, _ in traceback.walk_stack(frame)]
+        if _operation(frame) == "FOR_ITER":
+            self.last = For(id(frame), frame.f_code, _offset(frame))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "last": None, "sites": ()}
 
 
 def _watched(frame: FrameType) -> dict[str, Any] | None:
@@ -166,7 +188,7 @@ def _watched(frame: FrameType) -> dict[str, Any] | None:
                 raise
             if isinstance(current, Pass) and current.handed() + 1 == current.asked \
                     and current._is_spent():
-                current.last = _for_of(sys._getframe(2))
+                current.note_last_batch(sys._getframe(2))
             return data
 
         loader._next_data = next_data
@@ -185,19 +207,6 @@ def _is_direct(frame: FrameType | None) -> bool:
     """Say whether `frame` begins a `for` statement, and is no generator that others may leave."""
     return (frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR
             and _operation(frame) == "GET_ITER")
-
-
-def _for_of(frame: FrameType | None) -> For | None:
-    """Return the `for` that asked for a batch through `frame`, None if it was no `for`.
-
-    Generators in between, such as a progress bar, are passed through.
-    """
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR \
-            and _operation(frame) in PASSED_ON:
-        frame = frame.f_back
-    if frame is None or _operation(frame) != "FOR_ITER":
-        return None
-    return For(id(frame), frame.f_code, _offset(frame))
 
 
 def _operation(frame: FrameType) -> str:

@@ -20,6 +20,7 @@ import torch
 
 from mpitrain import compressors
 from mpitrain.buffers import Buffers
+from mpitrain.companions import Companions
 from mpitrain.compressors import Compressor, Kept, Seat
 from mpitrain.compressors.auto import Auto
 from mpitrain.compressors.chosen import phases, usual
@@ -44,13 +45,13 @@ RESIDUALS = ("gradients", "moves")  # what is kept that each rank has of its own
 class Method:
     """How the replicas of `model` are kept together, whose parameters are called `names`.
 
-    optimizer: the wrapped one. options: those of ours, checked. scaler: the program's GradScaler,
-    if it has given one. feed(travel): called when gradients stop travelling, and when they do
-    again. Collective, for the lanes that it makes.
+    optimizer: the wrapped one. options: those of ours, checked. companions: its schedulers and
+    scaler. feed(travel): called when gradients stop travelling, and when they do again.
+    Collective, for the lanes that it makes.
     """
 
     def __init__(self, comm: Any, model: torch.nn.Module, optimizer: torch.optim.Optimizer,
-                 names: Sequence[str], options: Mapping[str, Any], scaler: Any,
+                 names: Sequence[str], options: Mapping[str, Any], companions: Companions,
                  feed: Callable[[bool], None]) -> None:
         if hasattr(options["synchronizer"], "check"):
             options["synchronizer"].check(comm.size, options["compressor"])
@@ -69,7 +70,7 @@ class Method:
         self.rounds: Rounds = EveryStep()
         self.codes: dict[int, Compressor] = {}
         self.transport: Any = plain  # of gradients
-        self._names, self._scaler, self._comm = names, scaler, comm
+        self._names, self._companions, self._comm = names, companions, comm
         self._model, self._params = model, params
         self._unchecked = 0  # steps, see `due`
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
@@ -122,7 +123,8 @@ class Method:
         if synchronizer is not None:
             self.rounds = synchronizer.rounds(Tools(
                 comm, optimizer, params, self.codes, buffers, self._meter,
-                partial(self._feed, feed), partial(self._carrying, carry), self._keep, self._lane))
+                partial(self._feed, feed), partial(self._carrying, carry), self._keep, self._lane,
+                self._companions))
 
     @property
     def feeds(self) -> bool:
@@ -171,7 +173,7 @@ class Method:
 
     def check_scale(self, scale: Any) -> None:
         """Raise if losses are scaled and nobody has said by what. scale: that of the last step."""
-        if scale is not None and self._scaler is None and any(
+        if scale is not None and self._companions.scaler is None and any(
                 code.feedback or getattr(code, "absolute", False) for code in self.codes.values()):
             raise UsageError("this compressor must know by what GradScaler multiplies gradients, "
                              "for what it keeps or sends is without that: pass it, "
@@ -181,7 +183,8 @@ class Method:
         self.lane.all_reduce(values, op="max", what="prices").wait()
 
     def _scale(self) -> float:
-        return self._scaler.get_scale() if self._scaler is not None else 1.0
+        scaler = self._companions.scaler
+        return scaler.get_scale() if scaler is not None else 1.0
 
     # -- from step to step -----------------------------------------------------------------------
 

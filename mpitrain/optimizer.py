@@ -20,6 +20,7 @@ import torch
 from mpitrain import choices, replicas, trace, updates
 from mpitrain.agreement import Agreement
 from mpitrain.announcing import FirstStep
+from mpitrain.companions import Companions
 from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.gradients import schedule as schedules
 from mpitrain.gradients.arena import BUCKET_BYTES
@@ -65,7 +66,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     "*.weight": "int8"}: the first match counts. The rest and small tensors travel as they are.
     synchronizer: bsp (each step waits for the mean of its gradients), or a looser way: a row of
     `synchronizers.TABLE`, or an object, such as `LocalSGD(every=16)`.
-    scaler: the program's GradScaler, for compressors that keep something; they ask for it.
+    scaler: the program's GradScaler, for error feedback and for synchronizers other than bsp.
 
     Raises UsageError before any rank communicates; Disagreement, on every rank, if models or
     options differ.
@@ -85,6 +86,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             choices.check_storage(model)
         self.check_every = check_every
         self.steps = 0
+        self.asynchronous = getattr(options["synchronizer"], "own_pace", False)
         self._saves = comm.control.saves, comm.control.saves  # asked for up to the last two steps
         params = [p for group in optimizer.param_groups for p in group["params"]]
         self._names = replicas.names(model, params)
@@ -94,7 +96,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         replicas.broadcast_parameters({i: p for i, p in enumerate(params) if id(p) not in inside},
                                       comm)
         self._hooks = Hooks(params, self._names)
-        self._method = Method(comm, model, optimizer, self._names, options, scaler,
+        self.companions = Companions(optimizer, scaler)
+        self._method = Method(comm, model, optimizer, self._names, options, self.companions,
                               self._hooks.feed)
         lane, within = self._method.lane, self._method.within
         first = schedules.AUTO if schedule == "auto" else schedule
@@ -111,8 +114,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._trials = Trials(self.gradients, schedule, crowded(comm.local_size),
                               bucket_bytes == "auto" and comm.size > 1, comm,
                               self._update.synchronize)
-        self._joining = Joining(optimizer, self.gradients, comm, model, self._method.rounds)
-        self._agreement = Agreement(optimizer, params, self._names, comm)
+        self._joining = Joining(optimizer, self.gradients, comm, model, self._method.rounds,
+                                self.companions)
+        self._agreement = Agreement(optimizer, params, self._names, comm, self.companions)
         self._first_step = FirstStep(comm)
         if trace.started():  # before the hooks, whose end of backward waits
             weakref.finalize(self, Phases(model).detach).atexit = False
@@ -184,6 +188,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if ours is not None:
             self.resume_plan(ours["plan"])
             self._method.load_state_dict(ours["method"])
+
+    def register_state(self, *objects):
+        """Name the schedulers and the GradScaler of this optimizer. Local; alike on all ranks.
+
+        A rank that has made fewer steps, in `join` or with ASP or Backup, copies their state from
+        the rank that has made most. A program that gives them to `Checkpoints.load` and loops over
+        `sampler.epochs` need not call it.
+
+        objects: anything with state_dict() and load_state_dict(); None is ignored.
+        """
+        self.companions.add(objects)
+        self.companions.complete = True
 
     def add_param_group(self, param_group):
         """Raise NotInThisVersion: add a `param_group` to the torch optimizer before wrapping it."""

@@ -19,20 +19,16 @@ from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 from torch.nn.modules.batchnorm import _BatchNorm as AnyBatchNorm
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
-from torch.utils.data.dataloader import _BaseDataLoaderIter as DataLoop
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as LoopOfWorkers
-from torch.utils.data.dataloader import _SingleProcessDataLoaderIter as LoopOfItsOwn
 
-__all__ = ["AnyBatchNorm", "DataLoop", "LoopOfItsOwn", "LoopOfWorkers", "TorchDispatchMode",
-           "temporarily_clear_interpreter_stack", "tree_leaves", "tree_map"]
+__all__ = ["AnyBatchNorm", "TorchDispatchMode", "temporarily_clear_interpreter_stack",
+           "tree_leaves", "tree_map"]
 
 ATTRIBUTES = {  # what has them: their names
     "step of an optimizer's class": ("hooked", "__wrapped__"),
     "step of an optimizer with a scheduler": ("_wrapped_by_lr_sched",),
     "optimizer": ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
     "chain of schedulers": ("_schedulers",),
-    "loop over a DataLoader": ("_num_yielded", "_sampler_iter", "_next_data", "_dataset",
-                               "_index_sampler", "_base_seed"),
+    "loop over a DataLoader": ("_num_yielded", "_sampler_iter", "_next_data", "_dataset"),
     "compiled module": ("_compiled_call_impl",),
     "module": ("__getstate__", "_forward_hooks", "_forward_pre_hooks", "_parameters", "_buffers",
                "_modules"),

@@ -6,7 +6,7 @@ import time
 
 from mpitrain import filesystem, outcome
 from mpitrain.alone import communicator_or_alone
-from mpitrain.checkpoint import collective, exchange, files, streams
+from mpitrain.checkpoint import collective, exchange, files, per_rank, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import LOG, Directory
@@ -18,6 +18,7 @@ from mpitrain.checkpoint.rawbytes import check_unsharded
 from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
+from mpitrain.checkpoint.training_state import TrainingState
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import SaveFailed, UsageError
 
@@ -81,12 +82,13 @@ class Checkpoints:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
 
     def save(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, blocking=True):
+             extra=None, blocking=True, state=None):
         """Save everything needed to continue after `step` steps; return the file's path.
 
         model: a torch.nn.Module, wrapped or not. optimizer: a torch optimizer, plain or
         DistributedOptimizer, of that model's parameters. scheduler, scaler, data: anything with
-        state_dict() and load_state_dict(); of data (a Sampler) it must be the same on every rank.
+        state_dict() and load_state_dict(); data is a Sampler, a Loop or a stream. state: more such
+        objects, or plain dicts, by name: {"meter": meter, "ema": ema}.
         extra: a dict of numbers, text, tensors, arrays, and dicts or lists of these.
         blocking=False: return when this rank's share is copied; processes of their own write it
         and commit, at most one save at a time. The next save, load or close waits for them and
@@ -94,8 +96,9 @@ class Checkpoints:
         if a batch system kills the job. Not in mode="collective".
 
         Parameters and optimizer state are the same on every rank, so each writes a part of them;
-        buffers, scheduler, scaler and extra are taken from rank 0. The random generators of every
-        rank are saved unasked: torch's, numpy's, Python's; the program's own by `add_stream`.
+        buffers, scheduler, scaler and extra are taken from rank 0; data and state are saved for
+        each rank. The random generators of every rank are saved unasked: torch's, numpy's,
+        Python's; the program's own by `add_stream`.
 
         Cost: each rank writes (or copies) 1/size of the bytes; see `coherent` for the exception.
         Rank 0 reads the first checkpoint back. A thread on rank 0 removes old checkpoints, and the
@@ -105,12 +108,13 @@ class Checkpoints:
         """
         if type(step) is not int or not 0 <= step < 10 ** 18:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
+        per_rank.check_objects(state)
         begun = time.monotonic()
         self._finish(step)
         if self._comm.rank == 0:
             self._look_beyond(step)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
-                 "data": data, "extra": extra, "streams": self._streams}
+                 "data": data, "extra": extra, "state": state, "streams": self._streams}
         if not blocking and self.mode == "collective":
             raise UsageError("blocking=False: the processes that write then know no MPI, which "
                              "mode='collective' needs")
@@ -137,12 +141,12 @@ class Checkpoints:
         self._streams[name] = streams.stream(name, generator, self._streams)
 
     def load(self, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, verify=True):
+             extra=None, verify=True, state=None):
         """Load the newest checkpoint that verifies, in place; return its step, 0 if there is none.
 
-        model, optimizer, scheduler, scaler, data: as of `save`; what is left out is not touched.
-        extra: a dict, which is updated. verify=False: read no checksums but the seal, for files
-        that were verified since they were written; a flipped bit then goes unnoticed.
+        model, optimizer, scheduler, scaler, data, state: as of `save`; what is left out is not
+        touched. extra: a dict, which is updated. verify=False: read no checksums but the seal, for
+        files that were verified since they were written; a flipped bit then goes unnoticed.
 
         Collective, on any number of ranks. The random generators are restored if more than the
         model (and extra) is. Damaged checkpoints are passed over, see `skipped` and history.jsonl.
@@ -153,17 +157,23 @@ class Checkpoints:
         Raises Unreadable if a resource limit, a permission or an I/O error prevents reading.
         """
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
-                 "data": data, "extra": extra}
+                 "data": data, "extra": extra, "state": state}
+        per_rank.check_objects(state)
         for name, param in getattr(model, "named_parameters", tuple)():
             check_unsharded(param, f"parameter {name!r}")
         self._finish()
         self.skipped = []
+        training = TrainingState(parts, self._streams)
+        if hasattr(data, "follow_state"):
+            data.follow_state(training)
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
         index = newest_sound(self._comm, self._directory, self.skipped, verify, self._lister)
         if index is None:
             return 0
         load_parts(self._comm, index, parts, self._streams)
+        if hasattr(data, "follow_state"):
+            training.loaded()
         if optimizer is not None:
             self._comm.note_step(index.step, saved=True)
             if self._comm.rank == 0 and environment().run_dir:

@@ -3,7 +3,7 @@
 import json
 import os
 
-from mpitrain.checkpoint import communication, files, rng
+from mpitrain.checkpoint import communication, files, per_rank, rng
 from mpitrain.checkpoint.directory import Directory
 from mpitrain.checkpoint.dtypes import DTYPES
 from mpitrain.checkpoint.job import Job
@@ -70,10 +70,14 @@ def rewrite(index, out, size, mode):
 
     The generators of ranks that were not there are seeded as on loading.
     """
+    own = [path for path in index.datasets if path.startswith(per_rank.FOLDER)]
+    if own and size != index.world_size:
+        raise UsageError(f"{own[0]} holds a state for each of {index.world_size} ranks, which "
+                         f"cannot be divided among {size}; load it in the program instead")
     directory = Directory(out)
     os.unlink(directory.file(directory.prepare()))
-    per_rank = _per_rank_paths(index)
-    entries = sorted((_entry(stored, stored.path in per_rank, size) for stored in
+    in_rows = {*_per_rank_paths(index), *own}
+    entries = sorted((_entry(stored, stored.path in in_rows, size) for stored in
                       index.datasets.values()), key=lambda entry: entry.held == "root")
     job = Job(directory.path, directory.temporary(index.step), file_name(index.step), mode,
               index.step, 0, size, BLOCK, tuple(entries))
@@ -102,9 +106,9 @@ def _per_rank_paths(index):
             *(path for path in index.datasets if path.startswith("/rng/"))}
 
 
-def _entry(stored, per_rank, size):
+def _entry(stored, in_rows, size):
     """Return the dataset as `size` ranks write it."""
-    if per_rank:
+    if in_rows:
         return Entry(stored.path, stored.dtype, (size, *stored.shape[1:]), DTYPES[stored.dtype][0],
                      "rows")
     if stored.dtype == "text":

@@ -7,11 +7,15 @@ h5ls and h5dump read it. Integers and floats are little-endian.
     /                       attributes: format, format_version, min_reader, step, world_size,
                             block_bytes
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
-                            scaler, data, extra, communication, provenance
+                            scaler, data, state, extra, communication, provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
                             what a wrapper put before it ("module.", "_orig_mod.")
     /optimizer/<name>/<slot>    optimizer state by parameter name: the whole tensor, never a shard
-    /scheduler /scaler /data /extra     tensors found in these, by their keys
+    /scheduler /scaler /data /state /extra      tensors found in rank 0's, by their keys
+    /per_rank/data, /per_rank/state/<name>      uint8 (world_size, n), only where ranks differ. Row
+                            r is rank r's state: the length of a JSON text (8 bytes); that text,
+                            {"tree": a document, "tensors": [[path, dtype, shape], ...]}; the
+                            logical bytes of these tensors; zeros
     /rng/<stream>           uint8 (world_size, n): row r is the state of rank r's generator:
                             torch_cpu, torch_cuda, numpy, python, and the program's own streams
     /communication/<name>   (world_size, n): row r is what rank r keeps back of its gradients, such
@@ -89,8 +93,8 @@ LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take man
 MOST_DATASETS = 1 << 20
 ALIGNMENT = 4096     # of the datasets of ALIGN_FROM bytes and more
 ALIGN_FROM = 1 << 16
-PARTS = ("model", "optimizer", "scheduler", "scaler", "data", "extra", "rng", "communication",
-         "provenance")
+PARTS = ("model", "optimizer", "scheduler", "scaler", "data", "state", "extra", "rng",
+         "communication", "per_rank", "provenance")
 
 _NAME = re.compile(r"step-(\d{8,18})\.h5")
 

@@ -6,7 +6,7 @@ changed. So all is read twice; the second time takes 1.45 times as long as a pla
 block read once, into its parameter, a damaged file would leave a mixture in the model.
 """
 
-from mpitrain.checkpoint import communication, names, rng, streams
+from mpitrain.checkpoint import communication, names, per_rank, rng, streams
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.crew import share, spare
 from mpitrain.checkpoint.directory import LOG
@@ -59,11 +59,11 @@ def load_parts(comm, index, parts, own=()):
         names.settle(parts["optimizer"])
     classified = reading(index.name)
     with Reader(index) as reader:
-        on_all(comm, classified(lambda: check(reader, parts, own)), Mismatch)
+        on_all(comm, classified(lambda: check(reader, parts, own, comm)), Mismatch)
         on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
 
 
-def check(reader, parts, own=()):
+def check(reader, parts, own=(), comm=None):
     """Raise Mismatch at the first difference between the file and `parts`; change nothing.
 
     Raises Damaged for documents that make no sense: their checksums can be right all the same, in
@@ -72,8 +72,8 @@ def check(reader, parts, own=()):
     name = reader.index.name
     try:
         for part, value in parts.items():
-            if value is not None:
-                _check_part(reader, part, value, parts["model"])
+            if value is not None and (part != "state" or value):
+                _check_part(reader, part, value, parts["model"], comm)
         _check_generators(reader)
         streams.check(reader, dict(own))
     except Mismatch as error:
@@ -83,12 +83,19 @@ def check(reader, parts, own=()):
         raise Damaged(f"{name}: its documents make no sense: {described(error)}") from error
 
 
-def _check_part(reader, part, value, model):
+def _check_part(reader, part, value, model, comm):
     document = reader.document(part)
     if document is None:
         raise Mismatch(f"it was saved without {part}=")
     if part == "model":
         check_model(reader, document, value)
+        return
+    if part == "state":
+        for name in value:
+            if name not in document:
+                raise Mismatch(f"it was saved without state[{name!r}]")
+            _own_state(comm, reader, per_rank.path_of(name),
+                       lambda name=name: decode(document[name], reader.outline))
         return
     tree = decode(document, reader.outline)
     if part == "optimizer":
@@ -98,10 +105,24 @@ def _check_part(reader, part, value, model):
         kind, state = tree["class"], tree["state"]
         if part == "scheduler" and kind != type(value).__name__:
             raise Mismatch(f"the scheduler was {kind} and is {type(value).__name__}")
+        if part == "data":
+            state = _own_state(comm, reader, per_rank.DATA, lambda: tree["state"])
+            saved = reader.index.world_size
+            if comm and per_rank.DATA in reader.index.datasets and comm.size != saved \
+                    and not getattr(value, "replicated", False):
+                raise Mismatch(f"data has a position for each of {saved} ranks and there are "
+                               f"{comm.size}: resume on {saved}, or leave out data=")
         if hasattr(value, "check_state_dict"):
             value.check_state_dict(state)
     if part == "extra" and not isinstance(tree, dict):
         raise Damaged(f"{reader.index.name}: extra is no dict")
+
+
+def _own_state(comm, reader, path, of_rank_0):
+    """Return this rank's row of `path` if there is one for each rank, else of_rank_0()."""
+    if comm and path in reader.index.datasets and comm.size == reader.index.world_size:
+        return per_rank.read(reader, path, comm.rank)
+    return of_rank_0()
 
 
 def _check_generators(reader):
@@ -154,11 +175,25 @@ def _apply(comm, reader, parts, own):
         communication.restore(comm, reader, parts["optimizer"])
     for part in STATEFUL:
         if parts[part] is not None:
-            parts[part].load_state_dict(reader.tree(part)["state"])
+            _load_object(comm, reader, parts[part], per_rank.FOLDER + part,
+                         reader.document(part)["state"])
+    document = reader.document("state") if parts.get("state") else None
+    for name, item in (parts.get("state") or {}).items():
+        _load_object(comm, reader, item, per_rank.path_of(name), document[name])
     if parts["extra"] is not None:
         parts["extra"].update(reader.tree("extra"))
     if any(parts[part] is not None for part in ("optimizer", *STATEFUL)):
         _restore_generators(comm, reader, own)
+
+
+def _load_object(comm, reader, item, path, document):
+    """Load this rank's state into `item`. path: of its rows; document: rank 0's state."""
+    per_rank.set_state(item, _own_state(comm, reader, path,
+                                        lambda: decode(document, reader.tensor)))
+    saved = reader.index.world_size
+    if comm.rank == 0 and comm.size != saved and path in reader.index.datasets:
+        LOG.warning("%s differed between the %d ranks that saved it; all %d ranks load rank 0's",
+                    path.removeprefix(per_rank.FOLDER), saved, comm.size)
 
 
 def _load_model(reader, model, threads):

@@ -13,7 +13,7 @@ import json
 from mpitrain.checkpoint import collective, files, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.job import Job
-from mpitrain.checkpoint.layout import BLOCK, file_name, first_blocks
+from mpitrain.checkpoint.layout import BLOCK, Entry, file_name, first_blocks
 from mpitrain.checkpoint.rawbytes import bytes_of
 from mpitrain.checkpoint.state import collect
 from mpitrain.errors import Disagreement, SaveFailed
@@ -97,12 +97,19 @@ def _name(directory, state, step, owner):
 def _agreed_state(comm, step, parts, start):
     """Return this rank's State, once all are known to save the same, and what rank 0 started."""
     held = []
-    replies = on_all(comm, lambda: (_described(comm, step, parts, held), start()), SaveFailed)
+    replies = on_all(comm, lambda: (_described(comm, step, parts, held), start(), {
+        path: (row.digest, row.nbytes) for path, row in held[0].rows.items()}), SaveFailed)
     state, first = held[0], replies[0][0]
-    for rank, (reply, _) in enumerate(replies):
+    for rank, (reply, *_) in enumerate(replies):
         if reply != first:
             every = comm.all_gather_object(state.entries[:state.shared])
             raise Disagreement(_difference(rank, reply, first, every[rank], every[0]))
+    for path, row in sorted(state.rows.items()):
+        digests, lengths = zip(*(rows[path] for *_, rows in replies), strict=True)
+        if len(set(digests)) > 1:  # before the entries that only rank 0 knows
+            state.entries.insert(state.shared,
+                                 Entry(path, "uint8", (comm.size, max(lengths)), 1, "rows"))
+            state.sources.insert(state.shared, row.padded(max(lengths)))
     return state, replies[0][1]
 
 
@@ -113,12 +120,12 @@ def _described(comm, step, parts, held):
     tensors = json.dumps(state.entries[:state.shared])
     position = json.dumps(state.position, sort_keys=True, default=str)
     return {"step": step, "tensors": hashlib.sha256(tensors.encode()).hexdigest(),
-            "data": position}
+            "data": position, "per-rank state": sorted(state.rows)}
 
 
 def _difference(rank, reply, reply0, entries, entries0):
     """Say how the state of `rank` differs from rank 0's."""
-    for what in ("step", "data"):
+    for what in ("step", "data", "per-rank state"):
         if reply[what] != reply0[what]:
             return (f"the ranks save different things: {what} is {reply0[what]} on rank 0 and "
                     f"{reply[what]} on rank {rank}")

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy
 import torch
 
-from mpitrain.checkpoint import communication, names, rng
+from mpitrain.checkpoint import communication, names, per_rank, rng
 from mpitrain.checkpoint.dtypes import dtype_name
 from mpitrain.checkpoint.layout import LARGEST_TEXT, Entry, quoted
 from mpitrain.checkpoint.rawbytes import check_plain
@@ -26,6 +26,7 @@ class State(NamedTuple):
     sources: list     # the tensor, array or bytes of each; of an entry in rows, this rank's row
     shared: int       # how many of them are not rank 0's alone
     position: object  # of the state of `data`, what must be the same on every rank
+    rows: dict        # path -> per_rank.Row, of what may differ between ranks
 
 
 def collect(rank, size, parts):
@@ -63,10 +64,14 @@ def collect(rank, size, parts):
             sources.append(row)
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
+    named = {name: per_rank.get_state(item) for name, item in (parts.get("state") or {}).items()}
     if rank == 0:
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,
                                "state": encode(state, f"/{name}", own)}
+        if named:
+            documents["state"] = {name: encode(state, f"/state/{quoted(name)}", own)
+                                  for name, state in named.items()}
         if parts["extra"] is not None:
             documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
         documents["provenance"] = provenance(size)
@@ -79,17 +84,22 @@ def collect(rank, size, parts):
                                  f"{LARGEST_TEXT}; hold long lists as arrays or tensors")
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
-    return State(entries, sources, count, _position(stateful.get("data")))
+    return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named))
 
 
-def _position(data):
-    """Return the state of `data` but for what a Sampler finds out about this rank's program.
-
-    One rank may have a progress bar around its loader, say; rank 0's word counts.
-    """
-    if isinstance(data, dict):
-        return {name: value for name, value in data.items() if name != "then"}
-    return data
+def _by_rank(parts, data, named):
+    """Return what of the state of `data` must agree between ranks, and the Rows of what may not."""
+    rows = {per_rank.path_of(name): per_rank.Row(state, f"/state/{quoted(name)}")
+            for name, state in named.items()}
+    replicated = getattr(parts["data"], "replicated", False)
+    asynchronous = getattr(parts["optimizer"], "asynchronous", False)
+    if parts["data"] is not None and (asynchronous or not replicated):
+        rows[per_rank.DATA] = per_rank.Row(data, "/data")
+    if not replicated:
+        return None, rows
+    # What a Sampler finds out about the program may differ by a progress bar: rank 0's counts.
+    free = ("then", "catch_up", *(("epoch", "consumed") if asynchronous else ()))
+    return {name: value for name, value in data.items() if name not in free}, rows
 
 
 def encode_optimizer(state, tensors):

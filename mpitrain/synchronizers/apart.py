@@ -96,7 +96,7 @@ class Apart:
     def __init__(self, tools: Tools, way: Way, start: int = 0,
                  loss: Callable[[], float] | None = None) -> None:
         self.local = start == 0
-        self.scales = Scales()
+        self.scales = Scales(tools.companions)
         self.asked = Asked(tools.optimizer)
         self._tools, self._way, self._start = tools, way, start
         self._loss = loss or float  # which is 0.0

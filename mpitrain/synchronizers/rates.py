@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from mpitrain import companions
 from mpitrain.synchronizers.rounds import Tools
 
 
@@ -80,11 +79,10 @@ def take_over(tools: Tools, steps: Sequence[float]) -> None:
     """
     if min(steps) == max(steps):
         return
-    comm, optimizer, leader = tools.comm, tools.optimizer, steps.index(max(steps))
-    stands = comm.broadcast_object(
-        companions.told(optimizer) if comm.rank == leader else None, leader)
+    comm, companions, leader = tools.comm, tools.companions, steps.index(max(steps))
+    state = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
     if steps[comm.rank] < max(steps):
-        companions.take_over(optimizer, *stands)
+        companions.load(*state)
 
 
 def _keys(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> list[str]:

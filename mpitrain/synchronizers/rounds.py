@@ -27,6 +27,7 @@ class Tools(NamedTuple):
     carry: Callable[[], Any]             # return a new transport for moves
     keep: Callable[[str, Any], None]     # take a Kept into checkpoints, by what it is
     lane: Callable[[str], Any]           # return a lane of the method's own. Collective
+    companions: Any                      # the schedulers and the scaler
 
 
 class Rounds(Protocol):

@@ -10,18 +10,15 @@ the scale and whether there was an overflow, and calls step() always.
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Iterable
-from types import FrameType
 from typing import Any
 
 import torch
 
-from mpitrain.private import SCALER_STEP
+from mpitrain.companions import Companions
+from mpitrain.hyperparameters import warn
 from mpitrain.synchronizers.register import Row
-
-FRAMES = 8  # between the step of a GradScaler and ours: wrappers of torch's
 
 # A scaler: what it has noted of optimizers since its last update(), and by what it had multiplied
 # their losses. Where one of them has met the other ranks, the next still has such gradients.
@@ -31,7 +28,8 @@ _scaled: weakref.WeakKeyDictionary[Any, tuple[Any, float]] = weakref.WeakKeyDict
 class Scales:
     """The loss scale of one rank."""
 
-    def __init__(self) -> None:
+    def __init__(self, companions: Companions) -> None:
+        self._companions = companions
         self._scaler: Callable[[], Any] = lambda: None
 
     def update(self, step: Callable[[Any], Any], closure: Any, params: Iterable[torch.Tensor],
@@ -42,7 +40,10 @@ class Scales:
         """
         if "found_inf" not in handed:
             return step(closure)
-        scaler = _caller()
+        scaler = self._companions.active_scaler()
+        if self._companions.scaler is None and self._scaler() is None:
+            warn("searching the call stack for the GradScaler is deprecated: pass scaler=scaler to "
+                 "DistributedOptimizer", DeprecationWarning)
         self._scaler = weakref.ref(scaler) if scaler is not None else self._scaler
         if handed["found_inf"].item():
             return None
@@ -88,15 +89,3 @@ def _found(scaler: Any) -> list[torch.Tensor]:
     """Return where `scaler` has noted overflows since its last update."""
     return [found for state in scaler._per_optimizer_states.values()
             for found in state["found_inf_per_device"].values()]
-
-
-def _caller() -> Any:
-    """Return the GradScaler that has called our step()."""
-    frame: FrameType | None = sys._getframe(2)
-    for _ in range(FRAMES):
-        if frame is None:
-            return None
-        if frame.f_code is SCALER_STEP:
-            return frame.f_locals["self"]
-        frame = frame.f_back
-    return None

@@ -8,7 +8,9 @@ rank is ended by faulthandler_timeout (setup.cfg).
 
 import os
 import pickle
+import shutil
 import sys
+import tempfile
 import time
 import zlib
 
@@ -155,3 +157,13 @@ def comm():
     import mpitrain
 
     return mpitrain.init(timeout=100)
+
+
+@pytest.fixture
+def shared_path(comm):
+    """Return a new directory that all ranks see; removed when all are done with it."""
+    path = comm.broadcast_object(tempfile.mkdtemp(prefix="ckpt-") if comm.rank == 0 else None)
+    yield path
+    comm.barrier()
+    if comm.rank == 0:
+        shutil.rmtree(path)

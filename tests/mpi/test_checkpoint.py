@@ -5,8 +5,6 @@ import gc
 import json
 import os
 import random
-import shutil
-import tempfile
 import threading
 import time
 
@@ -21,16 +19,6 @@ from mpitrain.collectives import TABLE
 from mpitrain.errors import Damaged, Disagreement, SaveFailed, UsageError
 
 pytestmark = pytest.mark.mpi
-
-
-@pytest.fixture
-def shared_path(comm):
-    """Return a new directory that all ranks see; removed when all are done with it."""
-    path = comm.broadcast_object(tempfile.mkdtemp(prefix="ckpt-") if comm.rank == 0 else None)
-    yield path
-    comm.barrier()
-    if comm.rank == 0:
-        shutil.rmtree(path)
 
 
 class Run:

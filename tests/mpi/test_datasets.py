@@ -53,7 +53,6 @@ def joined(comm, alike):
 @pytest.mark.parametrize("alike", [True, False])
 def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike, usual):
     """usual: read by our Sampler; else by that of torch.distributed, as ported programs do."""
-    datasets._looks.pop(comm, None)
     data = build(comm, alike)
     loader = (DataLoader(data, batch_sampler=mt.Sampler(len(data), 4, comm=comm)) if usual else
               DataLoader(data, 4, sampler=DistributedSampler(data, comm.size, comm.rank)))
@@ -61,6 +60,8 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
     opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
+        if not usual:
+            mt.check_data(loader, comm)
         for number, (x,) in enumerate(loader):
             net(x).sum().backward()
             opt.step()
@@ -75,19 +76,32 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
     (lambda comm: 0, True, True), (lambda comm: comm.rank, True, False),
     (lambda comm: comm.rank, False, True)])
 def test_ranks_that_read_the_same_batches_are_told(comm, seed, shuffle, alike):
-    datasets._looks.pop(comm, None)
-    net = torch.nn.Linear(1, 1)
-    opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
     torch.manual_seed(seed(comm))
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        for number, (x,) in enumerate(DataLoader(subset(comm, True), 4, shuffle=shuffle)):
-            net(x).sum().backward()
-            opt.step()
-            if number == 2:
-                break
+        mt.check_data(DataLoader(subset(comm, True), 4, shuffle=shuffle), comm)
     told = ["the same batches" in str(one.message) for one in said]
     assert sum(told) == (alike and comm.rank == 0)
+
+
+def test_the_loader_given_to_batches_is_checked(comm):
+    sampler = mt.Sampler(LENGTH, 4, comm=comm)
+    loader = DataLoader(subset(comm, False), batch_sampler=sampler)
+    net = torch.nn.Linear(1, 1)
+    opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        for _ in sampler.epochs(1):
+            for _, (x,) in sampler.batches(loader, limit=3):
+                net(x).sum().backward()
+                opt.step()
+    assert sum("random_split" in str(one.message) for one in said) == (comm.rank < 2)
+
+
+def test_no_tensor_of_a_dataset_makes_the_check_raise():
+    plain = datasets.digest(TensorDataset(torch.ones(4)))
+    assert datasets.digest(TensorDataset(torch.ones(4, requires_grad=True))) == plain != ""
+    assert datasets.digest(TensorDataset(torch.ones(4).to(torch.float8_e5m2))) == ""
 
 
 def test_of_data_that_is_made_when_it_is_read_nothing_is_said():

@@ -21,7 +21,7 @@ def unexplained(page):
         for part in section.split("\n### "):
             for call, text in re.findall("```python\n(.*?)\n```\n(.*)", part, re.DOTALL):
                 made = ast.parse(call, mode="eval").body
-                names = [arg.id for arg in made.args]
+                names = [getattr(arg, "value", arg).id for arg in made.args]
                 names += [arg.arg or arg.value.id for arg in made.keywords]
                 if not text.strip() or not all(re.search(rf"\b{name}\b", text + opening)
                                                for name in names):

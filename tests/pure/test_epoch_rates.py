@@ -5,7 +5,8 @@ of the program undisturbed; what it does once an epoch is left out that time.
 """
 
 import pytest
-from stopped import BATCHES, STEPS, done, steps
+import torch
+from stopped import BATCHES, STEPS, Run, done, steps
 
 
 def reading_the_last_loss(run):
@@ -111,3 +112,169 @@ def test_a_list_of_what_was_seen_may_be_empty():
 
     first = done(program, stop=BATCHES)
     assert first.did + done(program, first.saved).did == done(program).did
+
+
+# ---- sums that the loop keeps in other places: a resume must not crash or change a rate ----------
+
+class Meter:
+    def __init__(self):
+        self.reset()
+
+    def reset(self):
+        self.total = self.count = 0
+
+    def update(self, value):
+        self.total += value
+        self.count += 1
+
+    @property
+    def mean(self):
+        return self.total / self.count
+
+    def __str__(self):
+        return f"{self.mean:.1f}"
+
+
+def in_a_meter(run):
+    meter = Meter()
+    for epoch in run.epochs:
+        for x in run.loaders[0]:
+            meter.update(x.sum().item())
+            if run.learn(x):
+                return run.save()
+        str(meter)
+        meter.reset()
+        run.finish(epoch)
+
+
+def in_methods(run):
+    class Trainer:
+        def train_step(self, x):
+            self.last = x.sum()
+            return run.learn(x)
+
+        @torch.no_grad()
+        def end_epoch(self, epoch):
+            assert self.last >= 0
+            run.finish(epoch)
+
+    trainer = Trainer()
+    for epoch in run.epochs:
+        for x in run.loaders[0]:
+            if trainer.train_step(x):
+                return run.save()
+        trainer.end_epoch(epoch)
+
+
+def in_a_dict(run):
+    sums = {"total": 0, "count": 0}
+    for epoch in run.epochs:
+        for x in run.loaders[0]:
+            sums["count"] += 1
+            if run.learn(x):
+                return run.save()
+        assert sums["total"] / sums["count"] == 0
+        run.finish(epoch)
+
+
+def in_the_caller(run):
+    def train(values):
+        for x in run.loaders[0]:
+            if run.step % 2:
+                values.append(x.sum())
+            if run.learn(x):
+                run.save()
+                raise SystemExit
+
+    history = []
+    for epoch in run.epochs:
+        train(history)
+        assert history[-1] >= 0
+        run.finish(epoch)
+
+
+def over_all_epochs(run):
+    seen = 0
+    for epoch in run.epochs:
+        for x in run.loaders[0]:
+            seen += len(x)
+            if run.learn(x):
+                return run.save()
+        assert 100 / seen
+        run.finish(epoch)
+
+
+def logging_the_step_first(run):
+    for epoch in run.epochs:
+        str(run.step)
+        for x in run.loaders[0]:
+            if run.learn(x):
+                return run.save()
+        run.finish(epoch)
+
+
+def stepping_first_in_the_caller(run):
+    def train():
+        for x in run.loaders[0]:
+            if run.learn(x):
+                run.save()
+                raise SystemExit
+
+    for epoch in run.epochs:
+        if epoch:
+            run.scheduler.step()
+        train()
+
+
+def stepping_every_five_steps(run):
+    def endless():
+        while True:
+            yield from run.loaders[0]
+
+    batches = endless()
+    while run.step < STEPS:
+        if run.learn(next(batches)):
+            return run.save()
+        if run.step % 5 == 0:
+            run.scheduler.step()
+
+
+def stepping_at_stop_iteration(run):
+    batches = iter(run.loaders[0])
+    while run.step < STEPS:
+        try:
+            if run.learn(next(batches)):
+                return run.save()
+        except StopIteration:
+            run.scheduler.step()
+            batches = iter(run.loaders[0])
+
+
+@pytest.mark.parametrize("program", [
+    in_a_meter, in_methods, in_a_dict, in_the_caller, over_all_epochs, logging_the_step_first,
+    stepping_first_in_the_caller, stepping_every_five_steps, stepping_at_stop_iteration])
+def test_the_fallback_neither_crashes_nor_changes_a_rate(program):
+    test_they_go_on_with_the_next_epoch_and_its_rate(program)
+
+
+def test_a_rate_that_the_program_sets_after_the_load_stays():
+    run = Run(done(averaging, stop=BATCHES).saved, None)
+    run.optimizer.param_groups[0]["lr"] = 7.0
+    next(iter(run.loaders[0]))
+    assert (run.scheduler.last_epoch, run.optimizer.param_groups[0]["lr"]) == (1, 7.0)
+
+
+@pytest.mark.parametrize("stop, message", [(2, "in the middle of epoch 0"),
+                                           (BATCHES, "such as a validation, is left out")])
+def test_an_inexact_resume_names_the_explicit_form(caplog, stop, message):
+    done(averaging, done(averaging, stop=stop).saved)
+    (text,) = caplog.messages
+    assert message in text and "sampler.epochs(n)" in text
+
+
+def test_a_peek_names_the_explicit_form(caplog):
+    (loader, _) = Run(None, None).loaders
+    next(iter(loader))
+    assert len(list(loader)) == BATCHES - 1
+    (text,) = caplog.messages
+    assert "next(iter(loader))" in text and "sampler.epochs(n)" in text

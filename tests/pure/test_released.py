@@ -2,10 +2,12 @@
 
 released/ was written there by `mpitrain launch -n 2 jobs/train_text.py --schedule=dear --width=8
 --layers=1 --context=16 --steps=6`: a checkpoint, metrics.jsonl and the run directory; and by
-`mpitrain tune -n 2`: table.json. Never write it anew.
+`mpitrain tune -n 2`: table.json. sampler-COMMIT.pickle holds three Sampler(20, 2, seed=3) of that
+release: a new one, one that has loaded a position, and one in a loop. Never write them anew.
 """
 
 import json
+import pickle
 import shutil
 import sys
 from pathlib import Path
@@ -17,6 +19,7 @@ from checkpoint_ranks import together
 
 from mpitrain import outcome, table
 from mpitrain.checkpoint import Checkpoints
+from mpitrain.data import Sampler
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = Path(__file__).parent / "released"
@@ -52,6 +55,16 @@ def test_a_run_directory_tells_how_the_run_ended():
     kinds = [json.loads(line)["kind"]
              for line in (RELEASED / "metrics.jsonl").read_text().splitlines()]
     assert kinds.count("step") == 6
+
+
+@pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353"])
+def test_a_pickled_sampler_continues(commit):
+    whole, data = list(Sampler(20, 2, seed=3)), (RELEASED / f"sampler-{commit}.pickle").read_bytes()
+    for sampler, done in zip(pickle.loads(data), (0, 2, 3), strict=True):
+        assert (sampler.epoch, sampler.state_dict()["consumed"]) == (0, 2 * done)
+        assert list(sampler) == whole[done:] and sampler.epoch == 1
+    sampler = pickle.loads(data)[1]
+    assert [batch for _ in sampler.epochs(1) for _, batch in sampler.batches(sampler)] == whole[2:]
 
 
 def test_a_measured_table_is_read():

@@ -19,6 +19,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 SCHEDULES = (DOCS / "schedules.md").read_text()
 COMING = (DOCS / "from-ddp-and-horovod.md").read_text()
 VALIDATION = re.search("```python\n(.*?)```", (DOCS / "validation.md").read_text(), re.DOTALL)[1]
+RESUME = re.search("```python\n(.*?)```", (DOCS / "resume.md").read_text(), re.DOTALL)[1]
 DDP, HOROVOD, OURS = re.findall("```python\n(.*?)```", COMING, re.DOTALL)
 
 # Horovod is not installed here
@@ -134,3 +135,21 @@ def test_the_names_of_the_table_exist():
     slots = {"rank", "size", "local_rank"}  # of each Communicator, not of the class
     for name in set(re.findall(r"\bcomm\.(\w+)", ours)) - slots:
         assert hasattr(Communicator, name), name
+
+
+@pytest.mark.long
+def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp_path):
+    def printed(name, stop):
+        folder = tmp_path / f"{name}-{stop}"
+        folder.mkdir()
+        program = RESUME.replace("runs/mine", str(tmp_path / name))
+        program = program.replace("optimizer.stop_requested", f"step == {stop}")
+        (folder / "train.py").write_text("import torch\ntorch.manual_seed(0)\n" + program)
+        with Launch(3, [str(folder / "train.py")], (), (), environ, folder) as running:
+            ended = running.finish()
+        assert ended.code == 0, ended
+        return [line for line in ended.output if ", loss " in line]
+
+    expected = sorted(printed("whole", 0))
+    assert len(expected) == 9
+    assert sorted(line for stop in (7, 40, 0) for line in printed("parts", stop)) == expected
