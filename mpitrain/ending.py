@@ -23,6 +23,7 @@ import time
 
 from mpitrain import config, launch, outcome
 from mpitrain.outcome import REQUEUE, STOP, Outcome
+from mpitrain.signals import polling
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 LEAST_MARGIN = 20.0     # seconds: the launcher's end, the batch script, the scheduler
@@ -40,26 +41,6 @@ REASONS = {
 }
 OF_SIGNAL = {signal.SIGINT: "asked", signal.SIGTERM: "terminated",
              signal.SIGUSR1: "warned", signal.SIGUSR2: "warned"}
-
-
-class Polling:
-    """Whether this process reads the request to stop. If not, the launcher sends it signals."""
-
-    def __init__(self):
-        self.possible = False  # it has a DistributedOptimizer, and may ask only once an epoch
-        self.active = False    # it has read `stop_requested`, or made an Ending
-        self._heeded = False
-
-    def read(self, stop):
-        """Note that the program reads the flag `stop`, and return it."""
-        self.active = True
-        if stop and not self._heeded and launch.launched():
-            self._heeded = True
-            outcome.note(launch.launched(), outcome.HEEDED, "polled")
-        return stop
-
-
-polling = Polling()
 
 
 def margin(slowest_save, step_seconds, least=LEAST_MARGIN):

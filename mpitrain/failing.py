@@ -11,6 +11,7 @@ AGAIN = 79  # exit code of a worker process that has begun to run the program ag
 GUARD = ("a worker process started by forkserver or spawn (of a DataLoader, say) imports the "
          "program again: put what it does below `if __name__ == '__main__':`")
 _fail: Callable[[Exception], NoReturn] | None = None  # what `start` does with such an error
+_linger: Callable[[BaseException | None], None] | None = None  # see `before_unfinalized_exit`
 
 
 def refuse_worker() -> NoReturn:
@@ -26,6 +27,18 @@ def on_failure(function: Callable[[Exception], NoReturn]) -> None:
     """Let `fail` call function(error). Local."""
     global _fail
     _fail = function
+
+
+def on_unfinalized_exit(function: Callable[[BaseException | None], None]) -> None:
+    """Let `before_unfinalized_exit` call function(error). Local."""
+    global _linger
+    _linger = function
+
+
+def before_unfinalized_exit(error: BaseException | None) -> None:
+    """Announce an exit without MPI_Finalize because of `error`; mpiexec then kills all ranks."""
+    if _linger is not None:
+        _linger(error)
 
 
 def fail(error: Exception, rank: int = 0) -> NoReturn:

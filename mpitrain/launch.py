@@ -223,6 +223,7 @@ def export(me, environ=os.environ):
         _rank_pid = os.getpid()
     environ["RANK"], environ["WORLD_SIZE"] = str(me.rank), str(me.size)
     environ["LOCAL_RANK"], environ["LOCAL_WORLD_SIZE"] = str(me.local_rank), str(me.local_size)
+    export_slurm(me, environ)
     _exported = None if "MASTER_ADDR" in environ else environ
     first = first_node(environ) if me.size > me.local_size else "127.0.0.1"
     if first:  # else torch misses it, which is better than that each node waits for itself
@@ -237,6 +238,42 @@ def export(me, environ=os.environ):
         shared = mine == os.cpu_count()  # otherwise the launcher has bound this rank to its own
         threads = max(1, mine // me.local_size) if shared else mine
         environ.setdefault("OMP_NUM_THREADS", str(threads))
+
+
+def export_slurm(me, environ=os.environ):
+    """In a Slurm job, set the variables that srun would give this rank. Local.
+
+    The ranks of an mpiexec inherit those of the batch script, in which all are task 0, and
+    Lightning, submitit and others go by them.
+    """
+    if "SLURM_JOB_ID" not in environ or me.source == "none":
+        return
+    values = {"SLURM_PROCID": me.rank, "SLURM_LOCALID": me.local_rank}
+    by_srun = [_count(environ.get(name)) for name in LAUNCHERS["srun"][:2]] == [me.rank, me.size]
+    if me.size == me.local_size or not (by_srun or me.size % me.local_size):
+        values |= {"SLURM_NODEID": me.rank // me.local_size,
+                   "SLURM_NNODES": me.size // me.local_size}
+    if "SLURM_NTASKS" in environ:  # without it, Lightning asks MPI
+        values |= {"SLURM_NTASKS": me.size, "SLURM_NPROCS": me.size,
+                   "SLURM_NTASKS_PER_NODE": me.local_size}
+    environ.update({name: str(value) for name, value in values.items()})
+
+
+def attach_terminal(rank, environ=os.environ):
+    """Connect this rank to the terminal of a launcher on this host: see `launcher.terminal`."""
+    host, *paths = environ.pop("MPITRAIN_TTY", "").split(",")
+    if host != os.uname().nodename:
+        return
+    for fd, path in enumerate(paths if rank == 0 else paths[:1]):
+        try:
+            terminal = os.open(path, os.O_RDWR | os.O_NOCTTY)
+        except OSError:  # no path, or a container without it
+            continue
+        os.set_inheritable(os.dup(fd), True)  # an mpiexec takes a closed pipe for the rank's end
+        os.dup2(terminal, fd)
+        os.close(terminal)
+        if fd:  # rich takes the width of stdin, which leaves no room for the rank's prefix
+            environ["COLUMNS"] = str(os.get_terminal_size(fd).columns)
 
 
 def first_node(variables=os.environ):

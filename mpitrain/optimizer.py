@@ -32,6 +32,7 @@ from mpitrain.gradients.untouched import Untouched
 from mpitrain.joining import Joining
 from mpitrain.methods import Method
 from mpitrain.phases import Phases
+from mpitrain.signals import polling
 from mpitrain.world import current
 
 
@@ -84,6 +85,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.comm = comm = comm or current()
         if comm.size > 1:
             choices.check_storage(model)
+        polling.possible = True
         self.check_every = check_every
         self.steps = 0
         self.asynchronous = getattr(options["synchronizer"], "own_pace", False)
@@ -333,7 +335,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def stop_requested(self):
         """Whether some rank was asked to stop: save a checkpoint and end, at this same step."""
-        return self.comm.control.word.stop
+        return polling.read(self.comm.control.word.stop)
 
     @property
     def save_requested(self):

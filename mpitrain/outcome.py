@@ -4,9 +4,10 @@
     saved     the newest step that is saved, and the seconds that saving took
     starts    a line for each start: the step that was saved then, and whether it was loaded, or
               `requeued` on request with nothing known of its progress
-    heeded    a rank has read the request to stop as true, or was sent its signal
+    signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
+    heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
     exit-code   75 or 76, if the program exited with that
-    finalize-timeout   empty: all ranks have finished, and one has given up MPI_Finalize
+    finalize-timeout   all ranks have finished, and one has given up MPI_Finalize; may say why
 
     verdict   exit code   a batch script then
     done      0           ends: every step is done
@@ -30,7 +31,8 @@ CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 FINALIZE_TIMEOUT = "finalize-timeout"
-HEEDED, EXIT_CODE = "heeded", "exit-code"
+SIGNALS, HEEDED, EXIT_CODE = "signals", "heeded", "exit-code"
+POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
 
@@ -76,18 +78,28 @@ def asked(run_dir):
     return Outcome(REQUEUE if verdict == REQUEUE else STOP, why.strip())
 
 
+def note_signal(run_dir, number):
+    """Note that the launcher has got a signal."""
+    _write(run_dir, SIGNALS, _read(run_dir, SIGNALS) + f"{number:d}\n")
+
+
+def signals(run_dir):
+    """Return the numbers of the signals that the launcher has got, in order."""
+    return [int(word) for word in _read(run_dir, SIGNALS).split() if word.isdigit()]
+
+
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    for name in (OUTCOME, FINALIZE_TIMEOUT, HEEDED, EXIT_CODE):
+    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, EXIT_CODE):
         try:
             os.unlink(os.path.join(run_dir, name))
         except OSError:
             pass
 
 
-def note_finalize_timeout(run_dir):
+def note_finalize_timeout(run_dir, why=""):
     """Note that the ranks have finished, whatever mpiexec makes of a missing MPI_Finalize."""
-    _write(run_dir, FINALIZE_TIMEOUT, "")
+    _write(run_dir, FINALIZE_TIMEOUT, why)
 
 
 def note(run_dir, name, text):
@@ -129,6 +141,11 @@ def correct_start(run_dir, step):
         write_saved(run_dir, step, read_saved(run_dir)[1])
 
 
+def note_requeued(run_dir):
+    """Note that this start was requeued on request, with nothing known of its progress."""
+    _write(run_dir, STARTS, _read(run_dir, STARTS).rstrip("\n") + " requeued\n")
+
+
 def was_idle(run_dir):
     """Return the step that the last start has loaded if none was saved after it, else 0."""
     last = _read(run_dir, STARTS).splitlines()[-1:]
@@ -139,6 +156,12 @@ def was_idle(run_dir):
 def starts(run_dir):
     """Return the step from which each start of the run began, the first first."""
     return [int(word) for word in _read(run_dir, STARTS).split() if word.isdigit()]
+
+
+def counted_starts(run_dir):
+    """Return the `starts` after the last one that was requeued with unknown progress."""
+    later = _read(run_dir, STARTS).rpartition("requeued")[2]
+    return [int(word) for word in later.split() if word.isdigit()]
 
 
 def worth_another(outcome, began, step):

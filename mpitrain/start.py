@@ -3,9 +3,11 @@
 It tells the program who it is (RANK, WORLD_SIZE, LOCAL_RANK, ...), prepares what must come before
 MPI, runs the program as `__main__`, and turns an uncaught exception, or an exit code other than 0,
 into the end of all ranks. `mpitrain launch` starts ranks through it; an mpiexec or srun line can.
+With `-- program ...` it only sets Slurm's variables, attaches the terminal and executes that.
 """
 
 import atexit
+import bdb
 import contextlib
 import faulthandler
 import os
@@ -15,6 +17,7 @@ import signal
 import sys
 import sysconfig
 import threading
+import time
 import traceback
 import types
 
@@ -29,12 +32,16 @@ from mpitrain import (
     outcome,
     rdma,
     relay,
+    signals,
     workers,
 )
 from mpitrain import trace as traces
 from mpitrain.launcher import cause, records
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
+LINGER_SECONDS = 30  # how long a rank that cannot finalize MPI waits for the others to finish
+NO_INPUT = ("the debugger has no input: ranks read the terminal only if they run on the host of "
+            "`mpitrain launch`, started in the foreground with its stdin not redirected")
 # Exceptions whose message says it all, with the program's line; of others the traceback is shown.
 PLAIN = (errors.UsageError, errors.Disagreement, errors.CheckpointError)
 
@@ -42,6 +49,9 @@ PLAIN = (errors.UsageError, errors.Disagreement, errors.CheckpointError)
 def main(argv):
     """Run the program that `argv` names. Does not return if it fails."""
     me = launch.identity()
+    launch.attach_terminal(me.rank)
+    if argv[:1] == ["--"] and argv[1:]:
+        _execute(me, argv[1:])
     launch.export(me)
     run_dir = launch.launched()
     rdma.raise_memlock()  # the program may initialize MPI itself
@@ -61,11 +71,19 @@ def main(argv):
         leftovers.note(run_dir, me.rank)
     launch.watch_forks()
     failing.on_failure(lambda error: _end(run_dir, me, error))
+    forwarder = signals.Forwarder(run_dir, me.size)
+    if run_dir:
+        failing.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
+        forwarder.start()
     try:
         run(argv)
     except SystemExit as stop:
-        if stop.code in outcome.WELL and run_dir:  # the launcher reads the file; at a code an
-            raise SystemExit from None             # mpiexec would end the ranks that save still
+        # The launcher reads files; at an exit code mpiexec would end the ranks that still save.
+        if stop.code in outcome.WELL and run_dir:
+            outcome.note(run_dir, outcome.EXIT_CODE, stop.code)
+            raise SystemExit from None
+        if forwarder.sent and isinstance(stop.code, int):  # 1 in Lightning, often 128 + signal
+            raise SystemExit from None
         if stop.code not in (None, 0, *outcome.WELL):
             code = stop.code if isinstance(stop.code, int) else 1
             message = f"exit code {code}" if isinstance(stop.code, int) else str(stop.code)
@@ -73,13 +91,49 @@ def main(argv):
         exit_code = stop.code or 0
         raise
     except BaseException as error:
-        _end(run_dir, me, error)
+        if not (forwarder.sent and isinstance(error, KeyboardInterrupt)):
+            _end(run_dir, me, error)
+    finally:
+        atexit.register(_finished, run_dir, me, forwarder)  # the last registered runs first
+
+
+def _execute(me, argv):
+    """Replace this process by any program. Never returns."""
+    launch.export_slurm(me)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
+        signal.signal(number, signal.SIG_DFL)
+    os.execvp(argv[0], argv)
+
+
+def _finished(run_dir, me, forwarder):
+    """Send no signals to exit handlers; after one, tell a rank in `_linger` that this has ended."""
+    forwarder.close()
+    if forwarder.sent:
+        records.ended(run_dir, me.rank)
+
+
+def _linger(run_dir, me, error):
+    """Wait for the other ranks to finish: when this one exits unfinalized, mpiexec kills them."""
+    error = error or errors.Broken("a communicator has failed")
+    kind = type(error).__name__
+    _flush()
+    records.ended(run_dir, me.rank)
+    deadline, seen = time.monotonic() + LINGER_SECONDS, records.Reader(run_dir)
+    while len(seen.look().ended) < me.size:
+        if time.monotonic() > deadline:
+            _fail(run_dir, me, kind, f"{error}; the program caught this and ended, and other ranks "
+                  f"still run {LINGER_SECONDS} s later", "", 1)
+        time.sleep(signals.period(me.size))
+    outcome.note_finalize_timeout(run_dir, f"rank {me.rank} skipped MPI_Finalize after {kind}: "
+                                           f"{error}")
 
 
 def _end(run_dir, me, error):
     """End every rank because of `error`. Never returns."""
     if isinstance(error, KeyboardInterrupt):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
+    if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
+        error = errors.UsageError(NO_INPUT).with_traceback(error.__traceback__)
     error = workers.explain(error)
     if not isinstance(error, PLAIN) and error.__traceback__:
         _fail(run_dir, me, type(error).__name__, str(error), _trace(error), 1)
@@ -133,11 +187,15 @@ def _place(error):
     return f"; at {os.path.basename(code.co_filename)}:{line} in {code.co_name}"
 
 
-def _fail(run_dir, me, kind, message, trace, code):
-    """Leave or print the cause, then end every rank. Never returns."""
+def _flush():
     for finish in (sys.stdout.flush, sys.stderr.flush, traces.stop):
         with contextlib.suppress(OSError):  # a full disk must not hide the cause
             finish()
+
+
+def _fail(run_dir, me, kind, message, trace, code):
+    """Leave or print the cause, then end every rank. Never returns."""
+    _flush()
     if run_dir:  # mpiexec ends the other ranks when one leaves with a code, and says less then
         records.failed(run_dir, me.rank, kind, message, trace, code)
         os._exit(code)

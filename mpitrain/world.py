@@ -366,7 +366,9 @@ def _at_exit():
         except Error as error:
             failing.fail(error, launch.identity().rank)
         launch.finalize_at_exit(int(hasattr(sys, "last_value")))
-    elif not (launch.finalizes() or mpi_runtime.aborting.is_set()):
+        return
+    failing.before_unfinalized_exit(_world._engine.broken if _world is not None else None)
+    if not (launch.finalizes() or mpi_runtime.aborting.is_set()):
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)  # mpi4py, imported before `init`, would end MPI next

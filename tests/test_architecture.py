@@ -80,15 +80,16 @@ PARTS = {
     "choices": {"collectives", "compressors", "config", "errors", "executors", "gradients",
                 "synchronizers"},
     "optimizer": RUN | {"agreement", "announcing", "buffers", "choices", "communicator",
-                        "gradients", "joining", "methods", "phases", "replicas",
+                        "gradients", "joining", "methods", "phases", "replicas", "signals",
                         "companions", "synchronizers", "updates", "world"},
     "outcome": {"filesystem", "lookups"},
-    "ending": {"config", "launch", "outcome"},
+    "signals": {"launch", "outcome"},
+    "ending": {"config", "launch", "outcome", "signals"},
     "start": {"errors", "failing", "installed", "launch", "launcher", "leftovers", "outcome",
-              "filesystem", "mpi_runtime", "rdma", "relay", "trace", "workers"},
+              "filesystem", "mpi_runtime", "rdma", "relay", "signals", "trace", "workers"},
     "installed": NOTHING,
     "launcher": {"config", "errors", "executors", "installed", "launch", "leftovers", "outcome",
-                 "filesystem", "textfile"},
+                 "filesystem", "signals", "textfile"},
     "backend": {"collectives", "communicator", "compiler", "config", "errors", "executors",
                 "launch", "private", "world"},
     "horovod": {"backend", "batch_norm", "errors", "replicas", "world"},
@@ -101,7 +102,7 @@ FRONT = {"advise", "bench", "cli", "compare", "describe", "doctor", "doctor_rank
 # What a part may import besides the standard library; where it is not listed, RANK.
 RANK = {"numpy", "mpi4py", "torch", "h5py"}
 PACKAGES = {"errors": NOTHING, "trace": NOTHING, "config": NOTHING, "collectives": NOTHING,
-            "outcome": NOTHING, "ending": NOTHING,
+            "outcome": NOTHING, "ending": NOTHING, "signals": NOTHING,
             "launch": {"mpi4py"}, "launcher": {"mpi4py"}, "start": NOTHING, "": NOTHING,
             "compressors": {"torch"}, "gradients": {"torch"}}
 ENVIRONMENT = {"config", "launch", "relay"}  # who reads it

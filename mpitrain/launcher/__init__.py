@@ -3,6 +3,8 @@
     command   decides: which mpiexec or srun, with which settings
     job       acts: one loop that forwards output, stops on request, and leaves no process behind
     output    puts the ranks' lines together again
+    terminal  gives the ranks of this host the terminal
+    hosts     reads -H and --hostfile
     records   what each rank leaves in the run directory
     cause     decides which rank failed first, and why
     tree      the processes of one launch, wherever they went

@@ -3,7 +3,8 @@
 mpiexec gets a session of its own, so that a Ctrl-C reaches only this loop: the first asks the ranks
 to save and stop (the file `stop` in the run directory), the second ends them. A SIGTERM, or the end
 of the terminal, asks first, too, and ends the ranks STOP_SECONDS later. SIGUSR1 and SIGUSR2 only
-ask, for a run that goes on later. If this process is killed, the kernel ends mpiexec.
+ask, for a run that goes on later. A program that does not poll the request gets the signal itself:
+see `mpitrain.signals`. If this process is killed, the kernel ends mpiexec.
 """
 
 import ctypes
@@ -15,12 +16,14 @@ import sys
 import time
 import uuid
 
-from mpitrain import leftovers, outcome
+from mpitrain import launch, leftovers, outcome
 from mpitrain.launcher import cause, records, tree, why
 from mpitrain.launcher.logs import Logs
 from mpitrain.launcher.output import Output, Screen
+from mpitrain.launcher.terminal import Terminal
+from mpitrain.signals import WARNINGS
 
-WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # a batch system's, before the time limit
+LIMIT_SECONDS = 15.0  # that a batch script needs before the time limit, to requeue its job
 STOP_SECONDS = 30.0   # between a SIGTERM's request and the end
 MISSED = 2.0          # seconds after a rank's death until the launcher acts where mpiexec does not
 FAULT_SECONDS = 4.0   # that mpiexec gets to end the ranks after one has failed
@@ -47,7 +50,12 @@ class Job:
                         "MPITRAIN_SIZE": str(size),
                         "MPITRAIN_TERMINAL": "1" if sys.stdout.isatty() else "0"}
         self.logs = Logs(run_dir, f"launch {self.id} of {size} ranks")
-        self.screen = Screen(sys.stdout.isatty())
+        self.screen = Screen(True, [stream.buffer for stream in (sys.stdout, sys.stderr)
+                                    if not stream.isatty()])
+        self.terminal = Terminal(self.screen, b"[0] " * prefix, lambda line: self._saw(0, line))
+        self.environ["MPITRAIN_TTY"] = self.terminal.address()
+        left = (launch.job_end(environ, ["MPITRAIN_JOB_END"]) or 0) - time.time() - LIMIT_SECONDS
+        self.limit = time.monotonic() + left if left > 0 else None  # the last moment to requeue
         self.selector = selectors.DefaultSelector()
         self.signals = set()    # that have come
         self.interrupted_twice = False
@@ -75,10 +83,13 @@ class Job:
         self.handlers = {number: signal.signal(number, self._on_signal) for number in heard}
         for fd, rank in (records.watch(self.run_dir, self.size) if self.watch else {}).items():
             self.selector.register(fd, selectors.EVENT_READ, rank)
+        if self.terminal.master is not None:
+            self.selector.register(self.terminal.master, selectors.EVENT_READ, self.terminal)
         self.process = subprocess.Popen(
-            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
+            self.command.words(self.environ), env=self.environ, stdin=subprocess.PIPE,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
             preexec_fn=_end_with_parent())
+        self.process.stdin.close()  # of /dev/null, Open MPI would not tell rank 0 the end
         for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
             stream.flush()
             os.set_blocking(pipe.fileno(), False)
@@ -105,6 +116,7 @@ class Job:
         self.logs.close()
         why.keep(self.run_dir)
         self.selector.close()
+        self.terminal.close()
         for number, handler in self.handlers.items():
             signal.signal(number, handler)
 
@@ -123,6 +135,7 @@ class Job:
         self.process.wait()
         self._look()
         self._forward()  # an mpiexec may end before its ranks
+        self.terminal.finish()
         for output in self._outputs():
             output.close()
         for stream in (sys.stdout, sys.stderr):
@@ -140,6 +153,9 @@ class Job:
             for output in self._outputs():
                 output.flush()
         for key, _ in events:
+            if key.data is self.terminal:
+                self.terminal.forward()
+                continue
             if not isinstance(key.data, Output):  # the process of rank key.data has ended
                 self.selector.unregister(key.fileobj)
                 os.close(key.fd)
@@ -175,6 +191,7 @@ class Job:
         if self.fault is None and not self.deaths and now - self.held_since > HELD_SECONDS:
             self._print_held()
         if self.ending is None:
+            self._stop_waiting(now)
             if self.interrupted_twice:
                 self.deadline = (now, 130, "ended by a second interrupt")
             if self.deadline and now >= self.deadline[0]:
@@ -184,6 +201,22 @@ class Job:
             tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
             if now - self.ending[0] > 2 * TERM_SECONDS:
                 self.process.kill()
+
+    def _stop_waiting(self, now):
+        """Bring the deadline forward for a program that will not act on the request to stop."""
+        if (self.signals & {signal.SIGTERM, signal.SIGHUP} and self.deadline
+                and outcome.noted(self.run_dir, outcome.HEEDED) == outcome.UNHANDLED):
+            self.deadline = (now, *self.deadline[1:])
+        if self.limit is None or now < self.limit:
+            return
+        self.limit, request = None, outcome.asked(self.run_dir)
+        if (request is not None and request.verdict == outcome.REQUEUE
+                and outcome.noted(self.run_dir, outcome.HEEDED) != outcome.POLLED):
+            text = ("ended just before the time limit: the program did not stop when warned; the "
+                    "next start has to resume from the program's own checkpoints")
+            if outcome.read(self.run_dir) is None:
+                outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
+                self.deadline = (now, outcome.CODES[outcome.REQUEUE], text)
 
     def _has_failed(self):
         now = time.monotonic()
@@ -245,8 +278,8 @@ class Job:
         self.printed = len(self.own_lines)
 
     def _on_signal(self, number, _):
-        if number in self.signals:  # only of Ctrl-C: make passes on a SIGTERM that it has got, too
-            self.interrupted_twice |= number == signal.SIGINT
+        if number in self.signals and number not in WARNINGS:
+            self.interrupted_twice |= number == signal.SIGINT  # make passes on a SIGTERM it has got
             return
         self.signals.add(number)
         self.screen.unheard = True  # a Ctrl-C also ends the `tee` behind this, and ranks save still
@@ -258,6 +291,7 @@ class Job:
         request = self.run_dir / records.STOP
         try:
             self.run_dir.mkdir(parents=True, exist_ok=True)  # /tmp is tidied up in long runs
+            outcome.note_signal(self.run_dir, number)
             if number in WARNINGS and not request.exists():
                 outcome.ask(self.run_dir, outcome.REQUEUE, f"warned by {name}")
             else:
@@ -276,7 +310,8 @@ class Job:
             return self.ending[1]
         seen = self.records.look(surely=True)
         if seen.finalize_timed_out and not seen.failures:
-            self._say("all ranks have finished; only MPI_Finalize has not returned")
+            detail = outcome.noted(self.run_dir, outcome.FINALIZE_TIMEOUT)
+            self._say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
             return 0
         first = cause.first_cause(seen.failures, self.deaths, seen.ended, seen.processes,
                                   self._said(), self.aborted)

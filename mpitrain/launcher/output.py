@@ -14,6 +14,7 @@ OPEN_MPI_4 = re.compile(rb"\[[^\[\],\s]*,(\d+)\]<std(?:out|err)>:")
 HYDRA = re.compile(rb"\[mpitrain:(\d+)\] ")  # unlike what programs print of their ranks
 SRUN = re.compile(rb"(?m)^ *(\d+): ")
 LONGEST_MARK = 96  # bytes; Open MPI's may hold a host name
+_EXAMPLES = (b"[1,0]<stdout>: ", b"[1,0]<stderr>: ", b"[mpitrain:0] ")  # of the marks with '['
 CLEAR = b"\r\x1b[K"
 _SHOWN = re.compile(r"((?:\x1b\[[0-9;?]*[A-Za-z])*)(.?)", re.DOTALL)  # colours, and a character
 
@@ -24,19 +25,29 @@ class Screen:
     A file on a full disk ends no job: what the stream holds back is written once there is room.
     """
 
-    def __init__(self, terminal):
+    def __init__(self, terminal, files=()):
         self.terminal = terminal
+        self.files = files     # the streams that do not go to the terminal
         self.showing = False   # whether the terminal's last line is a live one
+        self.row = b""         # the unfinished line of `raw`: it is drawn again below other lines
         self.unheard = False   # whether the job goes on though nobody reads what it prints
 
     def line(self, stream, text):
         """Write one whole line."""
-        self._write(stream, (CLEAR if self.showing else b"") + text + b"\n")
+        if stream in self.files:
+            self._write(stream, text + b"\n")
+            return
+        self._write(stream, (CLEAR if self.showing or self.row else b"") + text + b"\n" + self.row)
         self.showing = False
+
+    def raw(self, stream, data, row):
+        """Write `data` to the terminal as it is; row: the unfinished line that it leaves."""
+        self._write(stream, (CLEAR + self.row if self.showing else b"") + data)
+        self.showing, self.row = False, row
 
     def live(self, stream, text):
         """Write a line that the next one replaces."""
-        if self.terminal:
+        if self.terminal and stream not in self.files:
             self._write(stream, CLEAR + cut(text, shutil.get_terminal_size().columns - 1))
             self.showing = True
 
@@ -80,16 +91,25 @@ class Output:
             cut = data.rfind(b"\n") + 1
         else:
             opening = data.rfind(b"[", max(0, len(data) - LONGEST_MARK))
-            complete = opening < 0 or (self.mark and self.mark.match(data, opening))
-            cut = len(data) if complete else opening
+            cut = opening if opening >= 0 and self._begins_mark(data[opening:]) else len(data)
         self.held = data[cut:]
         self._take(data[:cut])
 
+    def _begins_mark(self, text):
+        """Say whether more bytes can make `text` a mark: not so of a progress bar's '[00:01<'."""
+        return self.mark is not None and any(self.mark.fullmatch(text + example[start:])
+                                             for example in _EXAMPLES
+                                             for start in range(1, len(example)))
+
     def flush(self):
-        """Stop waiting for the rest of a mark: nothing more came."""
+        """Nothing more came: stop waiting for the rest of a mark, and show prompts."""
         if self.mark is not SRUN:
             data, self.held = self.held, b""
             self._take(data)
+        for rank in self.lines:
+            if rank not in self.live or not (self.screen.showing or self.screen.row):
+                self.live.add(rank)
+                self._show(rank)
 
     def close(self):
         """Write the lines that nobody finished."""
@@ -119,8 +139,12 @@ class Output:
                 self._line(self.rank, bytes(self.lines.pop(self.rank)))
                 self.live.discard(self.rank)
                 self.rank = None
-            elif self.rank in self.live and self.rank is not None:
-                self.screen.live(self.stream, self._name(self.rank) + _last_state(bytes(line)))
+            elif self.rank in self.live:
+                self._show(self.rank)
+
+    def _show(self, rank):
+        if rank is not None or not self.mark:
+            self.screen.live(self.stream, self._name(rank) + _last_state(bytes(self.lines[rank])))
 
     def _line(self, rank, line):
         if self.mark:

@@ -13,6 +13,7 @@ from mpitrain.launcher import cause, command, output, why
 from mpitrain.launcher.cause import Death
 from mpitrain.launcher.output import Output, Screen
 from mpitrain.launcher.records import Failure, Process
+from mpitrain.launcher.terminal import Passthrough
 
 OPEN_MPI_KILL = """--------------------------------------------------------------------------
 prterun noticed that process rank 2 with PID 7487 on node n1 exited on
@@ -183,6 +184,33 @@ def test_on_a_terminal_every_state_of_such_a_line_is_shown():
     assert text.index("step 1") < text.index("step 2") < text.index("[1] word\n")
 
 
+@pytest.mark.parametrize("mark, tag", [(output.HYDRA, b"[mpitrain:1] "),
+                                       (output.OPEN_MPI, b"[1,1]<stderr>: ")])
+def test_the_brackets_of_a_progress_bar_are_not_held_back_as_a_mark(mark, tag):
+    written = io.BytesIO()
+    Output(mark, Screen(True), written, print).feed(tag + b"\r5/10 [00:01<00:01, 5it/s]")
+    assert written.getvalue().endswith(b"[1] 5/10 [00:01<00:01, 5it/s]")
+
+
+def test_a_live_line_does_not_go_into_a_file():
+    file = io.BytesIO()
+    Output(output.HYDRA, Screen(True, [file]), file, print).feed(b"[mpitrain:1] \r5/10")
+    assert file.getvalue() == b""
+
+
+def test_rank_0s_terminal_output_gets_its_prefix_however_it_is_cut():
+    stream = b"\x1b[?25lone\r\x1b[2K\x1b[32mtwo\x1b[0m\n\nthree"
+    for cut in range(len(stream)):
+        written, logged = io.BytesIO(), []
+        passed = Passthrough(Screen(True), written, b"[0] ", logged.append)
+        passed.feed(stream[:cut])
+        passed.feed(stream[cut:])
+        passed.close()
+        assert re.sub(rb"\x1b\[\d+m", b"", written.getvalue()) == (
+            b"\x1b[?25l[0] one\r\x1b[2K[0] two\n\n[0] three\x1b[?25h\n")
+        assert logged == ["two", "", "three"]
+
+
 def test_of_a_progress_bar_only_the_last_state_is_kept():
     made = Output(output.HYDRA, Screen(False), io.BytesIO(), lambda *_: None)
     for step in range(1000):
@@ -319,6 +347,22 @@ def test_ranks_of_several_nodes_meet_at_rank_0s_and_not_where_srun_ran(told, fir
     assert variables.get("MASTER_ADDR") == first
     launch.meet_at("host-of-rank-0", variables)
     assert variables["MASTER_ADDR"] == "host-of-rank-0"
+
+
+BATCH = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0",
+         "SLURM_NNODES": "1", "SLURM_NTASKS": "1"}
+CYCLIC = {**BATCH, "SLURM_PROCID": "1", "SLURM_NODEID": "1", "SLURM_NNODES": "2",
+          "SLURM_NTASKS": "4", "SLURM_STEP_NUM_TASKS": "4"}
+
+
+@pytest.mark.parametrize("inherited, me, expected", [
+    (BATCH, (2, 3, 2, 3), [2, 2, 0, 1, 3, 3]), (BATCH, (5, 6, 1, 2), [5, 1, 2, 3, 6, 2]),
+    (CYCLIC, (1, 4, 0, 2), [1, 0, 1, 2, 4, 2]), ({}, (2, 3, 2, 3), [])])
+def test_in_a_slurm_job_each_rank_has_the_variables_of_a_task(inherited, me, expected):
+    variables = dict(inherited)
+    launch.export(launch.Identity(*me, "Hydra"), variables)
+    names = ("PROCID", "LOCALID", "NODEID", "NNODES", "NTASKS", "NTASKS_PER_NODE")
+    assert [int(variables[f"SLURM_{n}"]) for n in names if f"SLURM_{n}" in variables] == expected
 
 
 def test_a_master_that_the_user_has_set_is_kept_when_mpi_knows_rank_0s_host():

@@ -92,11 +92,24 @@ def failure(kind):
     ({"code": 1, "cause": cause(1, 1), "failures": failure("UsageError")}, FAILED),
     ({"code": 1, "cause": cause(1, 1), "failures": failure("Timeout")}, REQUEUE),
     ({"code": 1, "cause": cause(1, 1), "failures": failure("PeerFailed")}, REQUEUE),
+    ({"code": 1, "cause": cause(1, 1), "failures": failure("Disagreement"), "signalled": True,
+      "asked": Outcome(REQUEUE)}, REQUEUE),
+    ({"code": 1, "cause": cause(1, 1), "failures": failure("OSError"), "signalled": True,
+      "asked": Outcome(REQUEUE)}, FAILED),
     ({"code": 130, "ended_by_us": "ended by a second interrupt"}, STOP),
 ], ids=str)
 def test_a_fault_of_the_world_is_run_again_and_a_defect_is_not(how, expected):
     given = {"left": None, "cause": None, "failures": {}, "ended_by_us": "", **how}
     assert verdict.decide(**given).verdict == expected
+
+
+@pytest.mark.parametrize("asked, heeded, code, expected", [
+    (None, False, "", None), (REQUEUE, False, "", None), (REQUEUE, True, "", REQUEUE),
+    (None, False, "75", REQUEUE), (None, False, "76", STOP), (REQUEUE, False, "75", REQUEUE),
+    (STOP, True, "75", STOP), (REQUEUE, True, "76", STOP)])
+def test_a_request_counts_only_if_the_program_acted_on_it(asked, heeded, code, expected):
+    result = verdict.acted_on(asked and Outcome(asked), heeded, code)
+    assert (result and result.verdict) == expected
 
 
 @pytest.fixture

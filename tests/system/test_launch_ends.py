@@ -74,6 +74,21 @@ def test_a_rank_that_stops_before_the_others_is_named_at_once(run_launch, how, t
     assert ended.seconds < 60  # after rank 1 has stopped; the deadline is at 100
 
 
+@pytest.mark.long
+def test_a_rank_that_catches_its_error_and_ends_lets_the_others_finish(run_launch):
+    ended = run_launch(2, "catches.py", 2, options=("--timeout", "200"))
+    assert ended.code == 0 and "[0] results" in ended.output, ended
+    assert "skipped MPI_Finalize after " in ended.errors[-1]
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_if_they_do_not_finish_that_rank_is_the_cause_and_not_one_that_is_killed(run_launch):
+    ended = run_launch(2, "catches.py", 150, options=("--timeout", "200"))
+    assert ended.code == 1, ended
+    assert re.search("rank 1 of 2 .* failed: Timeout: .* caught this and ended", ended.errors[-1])
+
+
 def test_ranks_that_ignore_the_request_to_end_are_killed(run_launch):
     ended = run_launch(3, "fail.py", "divide_by_zero", "deaf")
     assert ended.seconds < 2 * FAILURE_SECONDS, ended  # they would sleep for 150
