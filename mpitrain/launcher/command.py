@@ -20,6 +20,9 @@ from mpitrain.launcher import output
 CRAY = "Cray MPICH"  # which has no mpiexec of its own: srun starts its ranks
 # Debian's two MPIs lie in one folder: plain mpiexec belongs to whichever is preferred
 MPIEXECS = ("mpiexec", "mpirun", "mpiexec.hydra", "mpiexec.mpich", "mpiexec.openmpi")
+OURS = re.compile(r"MPITRAIN_.*")
+# all variables, as Hydra and horovodrun pass on, but those that describe this host or login
+PORTABLE = re.compile(r"(?!(?:HOSTNAME|PWD|OLDPWD|_|SSH_\w*|SLURM\w*)$)\w+")
 REMEDY = ("install mpitrain[mpich] or mpitrain[openmpi] in this environment, or give the site's "
           "own as --mpi /path/of/mpiexec")
 
@@ -44,13 +47,13 @@ class Command:
     settings: dict       # variables it needs; one that the user has set is left alone
     mark: object         # how its output is marked by rank: a pattern of `output`, or None
     here: bool = False   # all ranks run on this host
-    export: bool = False  # Open MPI: ranks on other nodes get only the variables named with -x
+    export: object = None  # Open MPI: a pattern of the variables to pass to other nodes with -x
 
     def words(self, environ):
-        """Return `argv`, with what passes the MPITRAIN_* variables of `environ` to all ranks."""
+        """Return `argv`, with what passes the variables `export` of `environ` to all ranks."""
         if not self.export or "OMPI_MCA_mca_base_env_list" in environ:  # which excludes -x
             return self.argv
-        flags = [word for name in environ if name.startswith("MPITRAIN_") for word in ("-x", name)]
+        flags = [word for name in environ if self.export.fullmatch(name) for word in ("-x", name)]
         return (self.argv[0], *flags, *self.argv[1:])
 
 
@@ -158,11 +161,25 @@ def local(mpiexec, library, ranks, cores, program, root=False, allocation=None):
     return Command((mpiexec, *flags, "-n", str(ranks), *program), settings, mark, here)
 
 
+def on_hosts(mpiexec, library, hosts, program, root=False):
+    """Return the Command that runs `program` on `hosts`, {name: ranks}, filled in this order."""
+    ranks, names = sum(hosts.values()), ",".join(f"{name}:{count}" for name, count in hosts.items())
+    alone = local(mpiexec, library, ranks, ranks, (), root)
+    # Other hosts have other numbers of cores, and the MPI must choose the network itself.
+    settings = {name: value for name, value in alone.settings.items()
+                if name not in ("OMP_NUM_THREADS", "OMPI_MCA_btl", "OMPI_MCA_osc")}
+    if library.vendor != "Open MPI":
+        return Command((mpiexec, "-hosts", names, *alone.argv[1:], *program), settings, alone.mark)
+    tag = ("--output", "tag") if library.version >= (5,) else ("--tag-output",)
+    return Command((mpiexec, "--host", names, *tag, "--map-by", "slot", "--bind-to", "none", "-n",
+                    str(ranks), *program), settings, alone.mark, export=PORTABLE)
+
+
 def given(words, program):
     """Return the Command of a launcher that the user names, with all its options."""
     is_mpiexec = os.path.basename(words[0]).startswith(MPIEXECS)
-    return Command((*words, *program), {}, None,
-                   export=is_mpiexec and _vendor_of(words[0]) == "Open MPI")
+    is_open_mpi = is_mpiexec and _vendor_of(words[0]) == "Open MPI"
+    return Command((*words, *program), {}, None, export=OURS if is_open_mpi else None)
 
 
 def slurm(srun, library, ranks, program, allocation, nodes=None, exclude=()):

@@ -7,11 +7,12 @@ import shlex
 import shutil
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 from mpitrain import config, installed, launch
 from mpitrain.errors import UsageError
-from mpitrain.launcher import command, exclude, limit, records, verdict, why
+from mpitrain.launcher import command, exclude, hosts, limit, records, verdict, why
 from mpitrain.launcher.job import Job
 
 MOST_BESIDE = 1000  # launches in one allocation that are given no run directory
@@ -20,9 +21,11 @@ def main(argv):
     """Run `mpitrain launch` with these arguments; return its exit code. Raises UsageError."""
     options = _options(argv)
     allocation = launch.allocation()
-    ranks = _ranks(options.ranks, allocation)
+    slots = _slots(options)
+    ranks = _ranks(options.ranks, sum(slots.values()) or allocation.tasks)
+    placed = hosts.fill(slots, ranks) if slots else {}
     program = _program(options)
-    chosen = _command(options, allocation, ranks, program)
+    chosen = _command(options, allocation, ranks, program, placed)
     environ = launch.rank_environment(chosen.settings)
     end = limit.job_end()
     environ["MPITRAIN_JOB_END"] = str(int(end)) if end else ""
@@ -30,7 +33,7 @@ def main(argv):
         added = {name: environ[name] for name in chosen.settings}
         print(shlex.join(["env", *(f"{n}={v}" for n, v in added.items()), *chosen.argv]))
         return 0
-    with _run_dir(options.run_dir, allocation, options.keep_stop) as run_dir:
+    with _run_dir(options.run_dir, allocation, options.keep_stop, _is_remote(placed)) as run_dir:
         verdict.begin(run_dir)
         with Job(chosen, ranks, run_dir, environ, timeout=options.timeout, prefix=options.tag,
                  watch=chosen.here) as job:
@@ -47,7 +50,12 @@ def _options(argv):
                      "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
                      usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "
                      "...")
-    parser.add_argument("-n", "-np", "--ranks", help="how many; default inside Slurm: its tasks")
+    parser.add_argument("-n", "-np", "--ranks", help="how many; default: the hosts' slots, or "
+                        "inside Slurm its tasks")
+    parser.add_argument("-H", "--hosts", metavar="HOST:SLOTS,...", help="hosts that mpiexec "
+                        "reaches by ssh, filled in this order; they must share the run directory")
+    parser.add_argument("-hostfile", "--hostfile", metavar="FILE", help="the same from a file with "
+                        "one host a line: HOST slots=N, or HOST:N")
     parser.add_argument("--mpi", default="auto",
                         help="path of the mpiexec to use, where the one chosen is not right")
     parser.add_argument("--by", metavar="COMMAND", help="a launcher with all its options, for what "
@@ -75,8 +83,23 @@ def _options(argv):
     return options
 
 
-def _ranks(text, allocation):
-    text = str(allocation.tasks or "") if text is None else text
+def _slots(options):
+    """Return {host: slots} of -H or --hostfile, {} without them."""
+    if options.hosts is None and options.hostfile is None:
+        return {}
+    given = [f"--{name}" for name in ("hosts", "hostfile", "by", "nodes", "exclude")
+             if getattr(options, name) is not None]
+    if len(given) > 1:
+        raise UsageError(f"{given[0]} and {given[1]} both say where the ranks run; give one")
+    return hosts.read(options.hostfile) if options.hosts is None else hosts.parse(options.hosts)
+
+
+def _is_remote(placed):
+    return bool(placed.keys() - {os.uname().nodename})
+
+
+def _ranks(text, default):
+    text = str(default or "") if text is None else text
     if not text:
         raise UsageError("how many ranks? give -n RANKS")
     return _number("-n", text, "ranks")
@@ -118,17 +141,21 @@ def _program(options):
     return [sys.executable, "-m", "mpitrain.start", *program]
 
 
-def _command(options, allocation, ranks, program):
+def _command(options, allocation, ranks, program, placed):
     if options.by:
         return command.given(_launcher(options.by), program)
     library = command.find_mpi()
     srun = shutil.which("srun")
     only_srun = allocation.nodes > 1 or (allocation.nodes and library.vendor == command.CRAY)
-    if only_srun and srun and options.mpi == "auto":
+    if only_srun and srun and options.mpi == "auto" and not placed:
         nodes = _number("--nodes", options.nodes, "nodes") if options.nodes else None
         return command.slurm(srun, library, ranks, program, allocation, nodes,
                              exclude.read(options.exclude))
     mpiexec = command.own_mpiexec(library, options.mpi)
+    if options.program[:1] == ["--"] and (allocation.job or os.isatty(0) or os.isatty(2)):
+        program = [sys.executable, "-m", "mpitrain.start", "--", *program]
+    if _is_remote(placed) or (placed and (allocation.nodes > 1 or not allocation.here)):
+        return command.on_hosts(mpiexec, library, placed, program, root=os.geteuid() == 0)
     return command.local(mpiexec, library, ranks, launch.cores(), program, root=os.geteuid() == 0,
                          allocation=allocation)
 
@@ -145,11 +172,13 @@ def _launcher(text):
 
 
 @contextlib.contextmanager
-def _run_dir(wanted, allocation, keep_stop):
+def _run_dir(wanted, allocation, keep_stop, remote=False):
     """Yield the run directory, without what an earlier launch left in it."""
     names = [wanted]
-    if wanted is None and (allocation.nodes > 1 or not allocation.here):  # all nodes must see it
-        usual = f"runs/slurm-{allocation.job}"  # several launches may share the allocation
+    if wanted is None and (remote or allocation.nodes > 1 or not allocation.here):
+        # all nodes must see it, and several launches may share the allocation
+        usual = (f"runs/slurm-{allocation.job}" if allocation.job
+                 else time.strftime("runs/launch-%Y%m%d-%H%M%S"))
         names = [usual, *(f"{usual}.{number}" for number in range(2, MOST_BESIDE + 1))]
     elif wanted is None:
         with tempfile.TemporaryDirectory(prefix="mpitrain-", ignore_cleanup_errors=True) as folder:

@@ -31,6 +31,13 @@ def test_threads_and_ranks_together_fill_the_cores_and_no_more(run_launch):
         assert f" {max(1, cores // ranks)} True" in ended.output[0], ended
 
 
+def test_the_hosts_of_horovodrun_may_be_this_one(environ):
+    ended = mpitrain("launch", "-np", 3, "-H", "localhost:4", "--timeout", 200, PROGRAMS / "who.py",
+                     environ=environ, code=0)
+    assert sorted(line.split()[1:3] for line in ended.stdout.splitlines()) == [
+        [str(rank), "3"] for rank in range(3)]
+
+
 def test_a_module_runs_like_a_script(run_launch):
     ended = run_launch(2, ["-m", "this"])
     assert ended.code == 0, ended
@@ -85,6 +92,8 @@ def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
     (["-n", "2", "--mpi", "/no/mpiexec", str(PROGRAMS / "who.py")], "no such program"),
     (["-n", "2", "--by", "jsrn -n 2", str(PROGRAMS / "who.py")], "give a launcher"),
     (["-n", "2", "--by", "srun '-n", str(PROGRAMS / "who.py")], "no closing quotation"),
+    (["-n", "3", "-H", "localhost:2", "x.py"], "-n 3: the hosts have only 2 slots"),
+    (["-H", "localhost:2", "--by", "mpiexec", "x.py"], "--hosts and --by both say where"),
     (["-n", "2", "--run-dir", "/proc/x", str(PROGRAMS / "who.py")], "can be written"),
 ])
 def test_bad_input_is_one_line_with_the_remedy(environ, arguments, said):
