@@ -44,7 +44,7 @@ FAILURES = "test_faults or test_harness"  # they wait for deadlines
 ENDS = f"test_launch or test_exits or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
-FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled"
+FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning"
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
 
