@@ -94,7 +94,7 @@ class Hyperparameters:
         asked: what the program has set, if the optimizers of the ranks may have set something else.
         """
         self._check()
-        seen = [None if scaler is None else scaler._scale, memory_format]
+        seen = [getattr(scaler, "_scale", None), memory_format]  # a disabled one has none
         for group, keys in zip(asked or self._optimizer.param_groups, self._keys, strict=True):
             seen += map(group.get, keys)
         seen.append(self._groups)
