@@ -150,6 +150,7 @@ def local(mpiexec, library, ranks, cores, program, root=False, allocation=None):
             settings["OMPI_MCA_osc"] = "^ucx"         # silences an error line at every window
         else:
             flags = ["--tag-output", "--oversubscribe", "--bind-to", "none"]
+        flags += ["--stdin", "none"]  # else rank 0 waits for ever for the end of an empty input
     elif _family(library.vendor) in ("MPICH", "Intel MPI"):
         mark = output.HYDRA
         flags = ["-prepend-pattern", "[mpitrain:%r] "]
@@ -171,8 +172,9 @@ def on_hosts(mpiexec, library, hosts, program, root=False):
     if library.vendor != "Open MPI":
         return Command((mpiexec, "-hosts", names, *alone.argv[1:], *program), settings, alone.mark)
     tag = ("--output", "tag") if library.version >= (5,) else ("--tag-output",)
-    return Command((mpiexec, "--host", names, *tag, "--map-by", "slot", "--bind-to", "none", "-n",
-                    str(ranks), *program), settings, alone.mark, export=PORTABLE)
+    return Command((mpiexec, "--host", names, *tag, "--map-by", "slot", "--bind-to", "none",
+                    "--stdin", "none", "-n", str(ranks), *program), settings, alone.mark,
+                   export=PORTABLE)
 
 
 def given(words, program):

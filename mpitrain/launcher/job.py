@@ -86,10 +86,9 @@ class Job:
         if self.terminal.master is not None:
             self.selector.register(self.terminal.master, selectors.EVENT_READ, self.terminal)
         self.process = subprocess.Popen(
-            self.command.words(self.environ), env=self.environ, stdin=subprocess.PIPE,
+            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
             preexec_fn=_end_with_parent())
-        self.process.stdin.close()  # of /dev/null, Open MPI would not tell rank 0 the end
         for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
             stream.flush()
             os.set_blocking(pipe.fileno(), False)
