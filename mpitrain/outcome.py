@@ -6,6 +6,7 @@
               `requeued` on request with nothing known of its progress
     signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
     heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
+    left      a rank has ended its program and communicates no more: why
     exit-code   75 or 76, if the program exited with that
     finalize-timeout   all ranks have finished, and one has given up MPI_Finalize; may say why
 
@@ -31,7 +32,7 @@ CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 FINALIZE_TIMEOUT = "finalize-timeout"
-SIGNALS, HEEDED, EXIT_CODE = "signals", "heeded", "exit-code"
+SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
@@ -90,7 +91,7 @@ def signals(run_dir):
 
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, EXIT_CODE):
+    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE):
         try:
             os.unlink(os.path.join(run_dir, name))
         except OSError:
@@ -103,7 +104,7 @@ def note_finalize_timeout(run_dir, why=""):
 
 
 def note(run_dir, name, text):
-    """Write the file HEEDED or EXIT_CODE, unless another rank has."""
+    """Write the file HEEDED, LEFT or EXIT_CODE, unless another rank has."""
     if not _read(run_dir, name):
         _write(run_dir, name, f"{text}\n")
 

@@ -10,10 +10,16 @@ import os
 import signal
 import threading
 import time
+import weakref
+from typing import Any
 
 from mpitrain import launch, outcome
+from mpitrain.errors import PeerFailed
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # a batch system's, before the time limit
+DEFER_SECONDS = 1.0  # that a signal waits for the main thread to return from a collective
+RELEASE_SECONDS = 3.0  # that collectives may go on after another rank has stopped
+_engines: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Polling:
@@ -34,6 +40,11 @@ class Polling:
 
 
 polling = Polling()
+
+
+def watch_engine(engine: Any) -> None:
+    """Tell the Forwarder of a progress engine, in whose calls the program may be waiting."""
+    _engines.add(engine)
 
 
 def period(size: int) -> float:
@@ -58,6 +69,7 @@ class Forwarder:
         self._run_dir = run_dir
         self._period = period(size)
         self._done: set[tuple[int | None, int]] = set()  # the arguments of `_deliver`, once sent
+        self._waited = 0.0  # seconds in collectives, without a break, after a rank has stopped
         self._closed = threading.Event()
 
     def start(self) -> None:
@@ -78,6 +90,19 @@ class Forwarder:
             for position, number in enumerate(received) if received else [(None, implied)]:
                 if (position, number) not in self._done:
                     self._deliver(position, number)
+            self._release_waits()
+
+    def _release_waits(self) -> None:
+        """Fail collectives that wait for a rank that has stopped, as gloo's closed sockets do.
+
+        Until then no handler can run in a rank whose backward waits in DDP's C++ code.
+        """
+        busy = [engine for engine in list(_engines) if engine.seat.busy()]
+        left = outcome.noted(self._run_dir, outcome.LEFT) if busy else ""
+        self._waited = self._waited + self._period if left else 0.0
+        if self._waited > RELEASE_SECONDS:
+            for engine in busy:
+                engine.verdict = engine.verdict or PeerFailed(left)
 
     def _deliver(self, position: int | None, number: int) -> None:
         """Send one request. Without a handler it stays pending: the program may install one.
@@ -89,13 +114,35 @@ class Forwarder:
             outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
             if self._wait_for_others() and (chosen := choose(number)) is not None:
                 self._done.add((position, number))
-                self.sent = True
-                os.kill(os.getpid(), chosen)
+                self._send(chosen)
         elif (position is not None and number not in WARNINGS
               and signal.getsignal(number) == signal.SIG_DFL
               and self._wait_for_others() and not (polling.possible or polling.active)):
             # The launcher ends the job, unless another rank has recorded that it has a handler.
             outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
+
+    def _send(self, number: int) -> None:
+        """Send the signal between two collectives, where a handler runs with gloo.
+
+        Inside one, a handler that communicates would wait for its own thread. A wait that lasts is
+        interrupted nevertheless: the rank that it waits for may have stopped.
+        """
+        seats = [engine.seat for engine in list(_engines)]
+        main, once = threading.main_thread().ident, threading.Lock()
+        interrupts = signal.getsignal(number) is signal.default_int_handler
+        deadline = time.monotonic() + (0.0 if interrupts else DEFER_SECONDS)
+
+        def attempt() -> None:
+            inside = time.monotonic() < deadline and any(seat.is_inside(main) for seat in seats)
+            if not inside and not self._closed.is_set() and once.acquire(blocking=False):
+                os.kill(os.getpid(), number)
+
+        self.sent = True
+        attempt()
+        for seat in seats:
+            seat.put_off.append(attempt)  # which the next collective calls before it begins
+        while not once.locked() and not self._closed.wait(0.001):
+            attempt()
 
     def _wait_for_others(self) -> bool:
         """Wait until all ranks have seen the request; return False if the program has ended.

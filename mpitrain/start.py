@@ -40,6 +40,7 @@ from mpitrain.launcher import cause, records
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 LINGER_SECONDS = 30  # how long a rank that cannot finalize MPI waits for the others to finish
+SAVE_SECONDS = 600  # the same after a request to stop, when they may be saving
 NO_INPUT = ("the debugger has no input: ranks read the terminal only if they run on the host of "
             "`mpitrain launch`, started in the foreground with its stdin not redirected")
 # Exceptions whose message says it all, with the program's line; of others the traceback is shown.
@@ -70,8 +71,8 @@ def main(argv):
     if run_dir:
         leftovers.note(run_dir, me.rank)
     launch.watch_forks()
-    failing.on_failure(lambda error: _end(run_dir, me, error))
     forwarder = signals.Forwarder(run_dir, me.size)
+    failing.on_failure(lambda error: _end(run_dir, me, error, forwarder.sent))
     if run_dir:
         failing.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
         forwarder.start()
@@ -91,8 +92,11 @@ def main(argv):
         exit_code = stop.code or 0
         raise
     except BaseException as error:
-        if not (forwarder.sent and isinstance(error, KeyboardInterrupt)):
+        if not forwarder.sent:
             _end(run_dir, me, error)
+        # Other ranks may be saving, and torch turns a handler's SystemExit into a RuntimeError.
+        if not isinstance(error, KeyboardInterrupt):
+            print(_trace(error), end="", file=sys.stderr)
     finally:
         atexit.register(_finished, run_dir, me, forwarder)  # the last registered runs first
 
@@ -106,30 +110,39 @@ def _execute(me, argv):
 
 
 def _finished(run_dir, me, forwarder):
-    """Send no signals to exit handlers; after one, tell a rank in `_linger` that this has ended."""
+    """Send no signals to exit handlers; after one, tell the other ranks that this has ended."""
     forwarder.close()
     if forwarder.sent:
-        records.ended(run_dir, me.rank)
+        _announce_end(run_dir, me)
+
+
+def _announce_end(run_dir, me):
+    mpi_runtime.drain_output()  # mpiexec may kill this rank from here on
+    records.ended(run_dir, me.rank)
+    outcome.note(run_dir, outcome.LEFT, f"rank {me.rank} has ended its program")
 
 
 def _linger(run_dir, me, error):
     """Wait for the other ranks to finish: when this one exits unfinalized, mpiexec kills them."""
     error = error or errors.Broken("a communicator has failed")
     kind = type(error).__name__
-    _flush()
-    records.ended(run_dir, me.rank)
-    deadline, seen = time.monotonic() + LINGER_SECONDS, records.Reader(run_dir)
+    _announce_end(run_dir, me)
+    seconds = SAVE_SECONDS if outcome.asked(run_dir) else LINGER_SECONDS
+    deadline, seen = time.monotonic() + seconds, records.Reader(run_dir)
     while len(seen.look().ended) < me.size:
         if time.monotonic() > deadline:
-            _fail(run_dir, me, kind, f"{error}; the program caught this and ended, and other ranks "
-                  f"still run {LINGER_SECONDS} s later", "", 1)
+            _fail(run_dir, me, kind, f"{error}; the program has ended, and other ranks still run "
+                  f"{seconds} s later", "", 1)
         time.sleep(signals.period(me.size))
     outcome.note_finalize_timeout(run_dir, f"rank {me.rank} skipped MPI_Finalize after {kind}: "
                                            f"{error}")
 
 
-def _end(run_dir, me, error):
+def _end(run_dir, me, error, signalled=False):
     """End every rank because of `error`. Never returns."""
+    if signalled:
+        _linger(run_dir, me, error)  # the ranks have stopped in different places; some still save
+        os._exit(0)
     if isinstance(error, KeyboardInterrupt):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
     if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
@@ -187,15 +200,11 @@ def _place(error):
     return f"; at {os.path.basename(code.co_filename)}:{line} in {code.co_name}"
 
 
-def _flush():
+def _fail(run_dir, me, kind, message, trace, code):
+    """Leave or print the cause, then end every rank. Never returns."""
     for finish in (sys.stdout.flush, sys.stderr.flush, traces.stop):
         with contextlib.suppress(OSError):  # a full disk must not hide the cause
             finish()
-
-
-def _fail(run_dir, me, kind, message, trace, code):
-    """Leave or print the cause, then end every rank. Never returns."""
-    _flush()
     if run_dir:  # mpiexec ends the other ranks when one leaves with a code, and says less then
         records.failed(run_dir, me.rank, kind, message, trace, code)
         os._exit(code)

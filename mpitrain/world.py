@@ -7,7 +7,7 @@ import socket
 import sys
 import uuid
 
-from mpitrain import config, failing, launch, leaving, mpi_runtime, rdma, roll_call, table
+from mpitrain import config, failing, launch, leaving, mpi_runtime, rdma, roll_call, signals, table
 from mpitrain import trace as traces
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.errors import Broken, Error, Timeout, UsageError
@@ -65,6 +65,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     if "torch" in sys.modules:
         _world.device  # noqa: B018, chosen now if it was not before
     _register_exit()
+    signals.watch_engine(engine)
     mpi_runtime.before_finalize(MPI, _before_finalize)
     _cut(_world)
     _check_transport(_world)

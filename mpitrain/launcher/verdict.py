@@ -11,8 +11,6 @@ from mpitrain.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
 
 # exceptions that tell of a fault of the world, not of the program
 OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken")
-# and those of ranks that a signal has stopped in different places
-OUT_OF_STEP = (*OF_THE_WORLD, "Disagreement", "KeyboardInterrupt")
 
 
 def begin(run_dir):
@@ -73,7 +71,8 @@ def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False
     Cause it named, or None; failures: {rank: Failure}; ended_by_us: why the launcher ended the job
     itself, '' if it did not; asked: see `acted_on`. Ranks that left no outcome then ended because
     of that, as far as can be known: if they had just done all their steps, the next start finds
-    that out. signalled: the request went to the program's handlers, each at its own place.
+    that out. signalled: the request went to the program's handlers, which stop the ranks in
+    different places: failures that follow are taken for a consequence.
     """
     if left is not None:
         return left
@@ -82,7 +81,7 @@ def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False
     if code == 0:
         return Outcome(DONE) if asked is None else Outcome(asked.verdict,
                                                            asked.why or "asked to stop")
-    if signalled and asked is not None and all(f.kind in OUT_OF_STEP for f in failures.values()):
+    if signalled and asked is not None:
         return Outcome(asked.verdict, asked.why or "asked to stop")
     if cause is None:
         return Outcome(REQUEUE, f"ended with exit code {code}; no rank left a cause")

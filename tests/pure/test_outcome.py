@@ -94,7 +94,7 @@ def failure(kind):
     ({"code": 1, "cause": cause(1, 1), "failures": failure("PeerFailed")}, REQUEUE),
     ({"code": 1, "cause": cause(1, 1), "failures": failure("Disagreement"), "signalled": True,
       "asked": Outcome(REQUEUE)}, REQUEUE),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("OSError"), "signalled": True,
+    ({"code": 1, "cause": cause(1, 1), "failures": failure("OSError"),
       "asked": Outcome(REQUEUE)}, FAILED),
     ({"code": 130, "ended_by_us": "ended by a second interrupt"}, STOP),
 ], ids=str)

@@ -7,7 +7,8 @@ import re
 import sys
 from pathlib import Path
 
-from slurm.job import STEPS, Job, bits, configure, submit
+import pytest
+from slurm.job import HERE, STEPS, Job, bits, configure, submit
 
 from mpitrain import table
 
@@ -125,3 +126,12 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
         slurm.cluster.shape("none")
     assert re.search(r"WARN +links +node[12] to node[12]: .* Gb/s, of the 10 Gb/s of eth0", told)
     assert re.search(r"PASS +world +2 ranks on 2 nodes", told)
+
+
+@pytest.mark.rare
+def test_a_program_that_ignores_the_warning_continues_after_its_time_limit(slurm, tmp_path):
+    job = slurm.submit(tmp_path, 0, nodes=1, minutes=2, warn_seconds=50,
+                       program=[str(HERE / "programs" / "saves_itself.py"), "{run_dir}"])
+    job.wait("COMPLETED")
+    assert "outcome: requeue: ended just before the time limit" in job.text()
+    assert job.outcome()[0] == "done" and job.restarts() == 1

@@ -86,7 +86,7 @@ def test_a_rank_that_catches_its_error_and_ends_lets_the_others_finish(run_launc
 def test_if_they_do_not_finish_that_rank_is_the_cause_and_not_one_that_is_killed(run_launch):
     ended = run_launch(2, "catches.py", 150, options=("--timeout", "200"))
     assert ended.code == 1, ended
-    assert re.search("rank 1 of 2 .* failed: Timeout: .* caught this and ended", ended.errors[-1])
+    assert re.search("rank 1 of 2 .* failed: Timeout: .* the program has ended", ended.errors[-1])
 
 
 def test_ranks_that_ignore_the_request_to_end_are_killed(run_launch):

@@ -12,7 +12,7 @@ WARNING = ("requeue", "warned of the time limit")  # what a batch script writes
 
 
 def running(start_launch, ranks, *words, program="handles.py"):
-    launched = start_launch(ranks, program, *words, options=("--timeout", "200"))
+    launched = start_launch(ranks, program, *words, options=("--timeout", "100"))
     for rank in range(ranks):
         launched.wait_for(f"[{rank}] running")
     return launched
@@ -87,6 +87,22 @@ def test_a_program_that_polls_once_an_epoch_is_not_interrupted_before(start_laun
     launched.process.send_signal(signal.SIGINT)
     ended = launched.finish()
     assert {"[0] saved", "[1] saved"} <= set(ended.output) and ended.code == 76, ended
+
+
+@pytest.mark.long
+def test_a_handler_may_communicate_though_the_signal_comes_during_a_collective(start_launch):
+    launched = running(start_launch, 2, "barrier", program="ddp_handles.py")
+    launched.process.send_signal(signal.SIGUSR1)
+    ended = launched.finish()
+    assert {"[0] saved", "[1] saved"} <= set(ended.output) and ended.code == 75, ended
+
+
+@pytest.mark.long
+def test_rank_0_saves_though_its_backward_waits_for_a_rank_that_has_stopped(start_launch):
+    launched = running(start_launch, 2, "backward", program="ddp_handles.py")
+    launched.process.send_signal(signal.SIGUSR1)
+    ended = launched.finish()
+    assert {"[0] saved", "[1] saved"} <= set(ended.output) and ended.code == 75, ended
 
 
 def test_a_program_that_finishes_after_the_warning_is_done(start_launch):

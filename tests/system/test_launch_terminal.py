@@ -119,5 +119,5 @@ def test_a_debugger_prompts_and_reads_the_terminal(session, how, rank):
 
 
 def test_without_a_terminal_a_breakpoint_says_what_it_needs(run_launch):
-    ended = run_launch(1, "draws.py", "breakpoint", 0, options=("--timeout", "200"))
+    ended = run_launch(1, "draws.py", "breakpoint", 0, options=("--timeout", "100"))
     assert ended.code == 1 and "the debugger has no input" in ended.errors[-1], ended

@@ -55,6 +55,13 @@ class Seat:
         if not (self.driver == get_ident() or self.lock._is_owned()):
             self.catch_up()
 
+    def is_inside(self, thread):
+        """Say whether the thread of this ident drives, waits or may hold the lock. Without it."""
+        if not self.lock.acquire(blocking=False):
+            return True
+        self.lock.release()
+        return self.driver == thread or self._waits.get(thread) is not None
+
     def catch_up(self):
         """Call what was put off. Without the lock."""
         while self.put_off:
