@@ -45,7 +45,8 @@ class Agreement:
         if self._comm.size == 1 or rounds.uneven:  # who follows has hyper-parameters of before
             return None
         alone = gradients.attendance.joining or rounds.local  # a GradScaler of its own, or none
-        scaler = None if alone else self._companions.active_scaler()
+        scaler = self._companions.active_scaler()
+        scaler = None if alone else scaler
         told = (self._hyperparameters.tell(scaler, "", rounds.asked.groups) if rounds.local else
                 self._hyperparameters.tell(scaler, gradients.places.format))
         if step == 0:

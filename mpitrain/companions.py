@@ -37,6 +37,7 @@ class Companions:
         self.complete = False  # whether the program has registered them all
         self._optimizer, self._scaler = optimizer, scaler
         self._references: list[Callable[[], Any]] = []
+        self._unregistered: Callable[[], Any] = lambda: None  # a scaler that has called step()
         self.add([scaler] if isinstance(scaler, GradScaler) else [])
 
     def add(self, objects: Iterable[Any]) -> None:
@@ -58,7 +59,12 @@ class Companions:
 
     def active_scaler(self) -> Any:
         """Return the GradScaler of the step in progress, or None."""
-        return self._scaler if isinstance(self._scaler, GradScaler) else _calling_scaler()
+        if isinstance(self._scaler, GradScaler):
+            return self._scaler
+        scaler = _calling_scaler()
+        if scaler is not None:
+            self._unregistered = weakref.ref(scaler)
+        return scaler
 
     def state(self) -> tuple[list[Any], list[Any]]:
         """Return the options of each parameter group, and (class name, state) of each object."""
@@ -78,6 +84,9 @@ class Companions:
             for item, (_, state) in zip(objects, states, strict=True):
                 if state:
                     item.load_state_dict(state)
+        else:
+            warn(f"this rank has {[_name(item) for item in objects]} and cannot load the state of "
+                 f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks")
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
 
@@ -86,10 +95,11 @@ class Companions:
 
     def _all(self) -> list[Any]:
         registered = self._registered()
-        found = [] if self.complete else [item for item in _search_heap(self._optimizer)
-                                          if not any(item is other for other in registered)]
+        candidates = [self._unregistered()] if self.complete else _search_heap(self._optimizer)
+        found = [item for item in candidates
+                 if item is not None and not any(item is other for other in registered)]
         if found:
-            warn(f"searching the heap for the {_name(found[0])} is deprecated: {REGISTER}",
+            warn(f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}",
                  DeprecationWarning)
         return registered + found
 

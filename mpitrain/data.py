@@ -302,7 +302,8 @@ class Sampler(torch.utils.data.Sampler):
         self._marked.warn(
             f"saved after the last batch of epoch {self._epoch - 1}: resuming at epoch "
             f"{self._epoch}, and the code between the two loops, such as a validation, is left "
-            f"out. To resume exactly, {EXPLICIT}")
+            f"out, and with it any change of the learning rate but scheduler.step(). To resume "
+            f"exactly, {EXPLICIT}")
 
     def _warn_of_short_loop(self):
         if self._pass is None:

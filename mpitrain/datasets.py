@@ -19,7 +19,13 @@ from zlib import crc32
 
 import numpy
 import torch
-from torch.utils.data import ConcatDataset, RandomSampler, SequentialSampler, Subset
+from torch.utils.data import (
+    ConcatDataset,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+)
 
 from mpitrain.alone import communicator_or_alone
 from mpitrain.hyperparameters import Also, Told, warn
@@ -31,21 +37,23 @@ _latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of what a Sampl
 def check_data(loader: Any, comm: Any = None) -> None:
     """Warn if the ranks read different datasets, or the same batches. Collective.
 
-    Call it right before the training loop, for a DataLoader without `mt.Sampler`. It reads no
-    batch, and compares only Subset indices and tensors or arrays that the dataset holds.
+    Call it right before the training loop, for a DataLoader with DistributedSampler or with no
+    sampler. It reads no batch, and compares only Subset indices and the dataset's own tensors.
 
     loader: a torch DataLoader. comm: a Communicator, default that of `mpitrain.init`.
     """
     comm = communicator_or_alone(comm)
     data = digest(getattr(loader, "dataset", None))
-    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    sampler = getattr(loader, "batch_sampler", None)
+    sampler = getattr(loader if sampler is None else sampler, "sampler", sampler)
     if type(sampler) is SequentialSampler:
         _compare(comm, "", data and f"{data} in order")
     elif type(sampler) is RandomSampler:
         state = (sampler.generator or torch.default_generator).get_state()
         _compare(comm, "", data and f"{data} {crc32(state.numpy().tobytes())}")
-    else:
-        _compare(comm, data, "")
+    else:  # with any other sampler, each rank may hold a shard of its own
+        divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
+        _compare(comm, data if divides else "", "")
 
 
 def note(dataset: Any, rank: int, size: int) -> None:

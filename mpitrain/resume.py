@@ -116,8 +116,8 @@ class Position:
         if self.phase is Phase.FINISHED:
             raise UsageError(f"batches() has already finished epoch {self.epoch}; to read the data "
                              "again, as for an evaluation, loop over the loader itself")
-        if self._rollback is not None:
-            self._rollback()
+        rollback = self._rollback or (lambda: None)
+        rollback()
         if self.phase is Phase.RUNNING:
             self.generator = torch.get_rng_state()
         self.phase, self._rollback, visit = Phase.READY, None, self._visit
@@ -129,7 +129,9 @@ class Position:
                 raise UsageError("a new epoch has begun or a checkpoint was loaded since this loop "
                                  "over batches() started: leave it, and go to the next iteration "
                                  "of epochs()")
+            self._check_schedule()
         if self.phase is Phase.READY and self.consumed:
+            rollback()  # again: a wrapper may have loaded a batch
             self.warn(f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
                       "and the code after the loop runs next")
         self.phase = Phase.FINISHED
@@ -142,16 +144,18 @@ class Position:
 
     def _check_last_save(self) -> None:
         """At the end of an epoch, warn if its last checkpoint would not resume exactly."""
-        if self._saved is None:
-            return
-        phase, schedule = self._saved
+        phase = self._saved and self._saved[0]
         if phase is Phase.RUNNING and self.phase is Phase.RUNNING:
             self.warn("the loop over batches() was left early after a save, or before one, and a "
                       "resume would enter it again: let it run to its end; batches(loader, "
                       "limit=n) shortens an epoch")
-        elif phase is Phase.FINISHED and self.state and self.state.schedule() != schedule:
-            self.warn("the scheduler stepped after the save at the end of an epoch, and a resume "
-                      "would miss that step: save after scheduler.step()")
+        elif phase is Phase.FINISHED:
+            self._check_schedule()
+
+    def _check_schedule(self) -> None:
+        if self._saved and self.state and self.state.schedule() != self._saved[1]:
+            self.warn("the scheduler stepped after the save, and a resume would miss that step: "
+                      "save after scheduler.step()")
 
 
 def draw_loader_seed() -> None:
@@ -165,9 +169,8 @@ class Loop:
     It is `Sampler.epochs` and `Sampler.batches` for a stream or torchdata's StatefulDataLoader.
     Give it to `Checkpoints` as `data`. It resumes only on the same number of ranks.
 
-    data: an iterable with state_dict() and load_state_dict(), which differ between ranks. Its
-    state is that after the last batch it yielded. comm: a Communicator (default: that of
-    mpitrain.init, or a single process).
+    data: an iterable of batches whose state_dict() is the position after the last batch that it
+    yielded. comm: a Communicator (default: that of mpitrain.init, or a single process).
     """
 
     def __init__(self, data: Any, comm: Any = None) -> None:
@@ -183,13 +186,9 @@ class Loop:
         """Yield the remaining epochs below `count`, as `Sampler.epochs` does."""
         return self._epochs(self._position.epochs(count))
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[tuple[int, Batch]]:
-        """Yield (index in the epoch, batch) for the remaining batches of the epoch.
-
-        loader: `data`, or a DataLoader without workers over it. It must not read further ahead than
-        the state of `data` says.
-        """
-        return self._position.batches(self._batches(loader), 1)
+    def batches(self) -> Iterator[tuple[int, Any]]:
+        """Yield (index in the epoch, batch) for the remaining batches of `data` in this epoch."""
+        return self._position.batches(self._batches(), 1)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's position and the state of `data`."""
@@ -206,7 +205,7 @@ class Loop:
                            f"{self._size}: resume on {state['ranks']}, or leave out data=")
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take what `state_dict` returned on this rank; `data` gets it when training starts."""
+        """Take the `state` that this rank has saved; `data` gets it when training starts."""
         self.check_state_dict(state)
         self._position.seek(state["epoch"], state["batches"])
         self._loaded = copy.deepcopy(state["data"])
@@ -221,15 +220,18 @@ class Loop:
                 self._load_data()
             yield epoch
 
-    def _batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def _batches(self) -> Iterator[Any]:
         self._load_data()
-        # how many seeds a loader draws here depends on whether it is new, and on its state
-        before = torch.get_rng_state()
-        iterator = iter(loader)
-        torch.set_rng_state(before)
-        if not self._position.consumed:
-            draw_loader_seed()
-        yield from iterator
+        before, position = torch.get_rng_state(), self._position
+        # After loading the end of an epoch, some samplers first yield its empty rest.
+        for _ in range(2):
+            iterator = iter(self._data)
+            torch.set_rng_state(before)  # a loader that has loaded a state draws more seeds
+            if not position.consumed:
+                draw_loader_seed()
+            yield from iterator
+            if position.consumed:
+                return
 
     def _load_data(self) -> None:
         if self._loaded is not None:

@@ -1,18 +1,20 @@
 """Frozen fallback: reads the bytecode of a training loop that does not use `Sampler.epochs`.
 
 Released programs that saved at the last batch of an epoch resume with an empty loop, so that the
-code after the loop still runs. That is safe only if this code reads nothing that the batches wrote:
+code after the loop still runs. That is safe only if this code can do without the batches:
 
     for epoch in ...:
         total = 0.0                     top
         for x, y in loader:
             total += loss.item()        body
             step += 1
-        print(step)                     tail: safe, a counter that the program restores
-        print(total / len(loader))      tail: not safe
+        print(step)                     tail: safe
+        print(loss)                     not safe: undefined
+        print(total)                    not safe: reset at the top
+        print(seconds / step)           not safe: may be zero or empty, which fails here
 
 The three parts include the callers up to the loop over epochs, and the program's own functions that
-they name. Variables and attributes are matched by name. In doubt the tail counts as not safe.
+they name. Variables and attributes are matched by name.
 Do not extend this: new programs mark their loop, see `resume`.
 """
 
@@ -24,17 +26,20 @@ import sys
 import sysconfig
 from argparse import Namespace
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
+from itertools import accumulate
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 VARIABLES = ("FAST", "NAME", "GLOBAL", "DEREF")
 PLAIN = (int, float, str, type(None))  # no call changes such a value
-APPENDS = (".append", ".extend")
-MUTATORS = (*APPENDS, ".add", ".insert", ".setdefault")
+MUTATORS = (".add", ".insert", ".setdefault", ".update", "COPY", "DUP_TOP_TWO")  # x[key] += ...
+NEED_ITEMS = ("min", "max", ".min", ".max", ".stack", ".cat", ".concatenate", ".mean", ".pop",
+              ".compute")
 IMPLICIT = ("__call__", "__str__", "__repr__", "__format__", "__getitem__")
-RISKY = ("/", "//", "-", "BINARY_TRUE_DIVIDE", "BINARY_FLOOR_DIVIDE", "BINARY_SUBTRACT")
+DIVISIONS = ("/", "//", "/=", "BINARY_TRUE_DIVIDE", "BINARY_FLOOR_DIVIDE", "INPLACE_TRUE_DIVIDE")
+SUBSCRIPTS = ("BINARY_SUBSCR", "[]")
 
 
 class Site(NamedTuple):
@@ -60,6 +65,7 @@ class Operation(NamedTuple):
     kind: str
     name: str  # "x" for a variable, ".x" for an attribute, else the operator
     line: tuple[CodeType, int | None]
+    effect: int  # on the depth of the stack
 
 
 def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
@@ -91,10 +97,12 @@ def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
         if outer:
             break
     steps_before = any(op[:2] == ("CALL", ".step") for op in top)
-    sets_rate = any(op.name == ".param_groups" for op in top) and any(
-        op.name == "STORE_SUBSCR" for op in top)
-    return Verdict(not (steps_before or sets_rate or program.needs_batches(top, body, tail)),
-                   steps_before, program.steps(body, scheduler))
+    scales_rate = any(op.name == ".param_groups" for op in top) and (
+        {op.line for op in top if op.name == "STORE_SUBSCR"}
+        & {op.line for op in top if op.name in SUBSCRIPTS})
+    return Verdict(not (steps_before or scales_rate or program.needs_batches(top, body, tail)),
+                   steps_before,
+                   program.steps(body, scheduler) and not program.steps(tail, scheduler))
 
 
 class Program:
@@ -103,6 +111,7 @@ class Program:
     def __init__(self, sites: Sequence[Site], variables: Sequence[Mapping[str, Any]]) -> None:
         self._package = str(sites[0].globals.get("__name__")).partition(".")[0]
         self._values: dict[str, list[Any]] = defaultdict(list)
+        self._owners: dict[str, set[int]] = {}  # ids of the objects that have an attribute
         scopes = [*variables, *(site.globals for site in sites)]
         queue = deque(item for scope in scopes for item in scope.items())
         seen = set()
@@ -111,7 +120,11 @@ class Program:
             self._values[name].append(value)
             if id(value) not in seen:
                 seen.add(id(value))
-                queue += self._members(name, value)
+                members = self._members(name, value)
+                queue += members
+                for key, _ in members:
+                    if key[0] == ".":
+                        self._owners.setdefault(key, set()).add(id(value))
 
     def _members(self, name: str, value: Any) -> list[tuple[str, Any]]:
         kind = type(value)
@@ -141,11 +154,10 @@ class Program:
         """Return the operations in a range of `code`, then those of the functions it names."""
         found, seen = _operations(code, begin, end, False), {code, *skip}
         for op in found:  # it grows
-            for value in self._values.get(op.name, ()) if op.kind in ("LOAD", "CALL") else ():
-                if type(value) is FunctionType and value.__code__ not in seen and self._is_own(
-                        value.__globals__.get("__name__")):
-                    seen.add(value.__code__)
-                    found += _operations(value.__code__, 0, len(value.__code__.co_code), True)
+            for called in self._functions(op.name) if op.kind in ("LOAD", "CALL") else ():
+                if called not in seen:
+                    seen.add(called)
+                    found += _operations(called, 0, len(called.co_code), True)
         return found
 
     def steps(self, operations: list[Operation], scheduler: Any) -> bool:
@@ -156,52 +168,110 @@ class Program:
 
     def needs_batches(self, top: list[Operation], body: list[Operation],
                       tail: list[Operation]) -> bool:
-        """Say whether `tail` may read something that `body` has written."""
-        reset = {op.name for op in top if op.kind == "STORE"}
+        """Say whether `tail` may fail if `body` has not run."""
+        first_use = {op.name: op.kind for op in reversed(body) if op.kind in ("LOAD", "STORE")}
         assigned = {op.name for op in body if op.kind == "STORE"}
-        counters = {name for name in assigned - reset if self._is_counter(name, body)}
-        mutated = self._mutated(body, reset)
-        aliases = {id(value) for name in mutated for value in self._values.get(name, ())}
-        risky = {op.line for op in tail if op.name in RISKY}
-        stores = {op.line for op in tail if op.kind == "STORE"}
-        fresh = set()  # variables that the tail has assigned itself
-        for number, op in enumerate(tail):
-            if op.kind == "STORE" and op.name[0] != ".":
-                fresh.add(op.name)
-            if op.kind != "LOAD" or op.name in fresh or not (
-                    op.name in assigned | mutated
-                    or any(id(value) in aliases for value in self._values.get(op.name, ()))):
-                continue
-            appends = op.name not in assigned and any(
-                later.name in APPENDS and later.line == op.line for later in tail[number:][:4])
-            counts = op.name in counters or (
-                tail[number - 1].name == "len" and op.name in reset and op.line not in stores)
-            if not (appends or counts and op.line not in risky):
+        reset = {op.name for op in top if op.kind == "STORE" and op.name[0] != "."}
+        written = assigned | self._mutated(body, reset)
+        shared = self._objects(body) & self._objects(tail)
+        written = {name for name in written
+                   if name not in self._owners or self._owners[name] & shared}
+        initialized = self._initialized()
+        undefined = {name for name in assigned - initialized if first_use[name] == "STORE"}
+        for line in _statements(tail):
+            reads = [number for number, op in enumerate(line)
+                     if op.kind == "LOAD" and op.name in written and not _is_appended(line, number)]
+            for number in reads:
+                name, counted = line[number].name, line[number - 1].name == "len"
+                if name in undefined or name in reset and not counted or self._fails(line, number):
+                    return True
+            for op in line:  # what is computed from them fails alike; an attribute stays suspect
+                if op.kind == "STORE" and op.name[0] != ".":
+                    (written.add if reads else written.discard)(op.name)
+                    undefined.discard(op.name)
+                    reset.discard(op.name)
+        return False
+
+    def _fails(self, line: list[Operation], number: int) -> bool:
+        """Say whether `line` may raise if what it loads at `number` is zero or empty."""
+        counter = any(type(value) is int for value in self._values.get(line[number].name, ()))
+        if any(op.name in NEED_ITEMS and not counter or self._divides(op.name) for op in line):
+            return True
+        return any(op.name in DIVISIONS and _slot(line, number, later) == 0
+                   or op.name in SUBSCRIPTS and _slot(line, number, later) == 1
+                   for later, op in enumerate(line) if later > number)
+
+    def _divides(self, name: str) -> bool:
+        """Say whether `name` is a function of the program that divides by one of its arguments."""
+        for code in self._functions(name):
+            ops = _operations(code, 0, len(code.co_code), True)
+            arguments = set(code.co_varnames[:code.co_argcount]) - {"self"}
+            if any(op.name in DIVISIONS and ops[number].line == op.line
+                   and ops[number].name in arguments and _slot(ops, number, later) == 0
+                   for later, op in enumerate(ops) for number in range(max(later - 6, 0), later)):
                 return True
         return False
 
-    def _is_counter(self, name: str, body: list[Operation]) -> bool:
-        first = next(op for op in body if op.name == name and op.kind in ("LOAD", "STORE"))
-        return first.kind == "LOAD" and any(
-            type(value) is int for value in self._values.get(name, ()))
+    def _functions(self, name: str) -> list[CodeType]:
+        return [value.__code__ for value in self._values.get(name, ())
+                if type(value) is FunctionType and self._is_own(value.__globals__.get("__name__"))]
+
+    def _objects(self, operations: list[Operation]) -> set[int]:
+        return {id(value) for op in operations for value in self._values.get(op.name, ())}
+
+    def _initialized(self) -> set[str]:
+        """Return the attributes that a constructor sets to a value other than None."""
+        ops = [op for code in self._functions(".__init__")
+               for op in self.operations(code, 0, len(code.co_code))]
+        return {op.name for number, op in enumerate(ops) if op.kind == "STORE"
+                and op.name[0] == "." and ops[number - 2].name != "None"}
 
     def _mutated(self, body: list[Operation], reset: set[str]) -> set[str]:
-        """Return the names of what `body` may change in place."""
-        item_stores = {op.line for op in body if op.name == "STORE_SUBSCR"}
+        """Return the names of what `body` may change in place, and their aliases."""
         names = set()
-        for number, op in enumerate(body):
-            values = self._values.get(op.name, ()) if op.kind == "LOAD" else ()
-            if op.kind == "LOAD" and any(later.name in MUTATORS for later in body[number:][:2]):
-                names.add(op.name)
-            changes = op.name in reset or op.line in item_stores or any(
-                later.kind == "CALL" and (later.name in (*MUTATORS, ".update")
-                                          or later.name.endswith("_"))
-                for later in body[number:][:4])
-            if any(type(value) in (list, deque, set) or (op.name in reset and not issubclass(
-                    type(value), PLAIN)) or changes and hasattr(type(value), "__setitem__")
-                   for value in values):
-                names.add(op.name)
-        return names
+        for line in _statements(body):
+            for number, op in enumerate(line):
+                values = self._values.get(op.name, ()) if op.kind == "LOAD" else ()
+                changed = _is_appended(line, number) or any(
+                    later.name == "STORE_SUBSCR" and _slot(line, number, place) == 1
+                    or place - number < 4 and (later.name in MUTATORS or later.kind == "CALL"
+                                               and later.name.endswith("_"))
+                    for place, later in enumerate(line) if place > number)
+                if op.kind == "LOAD" and not values and changed or any(
+                        type(value) in (list, deque) or changed and _is_container(value)
+                        or op.name in reset and not issubclass(type(value), PLAIN)
+                        for value in values):
+                    names.add(op.name)
+        ids = {id(value) for name in names for value in self._values.get(name, ())
+               if _is_container(value)}
+        return names | {name for name, values in self._values.items() if ids & set(map(id, values))}
+
+
+def _statements(operations: list[Operation]) -> list[list[Operation]]:
+    """Split `operations` at each new line, and after assignments."""
+    statements: list[list[Operation]] = []
+    for before, op in zip([None, *operations], operations, strict=False):
+        if before is None or before.line != op.line or before.kind == "STORE" != op.kind:
+            statements.append([])
+        statements[-1].append(op)
+    return statements
+
+
+def _is_container(value: Any) -> bool:
+    kind = type(value)
+    return hasattr(kind, "compute") or (  # a metric of torchmetrics
+        issubclass(kind, Sized) and not issubclass(kind, PLAIN) and not hasattr(kind, "forward"))
+
+
+def _is_appended(line: list[Operation], number: int) -> bool:
+    return any(op.name in (".append", ".extend") and _slot(line, number, later) == 0
+               for later, op in enumerate(line) if later > number)
+
+
+def _slot(operations: list[Operation], number: int, later: int) -> int:
+    """Return how far below the top of the stack the result of `number` has gone before `later`."""
+    depths = list(accumulate((op.effect for op in operations[number + 1:later]), initial=0))
+    return depths[-1] - min(depths)
 
 
 def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Operation]:
@@ -213,19 +283,22 @@ def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Oper
         if not begin <= instruction.offset < end or instruction.opname == "EXTENDED_ARG":
             continue
         opname, line = instruction.opname, (code, lines.get(instruction.offset))
+        effect = dis.stack_effect(instruction.opcode, instruction.arg)
         words = opname.split("_")  # as LOAD_FAST, or STORE_FAST_LOAD_FAST of two variables
         uses = ["LOCAL" if called and place == "FAST" else kind
                 for kind, place in zip(words, words[1:], strict=False)
                 if kind in ("LOAD", "STORE") and place in VARIABLES]
         if uses:
             names = instruction.argval if len(uses) > 1 else [instruction.argval]
-            found += [Operation(kind, name, line) for kind, name in zip(uses, names, strict=True)]
+            found += [Operation(kind, name, line, effect // len(uses))
+                      for kind, name in zip(uses, names, strict=True)]
         elif opname in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR"):
             method = opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr
-            found.append(Operation("CALL" if method else words[0], f".{instruction.argval}", line))
+            found.append(Operation("CALL" if method else words[0], f".{instruction.argval}", line,
+                                   effect))
         else:
-            found.append(Operation("", instruction.argrepr if opname == "BINARY_OP" else opname,
-                                   line))
+            named = opname == "BINARY_OP" or instruction.argrepr == "None"
+            found.append(Operation("", instruction.argrepr if named else opname, line, effect))
     return found
 
 

@@ -11,8 +11,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from mpitrain.checkpoint.dtypes import DTYPES, dtype_name
 from mpitrain.checkpoint.layout import quoted
+from mpitrain.checkpoint.names import settle
 from mpitrain.checkpoint.rawbytes import bytes_of, check_plain, empty, fill
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.tree import Tensors, decode, encode
@@ -44,7 +47,10 @@ def check_objects(objects: Any) -> None:
 
 
 def get_state(item: Any) -> Any:
-    """Return the state of an object; a plain dict is its own state."""
+    """Return the state of an object, or a copy of a dict. Collective for an optimizer of ours."""
+    if hasattr(item, "full_state_dict"):
+        settle(item)
+        return item.full_state_dict()
     return item.state_dict() if hasattr(item, "state_dict") else dict(item)
 
 
@@ -53,8 +59,28 @@ def set_state(item: Any, state: Any) -> None:
     if hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     else:
-        item.clear()
-        item.update(state)
+        _assign(item, state, set())
+
+
+def _assign(old: Any, new: Any, seen: set[int]) -> Any:
+    """Return `old` with the contents of `new` where it can hold them, so that aliases follow."""
+    if id(old) in seen or old is new:
+        return new
+    seen.add(id(old))
+    if isinstance(old, dict) and isinstance(new, dict):
+        items = {key: _assign(old.get(key), value, seen) for key, value in new.items()}
+        old.clear()
+        for key, value in items.items():  # update() of a Counter would add
+            old[key] = value
+    elif isinstance(old, list) and isinstance(new, list):
+        old[:] = [_assign(old[i], value, seen) if i < len(old) else value
+                  for i, value in enumerate(new)]
+    elif (torch.is_tensor(old) and torch.is_tensor(new) and not old.requires_grad
+          and old.is_contiguous() and (old.shape, old.dtype) == (new.shape, new.dtype)):
+        old.copy_(new)
+    else:
+        return new
+    return old
 
 
 class Row:

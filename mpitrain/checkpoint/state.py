@@ -4,6 +4,7 @@ import json
 import platform
 import socket
 import time
+import warnings
 from typing import NamedTuple
 
 import numpy
@@ -40,6 +41,7 @@ def collect(rank, size, parts):
     if optimizer is not None:  # first, since it communicates: nothing has gone wrong here yet
         names.settle(optimizer)
         state = names.optimizer_state(optimizer, model)
+    named = _named_state(rank, parts.get("state") or {})  # which may hold another optimizer
     if model is not None:
         parameters = names.parameter_names(model)
         documents["model"] = {
@@ -64,7 +66,6 @@ def collect(rank, size, parts):
             sources.append(row)
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
-    named = {name: per_rank.get_state(item) for name, item in (parts.get("state") or {}).items()}
     if rank == 0:
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,
@@ -85,6 +86,16 @@ def collect(rank, size, parts):
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
     return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named))
+
+
+def _named_state(rank, objects):
+    named = {name: per_rank.get_state(item) for name, item in objects.items()}
+    for name, state in named.items():
+        if rank == 0 and isinstance(state, dict) and not state and hasattr(objects[name],
+                                                                           "state_dict"):
+            warnings.warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; "
+                          "a metric of torchmetrics needs metric.persistent(True)", stacklevel=2)
+    return named
 
 
 def _by_rank(parts, data, named):

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint import per_rank, rng
@@ -15,16 +16,21 @@ class TrainingState:
     """See `mpitrain.resume.TrainingState`. parts: the arguments of `load`; streams: generators."""
 
     def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
-        self._optimizer, self._streams = parts["optimizer"], streams
+        self._streams = streams
         named = list((parts["state"] or {}).values())
+        self._optimizers = [parts["optimizer"],
+                            *(item for item in named if isinstance(item, Optimizer))]
         self._schedulers = [parts["scheduler"],
                             *(item for item in named if isinstance(item, LRScheduler))]
         self._objects = [item for item in (parts["scheduler"], parts["scaler"], parts["extra"],
-                                           *named) if item is not None]
+                                           *named)
+                         if item is not None and not isinstance(item, Optimizer)]
         self._restore_loaded: Callable[[], None] | None = None
-        self._companions = getattr(self._optimizer, "companions", None)
+        self._companions = getattr(parts["optimizer"], "companions", None)
         if self._companions is not None:
-            self._companions.add([*self._schedulers, parts["scaler"]])
+            groups = parts["optimizer"].param_groups
+            self._companions.add([parts["scheduler"], parts["scaler"], *(
+                item for item in self._schedulers[1:] if item.optimizer.param_groups is groups)])
 
     def loaded(self) -> None:
         """Note that a checkpoint has just set the random generators."""
@@ -50,7 +56,10 @@ class TrainingState:
             for group, saved in zip(self._groups(), options, strict=False):
                 group.update(saved)
             for item, state in zip(self._objects, states, strict=True):
-                per_rank.set_state(item, state)
+                # a load would end the loop over a second Sampler, or that of another loader
+                if (isinstance(item, dict) or per_rank.Row(item.state_dict(), "state").digest
+                        != per_rank.Row(state, "state").digest):
+                    per_rank.set_state(item, state)
             restore_generators()
         return restore
 
@@ -60,7 +69,8 @@ class TrainingState:
                 *(repr(group.get("lr")) for group in self._groups())]
 
     def _groups(self) -> list[dict[str, Any]]:
-        return getattr(self._optimizer, "param_groups", [])
+        return [group for optimizer in self._optimizers
+                for group in getattr(optimizer, "param_groups", ())]
 
     def _snapshot_generators(self) -> Callable[[], None]:
         shared = rng.capture()

@@ -99,7 +99,8 @@ class Kept:
                       for slot, view in self._views(self._arena)}
         coded = self._arena is not None and any(
             kind != "flags" and kind[2] is not None for kind in self._arena.flats)
-        return found | ({TURN: torch.tensor(self.turn)} if coded or found else {})
+        return found | ({TURN: torch.tensor(self.turn)} if coded or found or (
+            self._arena is None and self.turn) else {})
 
     def load(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
         """Take what `named` has returned; what lacks is zero. Local."""

@@ -98,6 +98,12 @@ def test_the_loader_given_to_batches_is_checked(comm):
     assert sum("random_split" in str(one.message) for one in said) == (comm.rank < 2)
 
 
+@pytest.mark.filterwarnings("error")
+def test_a_shard_for_each_rank_is_no_mistake(comm):
+    for options in ({"batch_size": None}, {"sampler": [0, 1]}, {"shuffle": True}):
+        assert mt.check_data(DataLoader(tables(comm, False), **options), comm) is None
+
+
 def test_no_tensor_of_a_dataset_makes_the_check_raise():
     plain = datasets.digest(TensorDataset(torch.ones(4)))
     assert datasets.digest(TensorDataset(torch.ones(4, requires_grad=True))) == plain != ""

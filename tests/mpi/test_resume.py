@@ -85,11 +85,41 @@ def test_registered_objects_follow_the_leader_after_join(comm, synchronizer, exp
     assert len(set(comm.all_gather_object(scaler.get_scale()))) == 1
 
 
+@pytest.mark.filterwarnings("ignore:searching the program:DeprecationWarning")
+def test_a_scaler_that_is_not_registered_follows_the_leader_too(comm):
+    model = torch.nn.Linear(2, 1)
+    optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm)
+    scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
+    optimizer.register_state()
+    with optimizer.join():
+        for _ in range(2 + 2 * comm.rank):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.ones(2)).sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    assert scaler.get_scale() == 4 * 2 ** comm.size
+
+
+def test_a_second_optimizer_with_sharded_state_is_saved_whole(comm, shared_path):
+    def make():
+        model = torch.nn.Linear(8, 8)
+        return model, mt.DistributedOptimizer(torch.optim.Adam(model.parameters()), model, comm,
+                                              schedule="dear")
+    (model, saved), (_, loaded) = make(), make()
+    for _ in range(2):
+        model(torch.ones(8)).sum().backward()
+        saved.step()
+    with mt.Checkpoints(shared_path, comm=comm) as checkpoints:
+        checkpoints.save(2, state={"second": saved})
+        checkpoints.load(state={"second": loaded})
+    torch.testing.assert_close(loaded.full_state_dict()["state"], saved.full_state_dict()["state"])
+
+
 def test_a_scheduler_that_cannot_be_found_is_reported(comm):
     model = torch.nn.Linear(2, 1)
     optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    with pytest.warns(DeprecationWarning, match="searching the heap .* optimizer.register_state"):
+    with pytest.warns(DeprecationWarning, match="searching the program .*register_state"):
         assert ("ExponentialLR", scheduler.state_dict()) in optimizer.companions.state()[1]
     gc.freeze()
     try:

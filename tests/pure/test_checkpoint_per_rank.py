@@ -1,6 +1,7 @@
 """`data` and `state` come back as each rank saved them."""
 
 import shutil
+from collections import defaultdict
 from pathlib import Path
 
 import h5py
@@ -98,6 +99,21 @@ def test_convert_keeps_it_or_refuses(tmp_path):
     assert load(tmp_path / "new", 3) == EXPECTED
     with pytest.raises(UsageError, match="cannot be divided among 2"):
         convert.rewrite(index, str(tmp_path / "other"), 2, "shared")
+
+
+def test_a_dict_is_loaded_in_place(tmp_path):
+    Checkpoints(tmp_path).save(1, state={"sums": {
+        "losses": [1, 2], "by epoch": {0: [3]}, "a": torch.ones(2), "b": torch.full((2,), 2.0)}})
+    losses, tensor = [], torch.zeros(2)
+    sums = {"losses": losses, "by epoch": defaultdict(list), "a": tensor, "b": tensor, "stale": 0}
+    Checkpoints(tmp_path).load(state={"sums": sums})
+    assert (losses, tensor.tolist(), sums["b"].tolist()) == ([1, 2], [1, 1], [2, 2])
+    assert (sums["by epoch"][0], sums["by epoch"][1]) == ([3], []) and "stale" not in sums
+
+
+def test_an_object_without_state_is_reported(tmp_path):
+    with pytest.warns(UserWarning, match=r"state\['metric'\] has an empty state_dict"):
+        Checkpoints(tmp_path).save(1, state={"metric": Stream({})})
 
 
 def test_mistakes_are_named(tmp_path):

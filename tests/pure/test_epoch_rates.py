@@ -239,6 +239,19 @@ def stepping_every_five_steps(run):
             run.scheduler.step()
 
 
+def stepping_by_a_flag(run):
+    per_step = False
+    for _ in run.epochs:
+        for x in run.loaders[0]:
+            if per_step:
+                run.scheduler.step()
+            if run.learn(x):
+                return run.save()
+        assert len(x)
+        if not per_step:
+            run.scheduler.step()
+
+
 def stepping_at_stop_iteration(run):
     batches = iter(run.loaders[0])
     while run.step < STEPS:
@@ -252,7 +265,8 @@ def stepping_at_stop_iteration(run):
 
 @pytest.mark.parametrize("program", [
     in_a_meter, in_methods, in_a_dict, in_the_caller, over_all_epochs, logging_the_step_first,
-    stepping_first_in_the_caller, stepping_every_five_steps, stepping_at_stop_iteration])
+    stepping_first_in_the_caller, stepping_every_five_steps, stepping_at_stop_iteration,
+    stepping_by_a_flag])
 def test_the_fallback_neither_crashes_nor_changes_a_rate(program):
     test_they_go_on_with_the_next_epoch_and_its_rate(program)
 
@@ -278,3 +292,27 @@ def test_a_peek_names_the_explicit_form(caplog):
     assert len(list(loader)) == BATCHES - 1
     (text,) = caplog.messages
     assert "next(iter(loader))" in text and "sampler.epochs(n)" in text
+
+
+def with_harmless_reads_below_the_loop(run):
+    history, train_meter, config = {"loss": [], "epoch": []}, Meter(), {"scale": 2}
+    for epoch in run.epochs:
+        run.optimizer.param_groups[0]["lr"] = 1 / (1 + epoch)
+        for x in run.loaders[0]:
+            loss = x.sum().item()
+            history["loss"].append(loss * config["scale"])
+            train_meter.update(loss)
+            if run.learn(x):
+                return run.save()
+        valid_meter = Meter()
+        for loss in (1, 2):
+            valid_meter.update(loss)
+        history["epoch"].append((valid_meter.mean, run.step // BATCHES, config["scale"]))
+        str(history)
+        run.finish(epoch)
+
+
+def test_reads_that_cannot_fail_do_not_cost_the_validation():
+    program = with_harmless_reads_below_the_loop
+    first = done(program, stop=BATCHES)
+    assert first.did + done(program, first.saved).did == done(program).did

@@ -4,6 +4,7 @@ import copy
 import itertools
 import pickle
 import queue
+import random
 import threading
 
 import pytest
@@ -12,6 +13,7 @@ from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from stopped import Place
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import mpitrain as mt
 from mpitrain import sequel
@@ -39,9 +41,14 @@ def in_a_thread(loader):
     return (batch for batch, in iter(batches.get, None))
 
 
-def sampled(**options):
+class Augmented:
+    def __getitem__(self, index):
+        return DATA[index] + torch.rand(()) + random.random()
+
+
+def sampled(dataset=DATA, **options):
     sampler = mt.Sampler(len(DATA), 2, comm=Place())
-    return sampler, DataLoader(DATA, batch_sampler=sampler, **options)
+    return sampler, DataLoader(dataset, batch_sampler=sampler, **options)
 
 
 def streamed(**options):
@@ -52,6 +59,7 @@ def streamed(**options):
 def program(directory, log, stop=None, make=sampled, wrap=lambda loader: loader, limit=None):
     """Train with dropout, a peek, evaluations, a meter, and rates that change in three places."""
     torch.manual_seed(0)
+    random.seed(0)
     model = torch.nn.Sequential(torch.nn.Dropout(0.3), torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
@@ -66,7 +74,8 @@ def program(directory, log, stop=None, make=sampled, wrap=lambda loader: loader,
         meter.update(total=0.0, count=0)
         optimizer.param_groups[0]["lr"] *= 0.8
         torch.rand(1)
-        for index, x in loop.batches(wrap(loader), *([limit] if limit else [])):
+        for index, x in (loop.batches() if isinstance(loop, mt.Loop)
+                         else loop.batches(wrap(loader), limit)):
             loss = model(x).square().mean() * (1 + index)
             optimizer.zero_grad()
             loss.backward()
@@ -111,6 +120,13 @@ class TestExactResume:
     def test_with_persistent_workers(self, tmp_path):
         assert_resumes(tmp_path, (2, "epoch 0", 6), make=lambda: sampled(**PERSISTENT))
 
+    def test_with_random_augmentation(self, tmp_path):
+        assert_resumes(tmp_path, (2, 3, 6), make=lambda: sampled(Augmented()))
+
+    def test_of_a_stateful_distributed_sampler(self, tmp_path):
+        assert_resumes(tmp_path, (2, "epoch 0"), make=lambda: streamed(
+            sampler=StatefulDistributedSampler(DATA, 1, 0)))
+
     def test_with_a_limit(self, tmp_path):
         log = assert_resumes(tmp_path, (1, 2, "epoch 1"), limit=2)
         assert [entry[:2] for entry in log if type(entry) is tuple and len(entry) == 4] == [
@@ -119,6 +135,25 @@ class TestExactResume:
     @pytest.mark.parametrize("options", [{}, {"shuffle": True}, PERSISTENT])
     def test_of_a_stateful_data_loader(self, tmp_path, options):
         assert_resumes(tmp_path, (2, 3, "epoch 0", 5), make=lambda: streamed(**options))
+
+
+def test_two_samplers_and_a_second_optimizer_resume(tmp_path):
+    def train(stop):
+        (a, one), (b, other) = sampled(), sampled()
+        weight = torch.zeros(1, requires_grad=True)
+        second = torch.optim.SGD([weight], 1.0)
+        parts = {"data": a, "state": {"b": b, "second": second}}
+        checkpoints = mt.Checkpoints(tmp_path)
+        step = checkpoints.load(**parts)
+        for epoch, _ in zip(a.epochs(2), b.epochs(2), strict=True):
+            second.param_groups[0]["lr"] /= 2
+            for (_, x), (_, y) in zip(a.batches(one), b.batches(other), strict=True):
+                assert torch.equal(x, y) and second.param_groups[0]["lr"] == 0.5 ** (epoch + 1)
+                step += 1
+                if step == stop:
+                    return checkpoints.save(step, **parts)
+        return step
+    assert [train(stop) for stop in (2, 3, 4, None)][-1] == 2 * BATCHES
 
 
 def test_it_trains_on_the_batches_of_a_plain_loop_whatever_else_reads_the_loader():
@@ -242,6 +277,12 @@ def step_after_the_save(sampler, loader, save, scheduler):
     scheduler.step()
 
 
+def step_after_each_save(sampler, loader, save, scheduler):
+    for _ in sampler.batches(loader):
+        save()
+        scheduler.step()
+
+
 def correct(sampler, loader, save, scheduler):
     for _ in sampler.batches(loader):
         save()
@@ -250,7 +291,8 @@ def correct(sampler, loader, save, scheduler):
 
 @pytest.mark.parametrize("epoch, message", [
     (without_batches, "position has not moved"), (left_early, "was left early"),
-    (step_after_the_save, "save after scheduler.step()"), (correct, None)])
+    (step_after_the_save, "save after scheduler.step()"),
+    (step_after_each_save, "save after scheduler.step()"), (correct, None)])
 def test_a_save_that_would_not_resume_exactly_gets_one_warning(tmp_path, caplog, epoch, message):
     sampler, loader = sampled()
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])

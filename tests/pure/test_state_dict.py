@@ -88,6 +88,18 @@ def test_parameters_are_matched_by_position_when_their_names_change():
     assert_all_equal(resumed(options, 7, own, wrap=torch.nn.Sequential), uninterrupted(options))
 
 
+def test_a_dict_that_is_loaded_and_saved_again_keeps_the_seed_of_random_rounding():
+    def twice(rank, states):
+        def program(comm):
+            net = network()
+            opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor="qsgd")
+            opt.load_state_dict(states[comm.rank][0])
+            return opt.state_dict()
+        return run(SIZE, program)[rank], states[rank][1]
+    options = {"compressor": "qsgd"}
+    assert_all_equal(resumed(options, 5, twice), uninterrupted(options))
+
+
 def test_loading_its_own_live_dict_changes_nothing():
     options = METHODS["diloco top_k"]
     result = uninterrupted(options, after=lambda _, opt: opt.load_state_dict(opt.state_dict()))
