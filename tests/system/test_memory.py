@@ -1,13 +1,11 @@
 """Memory: what each schedule takes on 4 ranks, beside plain torch that keeps its gradients."""
 
 import re
-import statistics
 
 import pytest
 from launched import Launch
 
 RANKS = 4
-SPREAD = 3  # measurements of each: one process's peak varies by 4 % from run to run
 peaks = {}  # by mode
 
 
@@ -33,12 +31,10 @@ def measured(mode, environ, folder):
 @pytest.mark.parametrize("schedule", [
     "dear", *(pytest.param(name, marks=pytest.mark.rare) for name in (
         "at_end", "wait_free", "priority"))])
-def test_no_schedule_takes_five_percent_more_than_plain_torch(schedule, environ, tmp_path):
-    plain, mine = ([peak(mode, environ, tmp_path)[0]] for mode in ("plain", schedule))
-    if mine[0] > 1.05 * plain[0]:  # seldom: then the medians decide
-        for mode, values in (("plain", plain), (schedule, mine)):
-            values += [measured(mode, environ, tmp_path)[0] for _ in range(SPREAD - 1)]
-    assert statistics.median(mine) <= 1.05 * statistics.median(plain), (mine, plain)
+def test_no_schedule_keeps_a_second_copy_of_the_gradients(schedule, environ, tmp_path):
+    plain, state = peak("plain", environ, tmp_path)
+    copy = state / 2  # AdamW has two moments
+    assert peak(schedule, environ, tmp_path)[0] < plain + 0.75 * copy  # runs vary by 0.2 of it
 
 
 @pytest.mark.long

@@ -1,8 +1,7 @@
 """Train for some steps and print the peak of this rank's memory: memory.py plain|SCHEDULE.
 
 PSS: what is shared counts once over all ranks. The peak is the kernel's own high-water mark of RSS,
-less what sharing takes off it at the end. plain: torch without mpitrain, whose `init` lets it do
-without its compiler.
+less what sharing takes off it at the end. plain: torch without mpitrain.
 """
 
 import sys

@@ -1,0 +1,14 @@
+"""Deprecated: kept so that programs which import it still run. torch._dynamo is torch's own."""
+
+import importlib
+from collections.abc import Callable
+from types import ModuleType
+
+
+def leave_asleep() -> None:
+    """Do nothing."""
+
+
+def when_awake(act: Callable[[ModuleType], None]) -> None:
+    """Import torch._dynamo and call `act` with it."""
+    act(importlib.import_module("torch._dynamo"))
