@@ -13,6 +13,7 @@ import torch
 
 from mpitrain import fused
 from mpitrain.errors import Disagreement, UsageError
+from mpitrain.executors.runners.spans import check_one
 from mpitrain.world import current
 
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # of a function, say: another one on each rank
@@ -42,6 +43,9 @@ def broadcast_named(named, comm, root):
         return
     named = sorted(((repr(name), x) for name, x in named if torch.is_tensor(x)),
                    key=lambda pair: pair[0])
+    for name, x in named:
+        if x.layout is torch.strided:
+            check_one(x, f"broadcast of {name}")
     compare([(f"tensor {name}", f"{tuple(x.shape)} of {x.dtype}") for name, x in named], comm,
             "; broadcast_parameters needs the same names, shapes and dtypes on all ranks")
     _broadcast([x for _, x in named], comm, root)

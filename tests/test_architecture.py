@@ -64,7 +64,7 @@ PARTS = {
     "resume": {"alone", "errors"},
     "data": {"communicator", "alone", "datasets", "errors", "loops", "pace", "resume"},
     "fused": NOTHING,
-    "replicas": {"errors", "fused", "world"},
+    "replicas": {"errors", "executors", "fused", "world"},
     "buffers": {"fused"},
     "hyperparameters": {"errors"},
     "drift": {"hyperparameters"},

@@ -14,6 +14,7 @@ from mpitrain.ending import SIGNALS, Ending
 from mpitrain.errors import UsageError
 
 pytestmark = [pytest.mark.mpi(min_size=2)]
+REFUSAL = "a forked process, such as a DataLoader worker, cannot communicate"
 
 
 class Calls(IterableDataset):
@@ -28,6 +29,14 @@ def in_worker(function):
     (result,) = DataLoader(Calls(function), batch_size=None, num_workers=1, timeout=60,
                            multiprocessing_context="fork")
     return result
+
+
+def refusal_in_worker(function):
+    def call():  # a loader that has raised takes 5 s to shut down
+        with pytest.raises(UsageError) as caught:
+            function()
+        return str(caught.value)
+    return in_worker(call)
 
 
 @pytest.fixture
@@ -45,8 +54,7 @@ def test_a_worker_reads_its_rank_but_cannot_communicate(comm, group):
         comm.rank, comm.size, comm.rank]
     for call in (lambda: comm.all_reduce(x), bound, lambda: dist.all_reduce(x), dist.barrier,
                  lambda: dist.send(x, (comm.rank + 1) % comm.size)):
-        with pytest.raises(UsageError, match="forked process.*cannot communicate"):
-            in_worker(call)
+        assert REFUSAL in refusal_in_worker(call)
     assert bound().tolist() == [comm.size] * 2
 
 
@@ -54,8 +62,7 @@ def test_a_worker_leaves_a_collective_in_flight_to_its_rank(comm):
     x, lane = torch.ones(8), comm.lane("buckets")
     if comm.rank == 0:
         work = lane.all_reduce(x, "sum")
-        with pytest.raises(UsageError, match="forked process"):
-            in_worker(work.wait)
+        assert REFUSAL in refusal_in_worker(work.wait)
     comm.barrier()
     if comm.rank > 0:
         work = lane.all_reduce(x, "sum")
