@@ -101,9 +101,10 @@ def hold(run_dir, rank):
     """
     try:
         fd = os.open(Path(run_dir, f"alive.{rank}"), os.O_WRONLY | os.O_NONBLOCK)
-        held = open(fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250), "wb", 0)  # noqa: SIM115
+        held = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250)]
         os.close(fd)
-        os.register_at_fork(after_in_child=held.close)  # a worker may outlive its rank
+        # A worker may outlive its rank. A file object would also close as Python shuts down.
+        os.register_at_fork(after_in_child=lambda: held and os.close(held.pop()))
     except OSError:
         pass  # not on the launcher's host
 
