@@ -74,6 +74,7 @@ class Sampler(torch.utils.data.Sampler):
     _told = False       # whether the last whole loop was told of its end
     _catches_up = True  # whether the scheduler may count epochs
     _step_due = False   # whether the next batch makes up a missing step of the scheduler
+    _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
     _noted = False      # whether `datasets` knows the dataset
 
     def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None):
@@ -117,6 +118,9 @@ class Sampler(torch.utils.data.Sampler):
         count: epochs of the whole run; None for no end.
         """
         epochs = self._marked.epochs(count)
+        if self._exact and self._pass and self._pass.ended and self._start:
+            self._marked.warn("a loop over the loader between the load and epochs() has read only "
+                              "the rest of the saved epoch: run it before the load")
         self._explicit, self._pass, self._generator = True, None, None
         return epochs
 
@@ -185,14 +189,17 @@ class Sampler(torch.utils.data.Sampler):
         new = Pass(self, sys._getframe(1))
         self._note((new.loader or {}).get("_dataset"))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
-            self.set_epoch(self._epoch + 1)
-            self._skip(self._catches_up)
+            self._epoch, self._start = self._epoch + 1, 0
+            self._pending = self._resumed = False
+            if not self._exact:
+                self._marked.seek(self._epoch, 0)
+                self._skip(self._catches_up)
         if not self._pending and not (self._pass and self._pass.replaced_by(new)):
             epoch, self._start = self._position()
             if epoch > self._epoch and self._pass:
                 self._told = self._pass.ended
             self._epoch = epoch
-            if self._start:
+            if self._start and not self._exact:
                 self._warn_of_short_loop()
         new.empty, self._pending = self._pending, False
         self._pace.begin()
@@ -275,7 +282,7 @@ class Sampler(torch.utils.data.Sampler):
         then = state.get("then", "step" if self._pace.lacks_a_step(self._epoch) else "")
         self._pending, self._step_due, self._generator = then == "follow", False, None
         self._catches_up = state.get("catch_up", True)
-        self._explicit = self._marked.started or state.get("explicit", False)
+        self._exact = state.get("explicit", False)
         if self._pending:
             self._epoch, self._start = self._epoch - 1, self.length
             self._pace.resume()
@@ -349,7 +356,7 @@ class Sampler(torch.utils.data.Sampler):
         """Return this rank's part of the global batch that begins at `first`."""
         if not self._explicit:
             self._restore_generator()
-        if self._step_due and self._marked.started == self._explicit:
+        if self._step_due:
             self._step_due = False
             if self._pace.lacks_a_step(epoch):
                 self._pace.catch_up()

@@ -54,7 +54,6 @@ class Position:
     def __init__(self, rank: int) -> None:
         self.epoch = self.consumed = 0
         self.phase = Phase.OUTSIDE
-        self.started = False  # whether the program has called `epochs`
         self.unmarked = False  # whether batches were read in this epoch, but none by `batches`
         self.state: TrainingState | None = None
         self.generator: torch.Tensor | None = None  # torch's, as the next batch must find it
@@ -80,7 +79,7 @@ class Position:
 
     def save(self) -> tuple[int, int]:
         """Return `current()`, and note that the program saves here."""
-        if self.unmarked and (self.phase is Phase.READY or not self.started):
+        if self.unmarked and self.phase is Phase.READY:
             self.warn("the position has not moved, so a resume repeats this epoch: train with `for "
                       "epoch in sampler.epochs(n):` and `for index, batch in "
                       "sampler.batches(loader):`")
@@ -92,7 +91,6 @@ class Position:
         if count is not None and (type(count) is not int or count < 0):
             raise UsageError(f"epochs({count!r}): give the number of epochs of the whole run, or "
                              "None for no end")
-        self.started = True
         return self._epochs(count)
 
     def _epochs(self, count: int | None) -> Iterator[int]:

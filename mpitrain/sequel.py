@@ -99,7 +99,8 @@ def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
     steps_before = any(op[:2] == ("CALL", ".step") for op in top)
     scales_rate = any(op.name == ".param_groups" for op in top) and (
         {op.line for op in top if op.name == "STORE_SUBSCR"}
-        & {op.line for op in top if op.name in SUBSCRIPTS})
+        & {key.line for key, op in zip(top, top[1:], strict=False)
+           if key.name == "'lr'" and op.name != "STORE_SUBSCR"})
     return Verdict(not (steps_before or scales_rate or program.needs_batches(top, body, tail)),
                    steps_before,
                    program.steps(body, scheduler) and not program.steps(tail, scheduler))
@@ -297,7 +298,7 @@ def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Oper
             found.append(Operation("CALL" if method else words[0], f".{instruction.argval}", line,
                                    effect))
         else:
-            named = opname == "BINARY_OP" or instruction.argrepr == "None"
+            named = opname == "BINARY_OP" or instruction.argrepr in ("None", "'lr'")
             found.append(Operation("", instruction.argrepr if named else opname, line, effect))
     return found
 

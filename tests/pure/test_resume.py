@@ -216,6 +216,16 @@ def test_the_position_of_a_plain_loop_is_resumed():
         x.tolist() for x in batches]
 
 
+def test_a_plain_loop_continues_a_marked_position_and_is_reported(caplog):
+    (old, old_loader), (sampler, loader) = sampled(), sampled()
+    next(old.epochs())
+    batches = old.batches(old_loader)
+    next(batches)
+    sampler.load_state_dict(old.state_dict())
+    assert [x.tolist() for x in loader] == [x.tolist() for _, x in batches]
+    assert list(sampler.epochs(1)) == [0] and "only the rest of the saved epoch" in caplog.text
+
+
 def test_a_sampler_can_be_copied_during_training(tmp_path):
     sampler, loader = sampled()
     mt.Checkpoints(tmp_path).load(data=sampler, state={"not picklable": {"f": lambda: 0}})
