@@ -79,12 +79,13 @@ compiler_of_frames = torch._C._dynamo.eval_frame.get_eval_frame_callback
 uncompiled = torch._disable_dynamo                  # torch.compiler.disable, which loads nothing
 
 
-def leave_alone(dynamo: Any, code: CodeType) -> None:
+def leave_alone(code: CodeType) -> None:
     """Let the compiler pass over calls of `code`, and ask anew for each parameter.
 
     Releases before 2.12 take a parameter for unchanged, its class too, while the dict that it lies
     in is: compiled code would go on to read it while it is under way.
     """
+    dynamo = torch._dynamo
     dynamo.eval_frame.skip_code(code)
     if torch.__version__ < "2.12":  # a TorchVersion, which compares numbers
         dynamo.config.skip_tensor_guards_with_matching_dict_tags = False

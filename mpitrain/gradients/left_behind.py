@@ -53,7 +53,7 @@ class _Hook:
     """Calls `function`, or `beside`, see `before`."""
 
     def __init__(self, function, beside=None):
-        leave_alone(torch._dynamo, _Hook.__call__.__code__)
+        leave_alone(_Hook.__call__.__code__)
         self._function = function
         self.beside = beside
 
