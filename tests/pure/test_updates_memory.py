@@ -26,9 +26,12 @@ def one_step(model, opt, step, x):
     scaler.step(opt)
     scaler.update()
 
+torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()
+plain = set(sys.modules)  # what any program that trains has loaded
 for mode in MODES:
     trained(mode, one_step)
-assert "torch.distributed.tensor" not in sys.modules
+more = [name for name in set(sys.modules) - plain if name.startswith("torch.distributed")]
+assert not more, more
 """
 
 
