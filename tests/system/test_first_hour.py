@@ -1,4 +1,4 @@
-"""docs/first-hour.md is true: its loop ends by itself and on request; its options exist."""
+"""docs/getting-started.md is true: its loop ends by itself and on request; its options exist."""
 
 import contextlib
 import re
@@ -12,7 +12,7 @@ from mpitrain import cli, outcome
 from mpitrain.launcher import jobs
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDE = (ROOT / "docs" / "first-hour.md").read_text()
+GUIDE = (ROOT / "docs" / "getting-started.md").read_text()
 
 BEFORE = """
 import sys, time
@@ -61,7 +61,7 @@ def test_its_loop_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_pat
     assert list((tmp_path / "out").glob("step-*.h5"))
 
 
-@pytest.mark.parametrize("page", ["docs/first-hour.md", "jobs/README.md"])
+@pytest.mark.parametrize("page", ["docs/getting-started.md", "jobs/README.md"])
 def test_the_options_and_verbs_of_a_page_exist(capsys, page):
     text = re.sub(r"(?<=\S)\n(?=\S)", " ", (ROOT / page).read_text())  # a command may be wrapped
     commands = re.findall(r"(?:^    |`)(?:\.venv/bin/)?mpitrain (submit|jobs|doctor|launch)"
