@@ -24,8 +24,8 @@ def names(cells):
     return set(re.findall(r"`([A-Z][A-Z0-9_]+)`", " ".join(cells)))
 
 
-MINE = {row[0].strip("`"): row for row in rows("For you")}
-LAUNCHERS = {row[0].strip("`"): row for row in rows("Set by `mpitrain launch`, for its ranks")}
+MINE = {row[0].strip("`"): row for row in rows("Settings")}
+LAUNCHERS = names(row[0] for row in rows("Set by the launcher"))
 
 
 def named_in_code():
@@ -77,7 +77,7 @@ def test_the_page_names_what_the_build_reads():
 
 
 def test_the_launchers_of_the_page_are_those_of_the_code():
-    table = PAGE.partition("| started by |")[2]
+    table = PAGE.partition("| Launcher |")[2]
     told = re.findall(r"^\| ([\w ]+) \|((?: `\w+` \|){4})$", table, re.MULTILINE)
     assert {name: tuple(re.findall(r"`(\w+)`", cells)) for name, cells in told} == launch.LAUNCHERS
 
