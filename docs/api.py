@@ -14,12 +14,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-import mpitrain
-from mpitrain import cli, errors
 from mpitrain.ending import Ending
-from mpitrain.executors.engine.lane import Work
 from mpitrain.lanes import Bound
 from mpitrain.traffic import Traffic
+
+import mpitrain
+from mpitrain import cli, errors
+from mpitrain.executors.engine.lane import Work
 
 PAGE = Path(__file__).with_name("api.md")
 COLUMNS = 100  # of the sources, and of the page's code

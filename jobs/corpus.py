@@ -14,8 +14,8 @@ import stat
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain import textfile
 from mpitrain.errors import UsageError
+from mpitrain.utils import textfile
 
 SHOWN = 3  # names of a kind in the first line
 CONTROLS = bytes([*range(7), *range(14, 26), *range(28, 32), 127])  # no text has many of these

@@ -7,8 +7,8 @@ A test compares them, so that a change of a template shows what it does to the s
 
 from pathlib import Path
 
-from mpitrain.submit import plan, render
-from mpitrain.submit.main import read, site_file
+from mpitrain.cli.submit import plan, render
+from mpitrain.cli.submit.main import read, site_file
 
 JOBS = Path(__file__).resolve().parent
 EXAMPLE = JOBS / "train_text.toml"

@@ -28,10 +28,11 @@ from torch.utils.data import DataLoader, default_collate
 import mpitrain as mt
 from corpus import read_bytes, read_text
 from model import GPT
-from mpitrain import launch, trace
-from mpitrain.compare import names as methods
-from mpitrain.ending import SIGNALS, Ending
-from mpitrain.progress import Progress, duration, metric
+from mpitrain import trace
+from mpitrain.cli.common import method_spec as methods
+from mpitrain.runtime import launch
+from mpitrain.runtime.preemption.ending import SIGNALS, Ending
+from mpitrain.runtime.progress import Progress, duration, metric
 from options import command_line, options
 from text import bigram_bits, digest, evaluated, language_reference, split
 

@@ -4,43 +4,97 @@
     comm = mt.init()
 
 The names below are loaded on first use, so that `import mpitrain` costs nothing: neither torch nor
-MPI. Read `optimizer` first: it is where the parts meet.
+MPI. Read `optim.optimizer` first: it is where the parts meet.
 """
 
 import importlib
+from typing import TYPE_CHECKING
+
+from mpitrain import _compat, errors
 
 __version__ = "0.1.0"
 
-# public name: the module it is defined in ('' if it is that module)
+if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _HOMES and __all__
+    from mpitrain.batch_norm import SyncBatchNorm
+    from mpitrain.checkpoint.checkpoints import Checkpoints
+    from mpitrain.comm.communicator import Communicator
+    from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_parameters
+    from mpitrain.comm.world import init, is_initialized, shutdown
+    from mpitrain.compressors import (
+        BF16,
+        DGC,
+        FP16,
+        QSGD,
+        EFSign,
+        GTopK,
+        Int4,
+        Int8,
+        Natural,
+        OneBit,
+        PowerSGD,
+        RandomK,
+        ScaleCom,
+        Sign,
+        TernGrad,
+        Threshold,
+        TopK,
+    )
+    from mpitrain.data import Sampler
+    from mpitrain.data.checks import check_data
+    from mpitrain.data.resume import Loop
+    from mpitrain.optim.optimizer import DistributedOptimizer
+    from mpitrain.runtime.preemption.ending import Ending
+    from mpitrain.runtime.progress import Progress, record
+    from mpitrain.synchronizers import (
+        ASP,
+        EASGD,
+        SSP,
+        Backup,
+        CoCoD,
+        DiLoCo,
+        Gossip,
+        LocalSGD,
+        Stale,
+    )
+
+# module: the public names that it defines
 _HOMES = {
-    "init": "world", "shutdown": "world", "is_initialized": "world",
-    "Communicator": "communicator",
-    "Sampler": "data", "Loop": "resume", "check_data": "datasets",
-    "DistributedOptimizer": "optimizer",
-    "broadcast_parameters": "replicas", "broadcast_optimizer_state": "replicas",
-    **dict.fromkeys(("BF16", "DGC", "FP16", "QSGD", "EFSign", "GTopK", "Int4", "Int8", "Natural",
-                     "OneBit", "PowerSGD", "RandomK", "ScaleCom", "Sign", "TernGrad", "Threshold",
-                     "TopK"), "compressors"),
-    "LocalSGD": "synchronizers", "DiLoCo": "synchronizers", "CoCoD": "synchronizers",
-    "EASGD": "synchronizers", "Gossip": "synchronizers", "Stale": "synchronizers",
-    "SSP": "synchronizers", "Backup": "synchronizers", "ASP": "synchronizers",
-    "SyncBatchNorm": "batch_norm",
-    "Checkpoints": "checkpoint",
-    "record": "progress",
-    "errors": "",
+    "batch_norm": "SyncBatchNorm",
+    "checkpoint.checkpoints": "Checkpoints",
+    "comm.communicator": "Communicator",
+    "comm.replicas": "broadcast_optimizer_state broadcast_parameters",
+    "comm.world": "init is_initialized shutdown",
+    "compressors": "BF16 DGC FP16 QSGD EFSign GTopK Int4 Int8 Natural "
+                   "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
+    "data": "Sampler",
+    "data.checks": "check_data",
+    "data.resume": "Loop",
+    "optim.optimizer": "DistributedOptimizer",
+    "runtime.preemption.ending": "Ending",
+    "runtime.progress": "Progress record",
+    "synchronizers": "ASP EASGD SSP Backup CoCoD DiLoCo Gossip LocalSGD Stale",
 }
 
-__all__ = [*_HOMES, "__version__"]
+__all__ = [
+    "ASP", "BF16", "Backup", "Checkpoints", "CoCoD", "Communicator", "DGC", "DiLoCo",
+    "DistributedOptimizer", "EASGD", "EFSign", "Ending", "FP16", "GTopK", "Gossip", "Int4", "Int8",
+    "LocalSGD", "Loop", "Natural", "OneBit", "PowerSGD", "Progress", "QSGD", "RandomK", "SSP",
+    "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
+    "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
+    "record", "shutdown", "errors", "__version__",
+]
 
+_compat.install()
 
-def __getattr__(name):
-    if name not in _HOMES:
+if not TYPE_CHECKING:  # or a type checker would accept any name
+    def __getattr__(name):
+        home = next((home for home, names in _HOMES.items() if name in names.split()), None)
+        if home:
+            globals()[name] = getattr(importlib.import_module(f"mpitrain.{home}"), name)
+            return globals()[name]
+        if name in _compat.MOVED:
+            return importlib.import_module(f"mpitrain.{name}")
         raise AttributeError(f"module 'mpitrain' has no attribute {name!r}")
-    home = _HOMES[name]
-    module = importlib.import_module("mpitrain." + (home or name))
-    value = getattr(module, name) if home else module
-    globals()[name] = value
-    return value
 
 
 def __dir__():

@@ -11,9 +11,9 @@ import torch
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
+from mpitrain.comm.world import current
 from mpitrain.errors import UsageError
-from mpitrain.private import AnyBatchNorm
-from mpitrain.world import current
+from mpitrain.utils.torch_compat import AnyBatchNorm
 
 STATISTICS, GRADIENT = "batch norm statistics", "batch norm gradient"
 

@@ -21,22 +21,20 @@ import time
 import traceback
 import types
 
-from mpitrain import (
-    errors,
-    failing,
-    filesystem,
-    installed,
-    launch,
-    leftovers,
-    mpi_runtime,
-    outcome,
-    rdma,
-    relay,
-    signals,
-    workers,
-)
+from mpitrain import errors
 from mpitrain import trace as traces
-from mpitrain.launcher import cause, records
+from mpitrain.runtime import (
+    cause,
+    cleanup,
+    exit_hooks,
+    launch,
+    loader_workers,
+    mpi_lifecycle,
+    pmi_proxy,
+    records,
+)
+from mpitrain.runtime.preemption import outcome, signals
+from mpitrain.utils import filesystem, rdma, resources
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 LINGER_SECONDS = 30  # how long a rank that cannot finalize MPI waits for the others to finish
@@ -66,15 +64,15 @@ def main(argv):
         atexit.register(records.ended, run_dir, me.rank)
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
-    workers.prepare(launch.launch_name())
-    relay.install()
+    loader_workers.prepare(launch.launch_name())
+    pmi_proxy.install()
     if run_dir:
-        leftovers.note(run_dir, me.rank)
+        cleanup.note(run_dir, me.rank)
     launch.watch_forks()
     forwarder = signals.Forwarder(run_dir, me.size)
-    failing.on_failure(lambda error: _end(run_dir, me, error, forwarder.sent))
+    exit_hooks.on_failure(lambda error: _end(run_dir, me, error, forwarder.sent))
     if run_dir:
-        failing.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
+        exit_hooks.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
         forwarder.start()
     try:
         run(argv)
@@ -117,7 +115,7 @@ def _finished(run_dir, me, forwarder):
 
 
 def _announce_end(run_dir, me):
-    mpi_runtime.drain_output()  # mpiexec may kill this rank from here on
+    mpi_lifecycle.drain_output()  # mpiexec may kill this rank from here on
     records.ended(run_dir, me.rank)
     outcome.note(run_dir, outcome.LEFT, f"rank {me.rank} has ended its program")
 
@@ -147,7 +145,7 @@ def _end(run_dir, me, error, signalled=False):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
     if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
         error = errors.UsageError(NO_INPUT).with_traceback(error.__traceback__)
-    error = workers.explain(error)
+    error = loader_workers.explain(error)
     if not isinstance(error, PLAIN) and error.__traceback__:
         _fail(run_dir, me, type(error).__name__, str(error), _trace(error), 1)
     place = _place(error)
@@ -167,7 +165,7 @@ def run(argv):
         sys.argv[:] = argv[1:]
         runpy._run_module_as_main(argv[1])  # what `python -m` calls
         return
-    script = installed.find(argv[0]) or argv[0]
+    script = resources.find(argv[0]) or argv[0]
     sys.argv[:] = [script, *argv[1:]]
     if not getattr(sys.flags, "safe_path", False):  # else the first is one of PYTHONPATH
         sys.path[0] = os.path.dirname(os.path.realpath(script))
@@ -214,7 +212,7 @@ def _fail(run_dir, me, kind, message, trace, code):
     MPI = sys.modules.get("mpi4py.MPI")
     running = (threading.current_thread() is threading.main_thread()  # else MPI_Init hangs there
                and MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized())
-    mpi_runtime.drain_output()
+    mpi_lifecycle.drain_output()
     if running and MPI.COMM_WORLD.Get_size() > 1:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)  # which ends the process, in C code too
         signal.alarm(ABORT_SECONDS)

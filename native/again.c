@@ -2,7 +2,7 @@
  *
  * An optional extension module. Its functions do what methods of Python's do, which each one names,
  * in the case that most calls are: nothing is under way but what rests (see
- * mpitrain/executors/engine/alone.py), nobody records, and the exchange calls no MPI. In every
+ * mpitrain/executors/engine/fast_path.py), nobody records, and the exchange calls no MPI. In every
  * other case they change nothing, and return None or call the method: it is Python's that say what
  * is meant. An exchange that has begun and not ended is given to Engine.begun.
  *

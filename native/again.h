@@ -37,7 +37,7 @@ static inline int no(PyObject *owner, PyObject *name)
 
 /* ---- Books ----------------------------------------------------------------------------------- */
 
-/* Which calls a lane has had: what mpitrain/executors/engine/books.py is, and C can write. */
+/* Which calls a lane has had: what mpitrain/executors/engine/call_log.py is, and C can write. */
 typedef struct books Books;
 extern PyTypeObject *mt_books_type;
 int mt_books_make(PyObject *module); /* non-zero: an exception */

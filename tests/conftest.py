@@ -42,7 +42,7 @@ def prove_once(request, proofs):
 
     Not where the trial is what is tested.
     """
-    proven = sys.modules.get("mpitrain.updates.proven")
+    proven = sys.modules.get("mpitrain.optim.updates.checked")
     if proven is None or "proven" in request.node.nodeid:
         yield
         return

@@ -11,101 +11,37 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 FUNCTION_LINES, COLUMNS = 60, 100
 
-NOTHING = set()
-RUN = {"collectives", "executors", "trace", "errors", "config", "filesystem", "lookups"}
-# part of mpitrain (a module or a package): the other parts it may import. Arrows go one way.
-PARTS = {
-    "errors": NOTHING, "trace": NOTHING, "config": {"errors"},
-    "collectives": NOTHING,
-    "memfile": NOTHING,
-    "executors": RUN - {"executors"} | {"memfile", "private", "rdma"},
-    "leftovers": NOTHING,
-    "lookups": NOTHING,
-    "filesystem": {"lookups"},
-    "relay": NOTHING,
-    "workers": {"errors", "failing", "launch", "leftovers", "mpi_runtime", "rdma"},
-    "launch": {"config", "errors", "leftovers", "mpi_runtime", "outcome", "rdma", "relay"},
-    "rdma": NOTHING,
-    "mpi_runtime": {"config", "errors", "failing", "rdma"},
-    "objects": {"errors"},
-    "textfile": {"errors"},
-    "table": {"collectives", "errors", "filesystem", "textfile"},
-    "chooser": {"collectives"},
-    "differentiable": {"collectives", "errors"},
-    "tracked": {"differentiable", "errors", "executors"},
-    "communicator": RUN | {"chooser", "lanes", "objects", "tracked"},
-    "lanes": RUN,
-    "roll_call": {"errors"},
-    "failing": NOTHING,
-    "leaving": NOTHING,
-    "world": RUN | {"communicator", "failing", "launch", "leaving", "roll_call",
-                    "mpi_runtime", "rdma", "signals", "table"},
-    "alone": {"errors", "launch", "world"},
-    "compressors": {"config", "errors"},
-    "traffic": NOTHING,
-    "talking": {"compressors", "traffic"},
-    "turns": NOTHING,
-    "meeting": {"errors", "turns"},
-    "together": {"collectives", "errors", "executors", "leaving", "meeting", "turns"},
-    "worth": {"gradients"},
-    "debts": NOTHING,
-    "methods": {"buffers", "compressors", "debts", "errors", "hyperparameters", "synchronizers",
-                "companions", "talking", "traffic", "worth"},
-    "compiler": NOTHING,
-    "gradients": {"executors", "errors", "trace", "private"},
-    "synchronizers": {"companions", "compressors", "config", "errors", "fused", "gradients",
-                      "hyperparameters", "leaving", "private", "replicas"},
-    "checkpoint": {"communicator", "alone", "config", "errors", "lookups", "memfile", "outcome",
-                   "filesystem", ""},
-    "private": NOTHING,
-    "sequel": NOTHING,
-    "loops": {"sequel"},
-    "pace": NOTHING,
-    "resume": {"alone", "errors"},
-    "data": {"communicator", "alone", "datasets", "errors", "loops", "pace", "resume"},
-    "fused": NOTHING,
-    "replicas": {"errors", "executors", "fused", "world"},
-    "buffers": {"fused"},
-    "hyperparameters": {"errors"},
-    "drift": {"hyperparameters"},
-    "phases": {"gradients", "private", "trace"},
-    "companions": {"errors", "hyperparameters", "private"},
-    "joining": {"batch_norm", "config", "errors", "gradients", "objects"},
-    "announcing": NOTHING,
-    "updates": {"collectives", "errors", "gradients", "private"},
-    "batch_norm": {"errors", "world", "private"},
-    "progress": {"errors", "launch", "trace"},
-    "datasets": {"alone", "hyperparameters"},
-    "agreement": {"companions", "datasets", "drift", "hyperparameters", "replicas"},
-    "choices": {"collectives", "compressors", "config", "errors", "executors", "gradients",
-                "synchronizers"},
-    "optimizer": RUN | {"agreement", "announcing", "buffers", "choices", "communicator",
-                        "gradients", "joining", "methods", "phases", "replicas", "signals",
-                        "companions", "synchronizers", "updates", "world"},
-    "outcome": {"filesystem", "lookups"},
-    "signals": {"errors", "launch", "outcome"},
-    "ending": {"config", "launch", "outcome", "signals"},
-    "start": {"errors", "failing", "installed", "launch", "launcher", "leftovers", "outcome",
-              "filesystem", "mpi_runtime", "rdma", "relay", "signals", "trace", "workers"},
-    "installed": NOTHING,
-    "launcher": {"config", "errors", "executors", "installed", "launch", "leftovers", "outcome",
-                 "filesystem", "signals", "textfile"},
-    "backend": {"collectives", "communicator", "config", "errors", "executors",
-                "launch", "private", "world"},
-    "horovod": {"backend", "batch_norm", "errors", "replicas", "world"},
-    "": NOTHING,  # mpitrain/__init__.py
-    "__main__": {"cli"},
+# From the bottom up. A module imports its own part and the parts of lower layers.
+LAYERS = [
+    {"errors", "trace", "_compat"},
+    {"config", "__init__"},
+    {"utils", "collectives"},
+    {"runtime", "executors", "compressors"},
+    {"comm"},
+    {"gradients", "batch_norm", "data"},
+    {"synchronizers"},
+    {"optim", "checkpoint", "backend"},
+    {"horovod", "start"},
+    {"cli"},
+    {"__main__"},
+]
+CLI_LAYERS = [  # the same rule within cli/
+    {"common", "launcher", "submit"},
+    {"perfmodel", "reports"},
+    {"bench", "preflight", "describe"},
+    {"doctor", "advise"},
+    {"__init__", "inspect", "tuning", "compare"},
+]
+# Third-party imports, by the longest matching module name. None: any.
+THIRD_PARTY = {
+    "": {"numpy", "mpi4py", "torch", "h5py"},
+    **dict.fromkeys(["__init__", "_compat", "errors", "trace", "config", "start"], set()),
+    **dict.fromkeys(["collectives", "runtime.preemption"], set()),
+    **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
+    **dict.fromkeys(["compressors", "gradients"], {"torch"}),
+    "cli": None,
 }
-# commands: they may import every part, and no other part may import them
-FRONT = {"advise", "bench", "cli", "compare", "describe", "doctor", "doctor_ranks", "plotting",
-         "preflight", "reports", "submit", "tuning"}
-# What a part may import besides the standard library; where it is not listed, RANK.
-RANK = {"numpy", "mpi4py", "torch", "h5py"}
-PACKAGES = {"errors": NOTHING, "trace": NOTHING, "config": NOTHING, "collectives": NOTHING,
-            "outcome": NOTHING, "ending": NOTHING, "signals": NOTHING,
-            "launch": {"mpi4py"}, "launcher": {"mpi4py"}, "start": NOTHING, "": NOTHING,
-            "compressors": {"torch"}, "gradients": {"torch"}}
-ENVIRONMENT = {"config", "launch", "relay"}  # who reads it
+ENVIRONMENT = {"config", "runtime.launch", "runtime.pmi_proxy"}  # the modules that read it
 
 
 def sources(*folders):
@@ -118,14 +54,9 @@ def parsed(path):
 
 
 def modules():
-    """Return (module's part, path, tree) of every module of mpitrain."""
+    """Yield (dotted name within mpitrain, tree) of every module."""
     for path in sources("mpitrain"):
-        yield part_of(path), path.relative_to(ROOT), parsed(path)
-
-
-def part_of(path):
-    first = path.relative_to(ROOT / "mpitrain").parts[0].removesuffix(".py")
-    return "" if first == "__init__" else first
+        yield ".".join(path.relative_to(ROOT / "mpitrain").with_suffix("").parts), parsed(path)
 
 
 def imported(tree):
@@ -139,18 +70,32 @@ def imported(tree):
     return names
 
 
-def wrong_imports(part, tree):
-    """Return what a module of `part` imports and may not."""
+def may_import(module, target, layers=LAYERS):
+    """Apply the layers to two dotted names within mpitrain."""
+    level = {part: number for number, layer in enumerate(layers) for part in layer}
+    (ours, _, our_rest), (theirs, _, their_rest) = module.partition("."), target.partition(".")
+    if ours == theirs:
+        return ours != "cli" or may_import(our_rest, their_rest, CLI_LAYERS)
+    if module == "__init__" and layers is LAYERS:  # it loads the public names on first use
+        return theirs != "cli"
+    if theirs not in level:  # a name in __init__.py; the public API is for commands
+        return theirs == "__version__" or layers is LAYERS and level[ours] >= level["cli"]
+    return level[theirs] < level[ours]
+
+
+def wrong_imports(module, tree):
+    """Return what `module` imports and may not."""
+    known = max((name for name in THIRD_PARTY if f".{module}.".startswith(f".{name}.")), key=len,
+                default="")
     wrong = set()
     for name in imported(tree):
         top, _, rest = name.partition(".")
         if top == "mpitrain":
-            other = rest.partition(".")[0]
-            other = other if (ROOT / "mpitrain" / other).exists() or (
-                ROOT / "mpitrain" / f"{other}.py").exists() else ""
-            if other != part and part not in FRONT and other not in PARTS.get(part, {}):
-                wrong.add(name)
-        elif part not in FRONT and top not in sys.stdlib_module_names | PACKAGES.get(part, RANK):
+            allowed = may_import(module, rest)
+        else:
+            packages = THIRD_PARTY[known]
+            allowed = packages is None or top in sys.stdlib_module_names | packages
+        if not allowed:
             wrong.add(name)
     return wrong
 
@@ -172,32 +117,44 @@ def long_functions(tree, most):
             and node.end_lineno - node.lineno + 1 > most]
 
 
-def test_every_part_has_a_row():
-    assert {part for part, _, _ in modules()} <= set(PARTS) | FRONT
+def test_every_part_has_a_layer():
+    names = [name.split(".") for name, _ in modules()]
+    assert {name[0] for name in names} == set().union(*LAYERS)
+    assert {name[1] for name in names if name[0] == "cli"} == set().union(*CLI_LAYERS)
 
 
-def test_parts_import_only_what_their_row_allows():
-    wrong = {str(path): names for part, path, tree in modules()
-             if (names := wrong_imports(part, tree))}
-    assert not wrong
+def test_the_top_level_stays_small():
+    assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 10
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 14
 
 
-def test_the_table_itself_has_no_front_end_in_it():
-    assert not any(FRONT & allowed for part, allowed in PARTS.items() if part != "__main__")
+def test_modules_import_only_from_lower_layers():
+    assert not {name: wrong for name, tree in modules() if (wrong := wrong_imports(name, tree))}
 
 
-@pytest.mark.parametrize("part, source", [
-    ("collectives", "import numpy"), ("collectives", "from mpitrain.errors import Error"),
-    ("executors", "def f():\n    from mpitrain import communicator"),
-    ("gradients", "import mpi4py"), ("optimizer", "from mpitrain.cli import main"),
-    ("errors", "import mpitrain.config"), ("start", "import torch"), ("world", "import click")])
-def test_a_wrong_import_is_found(part, source):
-    assert wrong_imports(part, ast.parse(source))
+@pytest.mark.parametrize("module, source", [
+    ("collectives.ring", "import numpy"), ("collectives.ring", "from mpitrain.utils import rdma"),
+    ("executors.engine.lane", "def f():\n    from mpitrain.comm import communicator"),
+    ("gradients.hooks", "import mpi4py"), ("optim.optimizer", "from mpitrain.cli import main"),
+    ("errors", "import mpitrain.config"), ("start", "import torch"), ("comm.world", "import click"),
+    ("checkpoint.save", "from mpitrain import Sampler"),
+    ("cli.reports.merge", "from mpitrain.cli.bench import options")])
+def test_a_wrong_import_is_found(module, source):
+    assert wrong_imports(module, ast.parse(source))
 
 
-def test_only_two_modules_read_the_environment():
-    readers = {str(path): lines for part, path, tree in modules()
-               if part not in ENVIRONMENT and (lines := reads_environment(tree))}
+def test_the_project_itself_uses_no_old_import_path():
+    from mpitrain._compat import resolve
+
+    old = {f"{path.relative_to(ROOT)}: {name}" for path in sources("mpitrain", "jobs")
+           for name in imported(parsed(path)) if name.startswith("mpitrain.")
+           and resolve(name.partition(".")[2]) != name.partition(".")[2]}
+    assert not old
+
+
+def test_few_modules_read_the_environment():
+    readers = {name: lines for name, tree in modules()
+               if name not in ENVIRONMENT and (lines := reads_environment(tree))}
     assert not readers
 
 
@@ -232,6 +189,18 @@ def test_every_public_name_is_offered():
     import mpitrain
 
     assert promised <= set(mpitrain.__all__)
+
+
+def test_editors_see_the_names_that_programs_get():
+    import mpitrain
+
+    lazy = {f"mpitrain.{home}.{name}" for home, names in mpitrain._HOMES.items()
+            for name in names.split()}
+    block = next(node for node in parsed(ROOT / "mpitrain" / "__init__.py").body
+                 if isinstance(node, ast.If))
+    assert imported(block) == lazy
+    assert set(mpitrain.__all__) == {name.rpartition(".")[2] for name in lazy} | {
+        "errors", "__version__"}
 
 
 @pytest.mark.parametrize("module", ["mpitrain", "mpitrain.collectives", "mpitrain.start",

@@ -16,10 +16,10 @@ def register() -> None:
     """Make the backend known to torch, unless MPITRAIN_BACKEND=0. Loads no MPI, never raises."""
     try:
         from mpitrain import config
-        from mpitrain.backend import doors
+        from mpitrain.backend import registration
 
         if config.backend_wanted():
-            doors.open_all()
+            registration.open_all()
     except Exception as error:  # it would fail `import torch`, as would a warning under -W error
         logging.getLogger(__name__).warning(
             "mpitrain: could not register the torch.distributed backend (%s: %s); set "

@@ -9,8 +9,8 @@ from typing import Any
 import numpy
 from torch.distributed import DistBackendError
 
-from mpitrain.backend.way import Way
-from mpitrain.backend.works import DONE
+from mpitrain.backend.context import Way
+from mpitrain.backend.work import DONE
 
 PAUSE = 0.0005  # seconds between two looks
 TAG = 30001     # of the messages of monitored barriers, in a lane that only groups use

@@ -1,7 +1,7 @@
 """The private parts of torch.distributed that registering the backend needs.
 
 Every `import torch` imports this module, so it looks up no name of torch before it is called.
-The other private names are in `mpitrain.private`.
+The other private names are in `mpitrain.utils.torch_compat`.
 """
 
 from __future__ import annotations

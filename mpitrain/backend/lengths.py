@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from mpi4py import MPI
 
-from mpitrain.backend.way import Way
+from mpitrain.backend.context import Way
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.spans import check_one
 

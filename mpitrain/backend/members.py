@@ -14,10 +14,11 @@ import numpy
 import torch.distributed as dist
 from mpi4py import MPI
 
-from mpitrain import config, world
-from mpitrain.backend.messages import Messages
-from mpitrain.backend.works import as_torch
-from mpitrain.communicator import Communicator
+from mpitrain import config
+from mpitrain.backend.p2p import Messages
+from mpitrain.backend.work import as_torch
+from mpitrain.comm import world
+from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import PeerFailed
 from mpitrain.executors.engine.lane import Lane
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 
+from mpitrain.backend.context import Way
 from mpitrain.backend.lengths import Tensors, bounds_of, check_list, one, readable
 from mpitrain.backend.reductions import BITS, Reduction, movable, reduction
-from mpitrain.backend.way import Way
-from mpitrain.backend.works import Act, together
+from mpitrain.backend.work import Act, together
 from mpitrain.errors import UsageError
 
 

@@ -18,11 +18,11 @@ import subprocess
 import sys
 import weakref
 
-from mpitrain import memfile
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.rawbytes import copy_into
 from mpitrain.config import child_environment
+from mpitrain.utils import memfile
 
 BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]))"
 # What makes a process one of the job's: MPI's variables, and the mark by which `mpitrain launch`

@@ -4,8 +4,6 @@ import importlib.util
 import os
 import time
 
-from mpitrain import filesystem, outcome
-from mpitrain.alone import communicator_or_alone
 from mpitrain.checkpoint import collective, exchange, files, per_rank, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
@@ -19,8 +17,11 @@ from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
 from mpitrain.checkpoint.training_state import TrainingState
+from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import SaveFailed, UsageError
+from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import filesystem
 
 POLL = 0.05  # seconds between two looks at a save that is under way
 SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning

@@ -12,9 +12,9 @@ import secrets
 import socket
 import time
 
-from mpitrain import filesystem
 from mpitrain.checkpoint import files
 from mpitrain.checkpoint.layout import file_name, step_of
+from mpitrain.utils import filesystem
 
 LOG = logging.getLogger("mpitrain.checkpoint")
 FOREIGN_STALE = 48 * 3600  # seconds after which another host's unfinished file is taken for dead

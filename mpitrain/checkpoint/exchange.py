@@ -13,10 +13,10 @@ import json
 import os
 import time
 
-from mpitrain import filesystem
 from mpitrain.checkpoint import files
 from mpitrain.errors import SaveFailed
-from mpitrain.lookups import Lookups
+from mpitrain.utils import filesystem
+from mpitrain.utils.lookups import Lookups
 
 PATIENCE = 1800.0  # seconds without news after which the others are taken for dead
 

@@ -17,7 +17,7 @@ from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.tree import decode
 from mpitrain.checkpoint.verify import verify_blocks
 from mpitrain.errors import Damaged, Mismatch, Unreadable
-from mpitrain.lookups import Lookups
+from mpitrain.utils.lookups import Lookups
 
 
 def newest_sound(comm, directory, skipped, verify=True, lister=None):

@@ -10,13 +10,13 @@ import contextlib
 import os
 from math import inf
 
-from mpitrain import outcome
 from mpitrain.checkpoint import files
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.verify import read_back, verify_file
 from mpitrain.config import environment
 from mpitrain.errors import CheckpointError, Damaged, Mismatch, SaveFailed, Unreadable
+from mpitrain.runtime.preemption import outcome
 
 WRITTEN, VERIFIED, FAILED = "written", "verified", "failed"
 SMALL = 4 << 20  # bytes: reading so few takes less than starting a process to list them

@@ -13,7 +13,7 @@ from mpitrain.checkpoint import per_rank, rng
 
 
 class TrainingState:
-    """See `mpitrain.resume.TrainingState`. parts: the arguments of `load`; streams: generators."""
+    """See `resume.TrainingState`. parts: the arguments of `load`; streams: generators."""
 
     def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
         self._streams = streams

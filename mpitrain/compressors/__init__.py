@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpitrain.compressors.agreed import RandomK, ScaleCom
 from mpitrain.compressors.cast import BF16, FP16
-from mpitrain.compressors.chosen import Named, all_of, codes, given
 from mpitrain.compressors.dgc import DGC
+from mpitrain.compressors.error_feedback import Kept
 from mpitrain.compressors.gtop_k import GTopK
 from mpitrain.compressors.integers import Int4, Int8
-from mpitrain.compressors.kept import Kept
 from mpitrain.compressors.notes import Notes
 from mpitrain.compressors.power_sgd import PowerSGD
 from mpitrain.compressors.protocol import Ask, Compressor, Run, Seat, Talk
-from mpitrain.compressors.quantisers import QSGD, Natural, TernGrad
+from mpitrain.compressors.quantizers import QSGD, Natural, TernGrad
+from mpitrain.compressors.selection import Named, all_of, codes, given
+from mpitrain.compressors.shared_indices import RandomK, ScaleCom
 from mpitrain.compressors.signs import EFSign, OneBit, Sign
 from mpitrain.compressors.threshold import Threshold
 from mpitrain.compressors.top_k import TopK

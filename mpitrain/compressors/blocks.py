@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 
 from mpitrain.compressors import native
-from mpitrain.compressors.talks import two_step
+from mpitrain.compressors.exchange import two_step
 
 BLOCK = 256
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors import native
-from mpitrain.compressors.talks import two_step
+from mpitrain.compressors.exchange import two_step
 
 
 class Cast(ABC):

@@ -8,8 +8,8 @@ from typing import ClassVar
 
 import torch
 
+from mpitrain.compressors.exchange import dense, gathered
 from mpitrain.compressors.protocol import Run, Seat, Talk
-from mpitrain.compressors.talks import dense, gathered
 from mpitrain.compressors.top_k import TopK, check_share
 from mpitrain.errors import UsageError
 

@@ -16,8 +16,8 @@ from typing import ClassVar, NamedTuple
 
 import torch
 
+from mpitrain.compressors.exchange import dense
 from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
-from mpitrain.compressors.talks import dense
 from mpitrain.compressors.top_k import check_share, select
 
 

@@ -14,8 +14,8 @@ from typing import ClassVar
 
 import torch
 
+from mpitrain.compressors.exchange import dense
 from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
-from mpitrain.compressors.talks import dense
 from mpitrain.errors import UsageError
 
 

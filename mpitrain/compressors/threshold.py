@@ -9,8 +9,8 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors import native
+from mpitrain.compressors.exchange import dense, shorter
 from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
-from mpitrain.compressors.talks import dense, shorter
 from mpitrain.errors import UsageError
 
 

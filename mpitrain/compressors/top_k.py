@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import torch
 
 from mpitrain.compressors import native
-from mpitrain.compressors.talks import gathered
+from mpitrain.compressors.exchange import gathered
 from mpitrain.errors import UsageError
 
 _ROOM = 1 << 14  # SAMPLE of native/select.c

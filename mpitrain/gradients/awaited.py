@@ -19,8 +19,8 @@ import torch
 from torch.nn import Parameter
 from torch.utils.weak import WeakIdKeyDictionary
 
-from mpitrain import private
 from mpitrain.gradients import left_behind
+from mpitrain.utils import torch_compat
 
 _waits = WeakIdKeyDictionary()  # parameter under way -> the Waiter that brings it
 
@@ -46,7 +46,7 @@ class Awaited(Parameter):
     def __torch_function__(cls, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
         if func in _FREE:
-            with private.without_functions():
+            with torch_compat.without_functions():
                 return func(*args, **kwargs)
         if func in _MAY_MOVE:
             for waiter in _waits[args[0]].beside:
@@ -63,9 +63,9 @@ class Awaited(Parameter):
         return self.__reduce_ex__(protocol)
 
 
-@private.uncompiled
+@torch_compat.uncompiled
 def _arrive(values):
-    for leaf in private.tree_leaves(values):
+    for leaf in torch_compat.tree_leaves(values):
         if type(leaf) is Awaited:
             _waits[leaf].wait()
 
@@ -90,7 +90,7 @@ class Waiter:
         self.under_way = False
         self.beside = ()  # those of all buckets, once a Watch has them
 
-    @private.uncompiled
+    @torch_compat.uncompiled
     def send(self):
         """Let the parameters be awaited from here on, or wait if one is of a class of its own."""
         self.under_way = True
@@ -101,7 +101,7 @@ class Waiter:
             _waits[param] = self
             param.__class__ = Awaited
 
-    @private.uncompiled
+    @torch_compat.uncompiled
     def wait(self):
         """Return when the parameters are there."""
         if not self.under_way:
@@ -110,7 +110,7 @@ class Waiter:
         for param in self.every:
             if type(param) is Awaited:
                 param.__class__ = Parameter
-        with private.temporarily_clear_interpreter_stack():  # a transform may be under way
+        with torch_compat.temporarily_clear_interpreter_stack():  # a transform may be under way
             self._arrive()
 
 
@@ -134,7 +134,7 @@ class Watch:
         for module in model.modules():
             below = _waiters_of(module, waiters, recurse=True)
             if below:
-                whole = isinstance(module, _COMPOSITES) or private.is_compiled(module)
+                whole = isinstance(module, _COMPOSITES) or torch_compat.is_compiled(module)
                 own = _waiters_of(module, waiters, recurse=whole)
                 group = self._groups[module] = _Group(below)
                 self._handles.append(left_behind.before(module, *_pre_hooks(own, group)))
@@ -172,12 +172,12 @@ class _Group:
             """Called once, by the compiler, as it follows a call of the module."""
             if any(waiter.under_way for waiter in waiters):
                 self.at_once = True
-                with private.not_compiling():
+                with torch_compat.not_compiling():
                     self.wait()
             return True
         self.trace = trace
 
-    @private.uncompiled
+    @torch_compat.uncompiled
     def wait(self):
         for waiter in self._waiters:
             waiter.wait()

@@ -17,11 +17,11 @@ It is not concerned with what becomes of a bucket, see `synchronizers`, or with 
 import contextlib
 import time
 
-from mpitrain.gradients import flags
-from mpitrain.gradients.attendance import Attendance
-from mpitrain.gradients.late import Late
-from mpitrain.gradients.places import Places
-from mpitrain.gradients.standing import Standing
+from mpitrain.gradients import used_flags
+from mpitrain.gradients.grad_state import Standing
+from mpitrain.gradients.join_state import Attendance
+from mpitrain.gradients.late_grads import Late
+from mpitrain.gradients.layout import Places
 
 
 class Gradients:
@@ -190,13 +190,13 @@ class Gradients:
         if self.standing.lacks or None in self.slots:
             used = [p.grad is not None if slot is None else slot.used
                     for p, slot in zip(self.params, self.slots, strict=True)]
-        flags.write(self.arena.flags, len(self.params), used, late, self.attendance.mark)
+        used_flags.write(self.arena.flags, len(self.params), used, late, self.attendance.mark)
         self.standing.lacks = False
 
     def _hand_out(self):
         """Read the flags, reduce what they tell of, and let p.grad be the means."""
         self.arena.buckets[-1].wait()
-        used, late, self.attendance.present = flags.read(self.arena.flags, len(self.params))
+        used, late, self.attendance.present = used_flags.read(self.arena.flags, len(self.params))
         unfrozen = self.late.unplaced(used) if None in self.slots else []
         if late or unfrozen:
             self._await()

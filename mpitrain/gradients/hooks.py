@@ -17,7 +17,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.errors import UsageError
-from mpitrain.private import RUN_BACKWARD, at_end_of_backward, current_task
+from mpitrain.utils.torch_compat import RUN_BACKWARD, at_end_of_backward, current_task
 
 _owners = WeakIdKeyDictionary()  # parameter -> True, while some Hooks are attached to it
 

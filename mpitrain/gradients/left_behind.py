@@ -17,7 +17,7 @@ from weakref import ref
 
 import torch
 
-from mpitrain.private import compiler_of_frames, leave_alone, uncompiled
+from mpitrain.utils.torch_compat import compiler_of_frames, leave_alone, uncompiled
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks")
 

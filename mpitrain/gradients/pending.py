@@ -10,7 +10,7 @@ import sys
 
 import torch
 
-from mpitrain import private
+from mpitrain.utils import torch_compat
 
 
 class Pending(torch.Tensor):
@@ -19,7 +19,7 @@ class Pending(torch.Tensor):
     @staticmethod
     def __new__(cls, slot, keeper):
         view = slot.view
-        return private.without_memory(cls, view.shape, strides=view.stride(), dtype=view.dtype,
+        return torch_compat.without_memory(cls, view.shape, strides=view.stride(), dtype=view.dtype,
                                       device=view.device)
 
     def __init__(self, slot, keeper):
@@ -27,13 +27,14 @@ class Pending(torch.Tensor):
         self.keeper = keeper
         self.extra = None  # what autograd has added to it since
         self.left = None   # once it is of an earlier pass: the value, or why there is none
-        private.refuse_address(self)  # not an address of 0
+        torch_compat.refuse_address(self)  # not an address of 0
 
-    __torch_function__ = private.no_function
+    __torch_function__ = torch_compat.no_function
 
     @classmethod
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
-        pending = next(x for x in private.tree_leaves((args, kwargs)) if isinstance(x, Pending))
+        pending = next(x for x in torch_compat.tree_leaves((args, kwargs))
+                       if isinstance(x, Pending))
         return pending.keeper.touch(func, args, kwargs or {})
 
     def share_memory_(self):
@@ -103,4 +104,4 @@ class StandIns(dict):
 
 def in_backward():
     """Say whether autograd is running on this thread."""
-    return private.current_task() != -1
+    return torch_compat.current_task() != -1

@@ -8,40 +8,7 @@
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.horovod.compression import Compression
 from mpitrain.horovod.exceptions import HorovodInternalError
-from mpitrain.horovod.optimizer import DistributedOptimizer
-from mpitrain.horovod.sets import (
-    ProcessSet,
-    add_process_set,
-    ccl_built,
-    cross_rank,
-    cross_size,
-    cuda_built,
-    ddl_built,
-    global_process_set,
-    gloo_built,
-    gloo_enabled,
-    init,
-    is_homogeneous,
-    is_initialized,
-    local_rank,
-    local_size,
-    mpi_built,
-    mpi_enabled,
-    mpi_threads_supported,
-    nccl_built,
-    rank,
-    remove_process_set,
-    rocm_built,
-    shutdown,
-    size,
-)
-from mpitrain.horovod.state import (
-    allgather_object,
-    broadcast_object,
-    broadcast_optimizer_state,
-    broadcast_parameters,
-)
-from mpitrain.horovod.verbs import (
+from mpitrain.horovod.mpi_ops import (
     Adasum,
     Average,
     Max,
@@ -75,6 +42,39 @@ from mpitrain.horovod.verbs import (
     reducescatter_async,
     sparse_allreduce_async,
     synchronize,
+)
+from mpitrain.horovod.optimizer import DistributedOptimizer
+from mpitrain.horovod.process_sets import (
+    ProcessSet,
+    add_process_set,
+    ccl_built,
+    cross_rank,
+    cross_size,
+    cuda_built,
+    ddl_built,
+    global_process_set,
+    gloo_built,
+    gloo_enabled,
+    init,
+    is_homogeneous,
+    is_initialized,
+    local_rank,
+    local_size,
+    mpi_built,
+    mpi_enabled,
+    mpi_threads_supported,
+    nccl_built,
+    rank,
+    remove_process_set,
+    rocm_built,
+    shutdown,
+    size,
+)
+from mpitrain.horovod.state import (
+    allgather_object,
+    broadcast_object,
+    broadcast_optimizer_state,
+    broadcast_parameters,
 )
 
 __all__ = [

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from torch.distributed import DistBackendError
 
-from mpitrain.backend.works import as_torch
+from mpitrain.backend.work import as_torch
 from mpitrain.errors import Error, UsageError
 
 HorovodInternalError = DistBackendError  # a RuntimeError, which the process groups raise already

@@ -13,12 +13,12 @@ from typing import Any
 
 import torch
 
+from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
-from mpitrain.horovod import verbs
+from mpitrain.horovod import mpi_ops
 from mpitrain.horovod.compression import Compression
-from mpitrain.horovod.sets import ProcessSet, global_process_set
+from mpitrain.horovod.process_sets import ProcessSet, global_process_set
 from mpitrain.horovod.state import tensors_of
-from mpitrain.replicas import keeping_param_groups
 
 AT_ONCE = 64 << 20  # bytes of gradients that travel together
 
@@ -26,7 +26,7 @@ AT_ONCE = 64 << 20  # bytes of gradients that travel together
 def DistributedOptimizer(  # noqa: N802, Horovod's name
         optimizer: torch.optim.Optimizer, named_parameters: Any = None,
         compression: Any = Compression.none, backward_passes_per_step: int = 1,
-        op: str = verbs.Average, gradient_predivide_factor: float = 1.0, num_groups: int = 0,
+        op: str = mpi_ops.Average, gradient_predivide_factor: float = 1.0, num_groups: int = 0,
         groups: Any = None, sparse_as_dense: bool = False,
         process_set: ProcessSet = global_process_set) -> Any:
     """Return `optimizer` as one that steps with the gradients of all ranks.
@@ -37,16 +37,16 @@ def DistributedOptimizer(  # noqa: N802, Horovod's name
     gradient_predivide_factor: part of an average's division, before the sum. num_groups, groups:
     without effect, for gradients travel together in any case.
     """
-    if op not in (verbs.Average, verbs.Sum, verbs.Adasum):
+    if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")
-    if gradient_predivide_factor != 1.0 and op != verbs.Average:
+    if gradient_predivide_factor != 1.0 and op != mpi_ops.Average:
         raise UsageError(f"gradient_predivide_factor={gradient_predivide_factor!r} is part of an "
                          f"average, and op is {op!r}")
     if not backward_passes_per_step > 0:
         raise UsageError(f"backward_passes_per_step={backward_passes_per_step!r}: at least 1")
     _check_names(optimizer, named_parameters)
     kind = type(optimizer)
-    mixin = DistributedAdasum if op == verbs.Adasum else Distributed
+    mixin = DistributedAdasum if op == mpi_ops.Adasum else Distributed
     made: Any = object.__new__(type(kind.__name__, (mixin, kind), {}))
     made.__dict__.update(optimizer.__dict__)
     made.__dict__.pop("step", None)  # of a scheduler that has the optimizer already: not this one's
@@ -106,13 +106,13 @@ class Exchange:
                 self.reduce([dense])
                 p.grad = dense.to_sparse()
             elif p.grad.is_sparse:
-                p.grad = verbs.sparse_allreduce_async(p.grad, None, self.op, self.process_set)()
+                p.grad = mpi_ops.sparse_allreduce_async(p.grad, None, self.op, self.process_set)()
 
     def reduce(self, tensors: list[torch.Tensor]) -> None:
         """Combine dense tensors in place."""
         for part in _parts(tensors):
             small, kept = zip(*map(self._compression.compress, part), strict=True)
-            results = verbs.grouped_allreduce_(small, **self._options)
+            results = mpi_ops.grouped_allreduce_(small, **self._options)
             for x, result, ctx in zip(part, results, kept, strict=True):
                 x.copy_(self._compression.decompress(result, ctx))
 
@@ -121,7 +121,7 @@ class Exchange:
         if isinstance(loss, float):
             return self.reduce_loss(torch.tensor(loss, dtype=torch.float64)).item()
         if torch.is_tensor(loss) and loss.numel() == 1:
-            return verbs.allreduce(loss.detach(), **self._options)
+            return mpi_ops.allreduce(loss.detach(), **self._options)
         return loss
 
 
@@ -209,7 +209,7 @@ class DistributedAdasum(Distributed):
         gradients = [p.grad for p in self._prepare_gradients()]
         finite = all((x.coalesce().values() if x.is_sparse else x).isfinite().all()
                      for x in gradients)
-        if verbs.allreduce(torch.tensor(int(not finite)), op=verbs.Sum,
+        if mpi_ops.allreduce(torch.tensor(int(not finite)), op=mpi_ops.Sum,
                            process_set=self._exchange.process_set):
             for x in gradients:
                 x.mul_(torch.nan)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from mpitrain import replicas
+from mpitrain.comm import replicas
 from mpitrain.horovod.exceptions import translate_errors
-from mpitrain.horovod.sets import ProcessSet, global_process_set
+from mpitrain.horovod.process_sets import ProcessSet, global_process_set
 
 
 def _place(process_set: ProcessSet, root: int) -> tuple[Any, int]:

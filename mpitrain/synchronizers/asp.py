@@ -9,15 +9,15 @@ from typing import Any, ClassVar
 
 import torch
 
+from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.errors import UsageError
-from mpitrain.replicas import broadcast_parameters
 from mpitrain.synchronizers import checks, rates
-from mpitrain.synchronizers.apart import Apart
-from mpitrain.synchronizers.clerk import DONE, Clerk, Said, training
-from mpitrain.synchronizers.flights import Flight, Flights, fill, finish
-from mpitrain.synchronizers.register import Row
+from mpitrain.synchronizers.background import DONE, Clerk, Said, training
+from mpitrain.synchronizers.delayed_reduce import Flight, Flights, fill, finish
+from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.parameter_server import Servers
+from mpitrain.synchronizers.rank_status import Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
-from mpitrain.synchronizers.servers import Servers
 
 SOON = 2  # updates of one rank that are sent even if others have none
 

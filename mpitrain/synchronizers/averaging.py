@@ -14,10 +14,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from mpitrain.replicas import broadcast_parameters
-from mpitrain.synchronizers.moments import level, level_state
-from mpitrain.synchronizers.pace import Pace
-from mpitrain.synchronizers.register import OTHER, Row
+from mpitrain.comm.replicas import broadcast_parameters
+from mpitrain.synchronizers.optimizer_state import level, level_state
+from mpitrain.synchronizers.period import Pace
+from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.replica import Flats, Replica, dealt, trained
 from mpitrain.synchronizers.rounds import Tools
 

@@ -12,10 +12,17 @@ from typing import Any, ClassVar
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, rates
-from mpitrain.synchronizers.apart import Apart
-from mpitrain.synchronizers.clerk import DONE, Clerk, Said, training
-from mpitrain.synchronizers.flights import Flight, Flights, evaluated, finish, load, step_with
-from mpitrain.synchronizers.register import Row
+from mpitrain.synchronizers.background import DONE, Clerk, Said, training
+from mpitrain.synchronizers.delayed_reduce import (
+    Flight,
+    Flights,
+    evaluated,
+    finish,
+    load,
+    step_with,
+)
+from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.rank_status import Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 BEHIND = 8   # steps: how far a rank may be behind the others, which then wait; it keeps the means

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.apart import Apart
 from mpitrain.synchronizers.averaging import Averaging
-from mpitrain.synchronizers.pace import Pace
+from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.period import Pace
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

@@ -11,10 +11,10 @@ from typing import Any, ClassVar
 from mpitrain.compressors import all_of
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import checks, graphs
-from mpitrain.synchronizers.apart import Apart
+from mpitrain.synchronizers import checks, topology
+from mpitrain.synchronizers.gossip_mixing import Mixing
 from mpitrain.synchronizers.letters import lost
-from mpitrain.synchronizers.mixing import Mixing
+from mpitrain.synchronizers.local_base import Apart
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
@@ -57,23 +57,24 @@ class Gossip:
             raise UsageError("Gossip(waits=False, overlap=False): without overlap it waits for "
                              "each message; leave out one of them")
         if isinstance(self.graph, str):
-            check_choice("graph", self.graph, graphs.TABLE)
+            check_choice("graph", self.graph, topology.TABLE)
             return
         try:
             links = [(int(a), int(b)) for a, b in self.graph]
         except (TypeError, ValueError):
-            raise UsageError(f"Gossip(graph={self.graph!r}): give one of {', '.join(graphs.TABLE)},"
+            raise UsageError(f"Gossip(graph={self.graph!r}): give one of "
+                             f"{', '.join(topology.TABLE)},"
                              " or a list of (sender, receiver)") from None
         if len(set(links)) < len(links) or any(a == b or min(a, b) < 0 for a, b in links):
             raise UsageError(f"Gossip(graph={self.graph!r}): a link is there once, and goes from a "
                              "rank to another, from 0 on")
         object.__setattr__(self, "graph", tuple(links))
 
-    def edges(self, size: int, turn: int) -> list[graphs.Edge]:
+    def edges(self, size: int, turn: int) -> list[topology.Edge]:
         """Return the edges of exchange number `turn` between `size` ranks."""
         if isinstance(self.graph, str):
-            return graphs.TABLE[self.graph](size, turn, self.seed)
-        return graphs.given(self.graph)
+            return topology.TABLE[self.graph](size, turn, self.seed)
+        return topology.given(self.graph)
 
     def period(self, size: int) -> int:
         """Return after how many exchanges the edges repeat; 0: never."""
@@ -83,7 +84,7 @@ class Gossip:
 
     def gap(self, size: int) -> float:
         """Return the spectral gap: the share of their distance that ranks lose in an exchange."""
-        return 1 - graphs.shrinking(partial(self.edges, size), size, self.period(size))
+        return 1 - topology.shrinking(partial(self.edges, size), size, self.period(size))
 
     def check(self, size: int, compressor: Any) -> None:
         """Raise UsageError if it cannot work between `size` ranks, or with the compressor."""
@@ -105,7 +106,7 @@ class Gossip:
                                  "choose compressor='int8' or 'ef_sign'")
         if compressor is None:
             return
-        if self.graph == "pairs" or any(graphs.balances(self.edges(size, 0), size)):
+        if self.graph == "pairs" or any(topology.balances(self.edges(size, 0), size)):
             raise UsageError(f"Gossip(graph={self.graph!r}) with compressor={compressor!r}: what "
                              "travels are changes since the last message to the same rank, which "
                              "needs the same peers again and links in both directions; choose "

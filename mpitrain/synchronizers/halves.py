@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from mpitrain.compressors import Seat, Talk
-from mpitrain.compressors.talks import WIDE, spread
+from mpitrain.compressors.exchange import WIDE, spread
 
 UNEVEN = 1.5  # times the equal chunk that the longest may have: messages are all as long
 

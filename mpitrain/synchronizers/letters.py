@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from mpitrain.compressors import Seat
-from mpitrain.synchronizers.coded import tensors_of
+from mpitrain.synchronizers.compressed import tensors_of
 
 
 class Letter(NamedTuple):

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors.talks import WIDE
+from mpitrain.compressors.exchange import WIDE
 from mpitrain.gradients.arena import Arena
 
 PART_BYTES = 25 << 20  # of what travels at once

@@ -102,7 +102,7 @@ class EveryStep:
         """Nothing is under way."""
 
     def join(self, word: Callable[[], Any]) -> contextlib.AbstractContextManager[Any]:
-        """Nothing is to be done: see `mpitrain.joining`, or there is one rank."""
+        """Nothing is to be done: see `mpitrain.optim.joining`, or there is one rank."""
         return contextlib.nullcontext()
 
     def state(self) -> dict[str, Any]:

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from mpitrain.replicas import broadcast_parameters
+from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.apart import Apart
-from mpitrain.synchronizers.flights import ROUND, Flights, check_one_at_a_time, fill
-from mpitrain.synchronizers.register import OTHER, Row
+from mpitrain.synchronizers.delayed_reduce import ROUND, Flights, check_one_at_a_time, fill
+from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.replica import Flats
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

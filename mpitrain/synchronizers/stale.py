@@ -7,10 +7,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from mpitrain.replicas import broadcast_optimizer_state, broadcast_parameters
+from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_parameters
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.apart import Apart
-from mpitrain.synchronizers.flights import (
+from mpitrain.synchronizers.delayed_reduce import (
     ROUND,
     Flight,
     Flights,
@@ -19,7 +18,8 @@ from mpitrain.synchronizers.flights import (
     load,
     step_with,
 )
-from mpitrain.synchronizers.register import OTHER, Row
+from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 

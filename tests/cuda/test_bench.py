@@ -2,7 +2,7 @@
 
 import pytest
 
-from mpitrain.bench import contenders, limits, measure, peers, step
+from mpitrain.cli.bench import contenders, limits, measure, peers, step
 from mpitrain.errors import UsageError
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mpitrain.doctor_ranks import gates, mapping, pointers
+from mpitrain.cli.doctor import gates, mapping, pointers
 
 pytestmark = pytest.mark.mpi(min_size=2)
 TRIALS = {"by_pointers": lambda comm, device: pointers.trial(comm.mpi, pointers.CudaMemory),

@@ -17,7 +17,7 @@ import zlib
 import pytest
 from _pytest.runner import runtestprotocol
 
-from mpitrain import launch, mpi_runtime
+from mpitrain.runtime import launch, mpi_lifecycle
 
 AGREE_SECONDS = 8.0
 END_SECONDS = 120.0  # one rank may have to read torch from the disk after the others
@@ -71,7 +71,7 @@ class Ranks:
     def abort(self, text):
         """Print `text` and end every rank."""
         print(text, file=sys.stderr, flush=True)
-        mpi_runtime.drain_output()
+        mpi_lifecycle.drain_output()
         self.comm.Abort(1)
         os._exit(1)
 
@@ -139,8 +139,8 @@ def pytest_unconfigure(config):
     ranks = getattr(config, "ranks", None)
     if ranks:
         from mpitrain import is_initialized, shutdown
-        from mpitrain.bench import peers
-        from mpitrain.world import current
+        from mpitrain.cli.bench import peers
+        from mpitrain.comm.world import current
 
         sys.stdout.flush()
         if ranks.gather("end", END_SECONDS) is None:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 BATCH = 2
 

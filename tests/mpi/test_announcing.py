@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import mpitrain as mt
-from mpitrain.executors.watch.questions import Questions
+from mpitrain.executors.watchdog.remote_status import Questions
 
 pytestmark = pytest.mark.mpi
 

@@ -8,7 +8,7 @@ import torch
 
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.errors import UsageError
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 NORMS = {1: torch.nn.BatchNorm1d, 2: torch.nn.BatchNorm2d, 3: torch.nn.BatchNorm3d}

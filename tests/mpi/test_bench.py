@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from mpitrain.bench import contenders, limits, measure, pair, peers
+from mpitrain.cli.bench import contenders, limits, measure, pair, peers
 from mpitrain.collectives import TABLE
-from mpitrain.communicator import Communicator
+from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.mpi(min_size=2)

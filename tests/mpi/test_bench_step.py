@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.bench import forecast, models, overhead, step, ways  # noqa: E402
+from mpitrain.cli.bench import forecast, models, overhead, step, ways  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 PROFILE = """# a few layers

@@ -9,9 +9,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import mpitrain as mt  # noqa: E402
-from mpitrain.bench import peers  # noqa: E402
-from mpitrain.communicator import Communicator  # noqa: E402
-from mpitrain.optimizer import DistributedOptimizer  # noqa: E402
+from mpitrain.cli.bench import peers  # noqa: E402
+from mpitrain.comm.communicator import Communicator  # noqa: E402
+from mpitrain.optim.optimizer import DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

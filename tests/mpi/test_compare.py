@@ -6,9 +6,9 @@ pytest.importorskip("torch")
 
 import torch  # noqa: E402
 
-from mpitrain.compare import names  # noqa: E402
-from mpitrain.compare.text_task import Text  # noqa: E402
-from mpitrain.compare.trained import lesson, trained  # noqa: E402
+from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.compare.text_task import Text  # noqa: E402
+from mpitrain.cli.compare.train import lesson, trained  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 STEPS, SEED, RATE = 8, 3, 4e-3
@@ -17,7 +17,7 @@ STEPS, SEED, RATE = 8, 3, 4e-3
 @pytest.mark.few(2)
 @pytest.mark.parametrize("method", ["dense", "int8", "local_sgd(every=3, start=2)+top_k"])
 def test_the_same_seeds_give_the_same_curve_on_real_ranks(comm, method):
-    task, options = Text(2, comm.size, width=16, context=16), names.options(method)
+    task, options = Text(2, comm.size, width=16, context=16), method_spec.options(method)
     losses, sent, dense = lesson(comm, task.model(SEED), task, options, STEPS, SEED, RATE)
     mean = comm.all_reduce(torch.tensor(losses, dtype=torch.float64)) / comm.size
     run = trained(task, options, comm.size, STEPS, SEED, RATE)

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch._dynamo.backends.debugging import aot_eager
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 WAYS = ("before", "after", "in place", "blocks", "the step")

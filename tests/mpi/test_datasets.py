@@ -9,7 +9,7 @@ from torch.utils.data import ConcatDataset, DataLoader, TensorDataset, random_sp
 from torch.utils.data.distributed import DistributedSampler
 
 import mpitrain as mt
-from mpitrain import datasets
+from mpitrain.data import checks
 
 pytestmark = [pytest.mark.mpi(min_size=2)]
 LENGTH = 60
@@ -105,10 +105,10 @@ def test_a_shard_for_each_rank_is_no_mistake(comm):
 
 
 def test_no_tensor_of_a_dataset_makes_the_check_raise():
-    plain = datasets.digest(TensorDataset(torch.ones(4)))
-    assert datasets.digest(TensorDataset(torch.ones(4, requires_grad=True))) == plain != ""
-    assert datasets.digest(TensorDataset(torch.ones(4).to(torch.float8_e5m2))) == ""
+    plain = checks.digest(TensorDataset(torch.ones(4)))
+    assert checks.digest(TensorDataset(torch.ones(4, requires_grad=True))) == plain != ""
+    assert checks.digest(TensorDataset(torch.ones(4).to(torch.float8_e5m2))) == ""
 
 
 def test_of_data_that_is_made_when_it_is_read_nothing_is_said():
-    assert datasets.digest([object()]) == datasets.digest("text") == ""
+    assert checks.digest([object()]) == checks.digest("text") == ""

@@ -21,7 +21,7 @@ from dear_net import (
     wrap,
 )
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -13,7 +13,7 @@ from mpitrain.collectives import TABLE
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.errors import Timeout, UsageError
 from mpitrain.gradients.arena import place_of
-from mpitrain.private import users_of
+from mpitrain.utils.torch_compat import users_of
 
 pytest.register_assert_rewrite("device_verbs")
 from device_verbs import *  # noqa: E402, F403
@@ -38,7 +38,7 @@ def test_only_what_is_needed_crosses(comm, device):
 
 
 def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
-    monkeypatch.setattr("mpitrain.executors.engine.blocks.pays", lambda *_: True)
+    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.pays", lambda *_: True)
     x = (torch.arange(comm.size) + 10.0 * comm.rank).repeat_interleave(1001)
     out = device.read(comm.all_to_all(device.on(x)))
     assert torch.equal(out, (10.0 * torch.arange(comm.size) + comm.rank).repeat_interleave(1001))

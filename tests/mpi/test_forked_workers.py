@@ -10,8 +10,8 @@ from methods import batch, loss_of, network, sgd, values
 from torch.utils.data import DataLoader, IterableDataset
 
 import mpitrain as mt
-from mpitrain.ending import SIGNALS, Ending
 from mpitrain.errors import UsageError
+from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
 pytestmark = [pytest.mark.mpi(min_size=2)]
 REFUSAL = "a forked process, such as a DataLoader worker, cannot communicate"

@@ -7,7 +7,7 @@ import torch
 
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.errors import UsageError
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 SCHEDULES = ("at_end", "wait_free", "priority", "dear")

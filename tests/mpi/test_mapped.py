@@ -9,7 +9,7 @@ from fake_device import FakeDevice, a_device, on_device
 from fake_mistakes import Held, Undetected, UndetectedNoProducer
 from fake_streams import ended
 
-from mpitrain.doctor_ranks import mapping
+from mpitrain.cli.doctor import mapping
 from mpitrain.executors.devices.windows import Windows, windows_of
 
 pytest.register_assert_rewrite("device_verbs", "device_training")

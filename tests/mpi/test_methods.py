@@ -7,8 +7,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import mpitrain as mt  # noqa: E402
-from mpitrain import together  # noqa: E402
-from mpitrain.optimizer import DistributedOptimizer  # noqa: E402
+from mpitrain.comm import threaded  # noqa: E402
+from mpitrain.optim.optimizer import DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 METHODS = {"bf16": {"compressor": "bf16"}, "int8": {"compressor": "int8"},
@@ -79,7 +79,7 @@ def test_real_ranks_train_as_those_of_one_process(comm, name, schedule):
             net, opt = trained(other, 9, **options)
             opt.synchronize()
             return values(net)
-        torch.testing.assert_close(mine, together.run(comm.size, program)[0], rtol=0, atol=1e-12)
+        torch.testing.assert_close(mine, threaded.run(comm.size, program)[0], rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("name", ["int8", "top_k"])
@@ -146,7 +146,7 @@ def test_ranks_without_a_batch_take_part_in_rounds(comm):
     mine = program(comm)
     assert all(torch.equal(other, mine) for other in comm.all_gather(mine))
     if comm.rank == 0:
-        torch.testing.assert_close(mine, together.run(comm.size, program)[0], rtol=0, atol=1e-12)
+        torch.testing.assert_close(mine, threaded.run(comm.size, program)[0], rtol=0, atol=1e-12)
 
 
 @pytest.mark.few(2)

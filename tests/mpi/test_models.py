@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.optimizer import DistributedOptimizer  # noqa: E402
+from mpitrain.optim.optimizer import DistributedOptimizer  # noqa: E402
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "jobs"))
 from model import GPT  # noqa: E402

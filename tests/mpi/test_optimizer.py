@@ -20,7 +20,7 @@ from training import (
     usual,
 )
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 

@@ -15,7 +15,7 @@ from training import (
     sgd,
 )
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 

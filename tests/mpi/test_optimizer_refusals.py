@@ -7,7 +7,7 @@ import torch
 from training import MLP, SCHEDULES, assert_close, batch, part, sgd, usual
 
 from mpitrain.errors import Disagreement, NotInThisVersion, UsageError
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from training import BATCH, MLP, adamw, batch, part, sgd, train, usual
 
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.replicas import broadcast_optimizer_state, broadcast_parameters
+from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_parameters
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
 

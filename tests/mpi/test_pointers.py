@@ -2,7 +2,7 @@
 
 import pytest
 
-from mpitrain.doctor_ranks import pointers
+from mpitrain.cli.doctor import pointers
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

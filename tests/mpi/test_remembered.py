@@ -7,9 +7,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpitrain import Checkpoints  # noqa: E402
-from mpitrain.gradients import prices, trials  # noqa: E402
+from mpitrain.gradients.bucket_assignment import prices, trials  # noqa: E402
 from mpitrain.gradients.exchange import Gradients  # noqa: E402
-from mpitrain.optimizer import DistributedOptimizer  # noqa: E402
+from mpitrain.optim.optimizer import DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 SCHEDULES = ("auto", "at_end", "wait_free", "priority", "dear")

@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
-from mpitrain import config, world
+from mpitrain import config
 from mpitrain.collectives.recursive import fixed_tree
-from mpitrain.communicator import Communicator
+from mpitrain.comm import world
+from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.mpi

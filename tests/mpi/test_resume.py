@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
-from mpitrain import companions
+from mpitrain.synchronizers import scheduler_sync
 
 pytestmark = [pytest.mark.mpi(min_size=2)]
 
@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.mpi(min_size=2)]
 @pytest.fixture
 def explicit_only(monkeypatch):
     for name in ("_search_heap", "_calling_scaler"):
-        monkeypatch.setattr(companions, name, lambda *_: pytest.fail("the program is inspected"))
+        monkeypatch.setattr(scheduler_sync, name,
+                            lambda *_: pytest.fail("the program is inspected"))
 
 
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])

@@ -8,7 +8,7 @@ import time
 import numpy as np
 import pytest
 
-from mpitrain.executors.watch.arrivals import slowest
+from mpitrain.executors.watchdog.arrivals import slowest
 
 pytestmark = pytest.mark.mpi(min_size=2)
 LATE = 0.030, 0.1, 0.3  # seconds: a busy machine may keep a rank as long as the first

@@ -10,7 +10,7 @@ import torch
 from mpitrain.collectives import TABLE, hierarchical
 from mpitrain.collectives.machine import Link, Machine
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.communicator import Communicator
+from mpitrain.comm.communicator import Communicator
 from mpitrain.executors.engine.lane import Operation, Work, describe
 from mpitrain.executors.runners import stages
 from mpitrain.executors.runners.dtypes import dtype_of

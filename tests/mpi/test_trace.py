@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from mpitrain import trace
-from mpitrain.executors.watch import clocks
-from mpitrain.reports import clocks as lines
-from mpitrain.reports import read
+from mpitrain.cli.reports import clocks as lines
+from mpitrain.cli.reports import read
+from mpitrain.executors.watchdog import clocks
 
 AHEAD, DRIFT = 5.0, 1e-2
 

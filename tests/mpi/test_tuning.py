@@ -5,14 +5,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpitrain import config, table
+from mpitrain import config
+from mpitrain.cli.tuning import machine, search
+from mpitrain.cli.tuning.main import document
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.collectives.measured import measured
-from mpitrain.communicator import Communicator
+from mpitrain.comm import table
+from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
-from mpitrain.tuning import machine, search
-from mpitrain.tuning.main import document
 
 pytestmark = pytest.mark.mpi(min_size=2)
 ABOUT = {"when": "2026-01-31", "where": "here", "how": "a test"}

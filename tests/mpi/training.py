@@ -2,7 +2,7 @@
 
 import torch
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 STEPS, BATCH = 20, 3
 SCHEDULES = ("at_end", "wait_free", "priority", "dear")

@@ -2,8 +2,8 @@
 
 import torch
 
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 MODES = {"priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},
          "dear whole": {"schedule": "dear", "shard_state": False}}

@@ -2,7 +2,7 @@
 
 import torch
 
-from mpitrain.optimizer import DistributedOptimizer
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 SCHEDULES = ("at_end", "wait_free")
 

@@ -6,7 +6,7 @@ from functools import cache
 import torch
 
 import mpitrain as mt
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 
 def network(seed=0):

@@ -7,20 +7,21 @@ pytest.importorskip("torch")
 import torch  # noqa: E402
 
 import mpitrain as mt  # noqa: E402
-from mpitrain import table, trace  # noqa: E402
-from mpitrain.advise import known, network, overlap, steps, traced  # noqa: E402
-from mpitrain.advise.choice import PLAIN, arguments, best, rows  # noqa: E402
-from mpitrain.advise.cores import Message  # noqa: E402
-from mpitrain.advise.exchange import Exchange  # noqa: E402
-from mpitrain.advise.main import METHODS  # noqa: E402
-from mpitrain.advise.speeds import Speeds  # noqa: E402
+from mpitrain import trace  # noqa: E402
 from mpitrain.cli import main  # noqa: E402
+from mpitrain.cli.advise import trace_profile  # noqa: E402
+from mpitrain.cli.advise.main import METHODS  # noqa: E402
+from mpitrain.cli.advise.ranking import PLAIN, arguments, best, rows  # noqa: E402
+from mpitrain.cli.advise.speeds import Speeds  # noqa: E402
+from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.perfmodel import clock, constants, network, overlap, profiles, step_model  # noqa: E402
+from mpitrain.cli.perfmodel.event_clock import Message  # noqa: E402
+from mpitrain.cli.perfmodel.message_cost import Exchange  # noqa: E402
+from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
-from mpitrain.compare import names  # noqa: E402
-from mpitrain.describe import clock, profiles  # noqa: E402
-from mpitrain.describe.profiles import Layer, Profile  # noqa: E402
+from mpitrain.comm import table  # noqa: E402
+from mpitrain.comm.threaded import run  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
-from mpitrain.together import run  # noqa: E402
 
 COUNT = 1 << 20   # numbers of the model below
 BETA = 1e-8       # seconds a byte: 0.8 Gbit/s; messages cost nothing to start
@@ -39,7 +40,7 @@ def far(size=4):
 
 
 def step(method, size=4, profile=ONE):
-    return steps.step(profile, names.options(method), far(size), SPEED)
+    return step_model.step(profile, method_spec.options(method), far(size), SPEED)
 
 
 COMPUTING = FORWARD + BACKWARD
@@ -107,7 +108,7 @@ def test_the_bytes_are_those_that_training_counts(method):
         torch.manual_seed(0)
         net = torch.nn.Linear(64, 256, bias=False)
         opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.01), net, comm,
-                                      schedule="wait_free", **names.options(method))
+                                      schedule="wait_free", **method_spec.options(method))
         for number in range(4):
             opt.zero_grad()
             net(torch.full((2, 64), 0.1 + comm.rank + number)).square().mean().backward()
@@ -120,12 +121,12 @@ def test_the_bytes_are_those_that_training_counts(method):
 
 
 def test_messages_longer_than_the_gradients_travel_as_they_are():
-    assert step("top_k", 99) != steps.plain(ONE, "wait_free", far(99))
-    assert step("top_k", 101) == steps.plain(ONE, "wait_free", far(101))
+    assert step("top_k", 99) != step_model.plain(ONE, "wait_free", far(99))
+    assert step("top_k", 101) == step_model.plain(ONE, "wait_free", far(101))
 
 
 def usual(words, profile="bert_base", size=16, each=1):
-    methods = {method: names.options(method) for method in names.split(METHODS)}
+    methods = {method: method_spec.options(method) for method in method_spec.split(METHODS)}
     return rows(profiles.read(profile), methods, network.ranks(network.given(words), size, each))
 
 
@@ -161,7 +162,7 @@ def test_one_node_needs_nothing_and_a_slow_network_a_method():
 
 def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
     words = ("ssp", "asp", "backup(grace=0)", "backup(late='drop')")
-    methods = {method: names.options(method) for method in words}
+    methods = {method: method_spec.options(method) for method in words}
     ranks = network.ranks(network.given("100 Gbit/s, 1 us"), 4, 1)
     alike, found = ([row.seconds for row in rows(profiles.read("six"), methods, ranks, FAST, slow)]
                     for slow in (1.0, 3.0))
@@ -171,16 +172,16 @@ def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
 
 
 def test_every_method_is_known():
-    assert {*known.COMPRESSORS, "threshold"} == set(mt.compressors.TABLE)
-    assert {*known.SYNCHRONIZERS, "bsp", "server"} == set(mt.synchronizers.TABLE)
+    assert {*constants.COMPRESSORS, "threshold"} == set(mt.compressors.TABLE)
+    assert {*constants.SYNCHRONIZERS, "bsp", "server"} == set(mt.synchronizers.TABLE)
 
 
 def test_what_is_to_be_pasted_stands_for_the_method():
-    every = [*known.COMPRESSORS, *known.SYNCHRONIZERS, "top_k(share=0.05)",
+    every = [*constants.COMPRESSORS, *constants.SYNCHRONIZERS, "top_k(share=0.05)",
              "diloco(every=10)+power_sgd(4)"]
     for method in every:
         given = eval(f"dict({arguments(method)})", {"mt": mt})
-        wanted = names.options(method)
+        wanted = method_spec.options(method)
         for option, value in given.items():
             made = {"compressor": mt.compressors, "synchronizer": mt.synchronizers}[option].made
             assert made(value) == wanted.pop(option)
@@ -241,7 +242,7 @@ def traced_run(folder, buckets, lane="world buckets", collective="all_reduce"):
                                      [(0.4, 1 << 20), (0.4001, 1 << 21)]])
 def test_a_trace_becomes_a_profile(tmp_path, buckets):
     traced_run(tmp_path, buckets)
-    found = traced.profile(str(tmp_path))
+    found = trace_profile.profile(str(tmp_path))
     assert found.nbytes == 4 * (3 << 20)
     assert (found.forward, found.backward) == pytest.approx((0.3 + 0.2, 0.4), abs=1e-5)
     ready, nbytes, _ = found.gradients()
@@ -253,24 +254,24 @@ def test_a_trace_becomes_a_profile(tmp_path, buckets):
 def test_a_trace_without_plain_gradients_is_refused(tmp_path, buckets, lane):
     traced_run(tmp_path, buckets, lane)
     with pytest.raises(UsageError, match="simulate measure"):
-        traced.profile(str(tmp_path))
+        trace_profile.profile(str(tmp_path))
 
 
 def test_the_folder_of_a_run_will_do_and_halves_count_once(tmp_path):
     traced_run(tmp_path / "trace", [(0.4, 1 << 20)], collective="reduce_scatter")
-    assert traced.profile(str(tmp_path)).nbytes == 4 << 20
+    assert trace_profile.profile(str(tmp_path)).nbytes == 4 << 20
 
 
 def test_rounds_between_nodes_pay_for_both_networks():
     home, away = Link(0.0, 1e-10), Link(0.0, BETA)
     spread = network.ranks(Machine(home, away, 0.0), 8, 2)
-    method = names.options("local_sgd(every=4, between='nodes')")
-    flat = steps.step(ONE, names.options("local_sgd(every=4)"), spread, SPEED)
-    found = steps.step(ONE, method, spread, SPEED)
+    method = method_spec.options("local_sgd(every=4, between='nodes')")
+    flat = step_model.step(ONE, method_spec.options("local_sgd(every=4)"), spread, SPEED)
+    found = step_model.step(ONE, method, spread, SPEED)
     assert found.seconds - flat.seconds == pytest.approx(DENSE * 1e-10, rel=1e-2)
     assert found.sent - flat.sent == pytest.approx(DENSE)
     alone = network.ranks(Machine(home, away, 0.0), 2, 2)
-    assert steps.step(ONE, method, alone, SPEED) == steps.plain(ONE, "wait_free", alone)
+    assert step_model.step(ONE, method, alone, SPEED) == step_model.plain(ONE, "wait_free", alone)
 
 
 def test_a_table_of_tune_is_a_network(tmp_path, capsys):

@@ -13,12 +13,12 @@ from gates import Plan, Prepared, interrupt, lock_is_free, make_engine, submit
 from patience import PATIENCE
 
 from mpitrain import trace
+from mpitrain.comm.lanes import Bound
 from mpitrain.errors import Broken, PeerFailed, Timeout
-from mpitrain.executors.engine.books import Books
 from mpitrain.executors.engine.call import Call
+from mpitrain.executors.engine.call_log import Books
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import mix
-from mpitrain.lanes import Bound
 
 pytestmark = pytest.mark.usefixtures("either")
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from mpitrain.executors.watch.arrivals import Slowest, describe, slowest
+from mpitrain.executors.watchdog.arrivals import Slowest, describe, slowest
 
 
 def waits(ranks, steps, seed, late=None, delay=0.0, jitter=0.004):

@@ -10,16 +10,16 @@ from methods import batch, loss_of, network, saved, sgd, trained, values
 from patience import until
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import asp, servers
-from mpitrain.together import run
+from mpitrain.synchronizers import asp, parameter_server
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
 
 
 def test_the_share_of_an_update_and_the_correction_are_as_published():
-    for module, count in ((asp, 4), (servers, 2)):
+    for module, count in ((asp, 4), (parameter_server, 2)):
         assert doctest.testmod(module) == (0, count)
 
 

@@ -9,11 +9,12 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from mpitrain import config, launch
-from mpitrain.backend import messages, works
+from mpitrain import config
+from mpitrain.backend import p2p, work
 from mpitrain.backend.reductions import reduction
 from mpitrain.errors import Timeout, UsageError
 from mpitrain.horovod import calls
+from mpitrain.runtime import launch
 
 
 @pytest.mark.parametrize("variables, ours", [
@@ -55,15 +56,15 @@ def test_an_operator_is_brought_into_a_form_that_the_engine_has():
 
 
 def test_errors_are_those_of_mpitrain_and_of_torch():
-    error = works.as_torch(Timeout("rank 1 did not come"))
+    error = work.as_torch(Timeout("rank 1 did not come"))
     assert isinstance(error, Timeout) and isinstance(error, torch.distributed.DistBackendError)
-    assert "rank 1 did not come" in str(error) and works.as_torch(error) is error
+    assert "rank 1 did not come" in str(error) and work.as_torch(error) is error
     copy = pickle.loads(pickle.dumps(error))
     assert type(copy) is type(error) and str(copy) == str(error)
 
 
 def test_a_callback_may_wait_for_another_future():
-    first = works.Future()
+    first = work.Future()
     second = first.then(lambda future: future.value() + 1)
     third = second.then(lambda future: first.then(lambda again: again.value() * 10).wait()
                         + future.value())
@@ -72,7 +73,7 @@ def test_a_callback_may_wait_for_another_future():
 
 
 def test_a_callback_that_fails_ends_its_future():
-    first = works.Future()
+    first = work.Future()
     failed = first.then(lambda future: 1 // 0)
     first.set_result(None)
     with pytest.raises(ZeroDivisionError):
@@ -80,12 +81,12 @@ def test_a_callback_that_fails_ends_its_future():
 
 
 def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
-    monkeypatch.setattr(messages, "PIECE", 4)
+    monkeypatch.setattr(p2p, "PIECE", 4)
     begun = []
     engine = SimpleNamespace(lanes=[], submit=lambda lane, operation: begun.append(operation.work),
                              poll=lambda: None)
     mpi = SimpleNamespace(Get_attr=lambda _: 100)
-    post = messages.Messages(SimpleNamespace(_engine=engine, _duplicate=lambda name: mpi, size=2,
+    post = p2p.Messages(SimpleNamespace(_engine=engine, _duplicate=lambda name: mpi, size=2,
                                              _name="world", _ranks=None, mpi=mpi), "messages")
     message = post.recv(torch.zeros(10, dtype=torch.uint8), 1, 0)
     begun[-1].ended = True  # short, it overtakes the others between nodes

@@ -9,9 +9,9 @@ from methods import batch, loss_of, network, saved, sgd, trained, values
 from patience import until
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import backup
-from mpitrain.together import run
 
 EXACT = 1e-12
 PATIENT = 1e9  # times the time of a step: nobody is late

@@ -3,7 +3,8 @@
 import pytest
 
 from mpitrain.cli import main
-from mpitrain.describe import bars, clock, links, profiles
+from mpitrain.cli.describe import bars
+from mpitrain.cli.perfmodel import clock, links, profiles
 from mpitrain.gradients.schedule import TABLE
 
 SIX = profiles.read("six")

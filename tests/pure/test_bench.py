@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpitrain.bench import limits, options, pattern, report, statistics
-from mpitrain.bench.main import main
+from mpitrain.cli.bench import limits, options, pattern, report
+from mpitrain.cli.bench.main import main
+from mpitrain.cli.common import statistics
 from mpitrain.errors import UsageError
 
 

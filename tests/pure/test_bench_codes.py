@@ -4,15 +4,15 @@ import pytest
 
 pytest.importorskip("torch")
 
-from mpitrain.bench import codes  # noqa: E402
-from mpitrain.bench.main import main  # noqa: E402
+from mpitrain.cli.bench import compressors  # noqa: E402
+from mpitrain.cli.bench.main import main  # noqa: E402
 from mpitrain.compressors import TABLE  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
 
 
 def test_every_compressor_has_a_row(capsys, monkeypatch):
-    monkeypatch.setattr(codes, "ROUNDS", 1)
-    monkeypatch.setattr(codes.torch, "set_num_threads", lambda number: None)
+    monkeypatch.setattr(compressors, "ROUNDS", 1)
+    monkeypatch.setattr(compressors.torch, "set_num_threads", lambda number: None)
     assert main(["codes", "--sizes", "64K"]) == 0
     rows = {line.split()[0]: line.split()[2:] for line in capsys.readouterr().out.splitlines()[1:]}
     assert set(rows) == {"copy", *TABLE}

@@ -5,8 +5,8 @@ import torch
 from methods import batch, loss_of, network, sgd, values
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.together import run
 
 network(0)  # drawn before there are threads
 NODES = (0, 0, 1, 1, 1)

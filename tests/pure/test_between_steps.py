@@ -8,9 +8,9 @@ import pytest
 import torch
 from deferred import BATCH, MODES, SIZE, batch
 
+from mpitrain.comm.threaded import run
 from mpitrain.errors import Disagreement
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 ALL = {"at_end": {"schedule": "at_end"}, "wait_free": {"schedule": "wait_free"}, **MODES}
 STEPS = 6

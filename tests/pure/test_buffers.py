@@ -6,8 +6,8 @@ The oracle for gradients is the mean of what each rank's own copy of the model c
 import pytest
 import torch
 
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
 

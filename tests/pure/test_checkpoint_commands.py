@@ -11,10 +11,11 @@ import torch
 from checkpoint_damage import parts, quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, inspect
+from mpitrain.checkpoint import Checkpoints
 from mpitrain.checkpoint.opening import open_index
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.verify import verify_file
+from mpitrain.cli import inspect
 from mpitrain.errors import UsageError
 
 

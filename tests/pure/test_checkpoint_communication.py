@@ -7,7 +7,8 @@ import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, inspect
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.cli import inspect
 from mpitrain.errors import Disagreement, Mismatch
 
 PLAN = {"schedule": "wait_free", "algorithm": "auto", "buckets": [

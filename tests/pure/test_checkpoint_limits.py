@@ -10,7 +10,8 @@ from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import Run, loaded, saved, steps_in
 from patience import PATIENCE
 
-from mpitrain.checkpoint import convert, files, inspect, load, verify
+from mpitrain.checkpoint import convert, files, load, verify
+from mpitrain.cli import inspect
 from mpitrain.errors import SaveFailed, Unreadable
 
 

@@ -17,7 +17,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.checkpoint import convert
 from mpitrain.checkpoint.compare import differences
 from mpitrain.checkpoint.verify import verify_file
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 RELEASED = Path(__file__).parent / "released" / "methods"
 NAME = "step-00000006.h5"

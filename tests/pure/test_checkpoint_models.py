@@ -5,8 +5,8 @@ import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
-from mpitrain import outcome
 from mpitrain.checkpoint import Checkpoints, names
+from mpitrain.runtime.preemption import outcome
 
 
 class Strided(torch.nn.Module):

@@ -9,11 +9,12 @@ from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import ThreadComm, together
 from checkpoint_runs import Run, loaded, saved, small_blocks, steps_in  # noqa: F401
 
-from mpitrain import filesystem
-from mpitrain.checkpoint import Checkpoints, files, inspect, job, prune
+from mpitrain.checkpoint import Checkpoints, files, job, prune
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.verify import verify_file
+from mpitrain.cli import inspect
 from mpitrain.errors import SaveFailed, UsageError
+from mpitrain.utils import filesystem
 
 
 def lose_writes(monkeypatch):

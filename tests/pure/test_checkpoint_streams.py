@@ -9,7 +9,8 @@ import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, inspect, rng
+from mpitrain.checkpoint import Checkpoints, rng
+from mpitrain.cli import inspect
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch, UsageError
 

@@ -8,8 +8,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from mpitrain.advise import known  # noqa: E402
 from mpitrain.cli import main  # noqa: E402
+from mpitrain.cli.perfmodel import constants  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 CASES = re.findall(r"^    mpitrain (advise [^\n]*)\n\n```\n(.*?)```",
@@ -31,7 +31,7 @@ def test_the_cases_of_the_page_are_what_the_command_prints(words, shown, capsys)
 
 def test_the_speeds_are_those_of_the_page_of_figures():
     rows = cells("performance.md")
-    for name, row in known.COMPRESSORS.items():
+    for name, row in constants.COMPRESSORS.items():
         assert row.speed == float(rows[f"`{name}`"][-1])
         assert row.sums in (float("inf"), float(rows["`top_k`"][1]))
 
@@ -43,6 +43,6 @@ def test_what_must_be_saved_is_as_the_page_says():
         numbers = [float(number) for number in least.split(",")]
         words = re.findall("`(.*?)`", names)
         told |= dict(zip(words, numbers * (len(words) if len(numbers) == 1 else 1), strict=True))
-    every = known.SCHEDULES | known.COMPRESSORS | known.SYNCHRONIZERS
+    every = constants.SCHEDULES | constants.COMPRESSORS | constants.SYNCHRONIZERS
     assert len(told) > 10
     assert told == {name: every[name].least for name in told}

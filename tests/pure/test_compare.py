@@ -11,14 +11,15 @@ import numpy as np  # noqa: E402
 import torch  # noqa: E402
 from patience import until  # noqa: E402
 
-from mpitrain import together  # noqa: E402
-from mpitrain.advise import known  # noqa: E402
 from mpitrain.cli import main  # noqa: E402
-from mpitrain.compare import clocked, crew, names, picture  # noqa: E402
-from mpitrain.compare import main as command  # noqa: E402
-from mpitrain.compare.digits_task import Digits  # noqa: E402
-from mpitrain.compare.trained import lesson, trained  # noqa: E402
-from mpitrain.describe.profiles import Layer, Profile  # noqa: E402
+from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.compare import main as command  # noqa: E402
+from mpitrain.cli.compare import plots, pool, step_time  # noqa: E402
+from mpitrain.cli.compare.digits_task import Digits  # noqa: E402
+from mpitrain.cli.compare.train import lesson, trained  # noqa: E402
+from mpitrain.cli.perfmodel import constants  # noqa: E402
+from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
+from mpitrain.comm import threaded  # noqa: E402
 from mpitrain.synchronizers.asp import ASP  # noqa: E402
 
 
@@ -65,17 +66,18 @@ def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatc
 
 def test_the_time_of_a_step_is_that_of_its_closed_form():
     one = Profile("one", "", (Layer("one", 1 << 22, 0.01, 0.02),))
-    methods = {name: names.options(name) for name in ("dense", "local_sgd(every=8)", "threshold")}
-    found = clocked.seconds(["800 Mbit/s, 1 ns"], one, methods, 4, 1)["800 Mbit/s, 1 ns"]
+    methods = {name: method_spec.options(name)
+               for name in ("dense", "local_sgd(every=8)", "threshold")}
+    found = step_time.seconds(["800 Mbit/s, 1 ns"], one, methods, 4, 1)["800 Mbit/s, 1 ns"]
     wire = 1.5 * (1 << 22) * 1e-8
-    meeting = (1 << 22) / known.SYNCHRONIZERS["local_sgd"].speed / 1e9
+    meeting = (1 << 22) / constants.SYNCHRONIZERS["local_sgd"].speed / 1e9
     assert found == pytest.approx([0.03 + wire, 0.03 + (wire + meeting) / 8, float("nan")],
                                   rel=1e-2, nan_ok=True)
 
 
 def test_the_model_that_is_trained_is_timed():
     task = Digits(8, 1)
-    found = clocked.profile("", task)
+    found = step_time.profile("", task)
     assert found.nbytes == sum(4 * p.numel() for p in task.model(0).parameters())
     assert found.forward > 0 < found.backward
 
@@ -97,10 +99,10 @@ def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
 @pytest.mark.parametrize("method", ["dense", "int8", "dgc", "one_bit", "local_sgd(every=4)",
                                     "gossip"])
 def test_what_is_done_for_speed_changes_no_bit(method):
-    task, options = Digits(8, 3), names.options(method)
+    task, options = Digits(8, 3), method_spec.options(method)
     run = trained(task, options, 3, 12, 5, task.rate)
     models = [task.model(5) for _ in range(3)]
-    plain = together.run(3, lambda comm: lesson(comm, models[comm.rank], task, options, 12, 5,
+    plain = threaded.run(3, lambda comm: lesson(comm, models[comm.rank], task, options, 12, 5,
                                                 task.rate))
     assert run.losses == [sum(step) / 3 for step in zip(*(each[0] for each in plain), strict=True)]
     assert (run.quality, run.accuracy) == task.quality(models[0])
@@ -111,8 +113,8 @@ def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
     words = ["compare", "--methods", "dense,int8", "-n", "2", "--steps", "3", "--seeds", "1",
              "--width", "16", "--context", "16", "--runs"]
     assert main([*words, str(tmp_path / "one")]) == 0
-    monkeypatch.setattr(crew, "WORTH", 0)
-    monkeypatch.setattr(crew.launch, "cores", lambda: 2)
+    monkeypatch.setattr(pool, "WORTH", 0)
+    monkeypatch.setattr(pool.launch, "cores", lambda: 2)
     assert main([*words, str(tmp_path / "two")]) == 0
     one, two = (sorted((tmp_path / name).read_text().splitlines()) for name in ("one", "two"))
     assert one == two and len(one) == 2
@@ -136,16 +138,16 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
 
 def test_many_methods_are_drawn_as_a_table(tmp_path):
     pytest.importorskip("matplotlib")
-    methods = ",".join(f"local_sgd(every={2 + number})" for number in range(picture.FEW))
+    methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.FEW))
     assert main(["compare", "--task", "digits", "--methods", f"dense,{methods}", "-n", "1..2",
                  "--steps", "1", "--seeds", "1", "--plot", str(tmp_path / "a.svg")]) == 0
     assert "Blue: better than dense" in (tmp_path / "a.svg").read_text()
 
 
 def test_names_beside_lines_do_not_overlap():
-    found = picture.spread([0.0, 0.01, 0.5, 0.99, 1.0, 1.0])
+    found = plots.spread([0.0, 0.01, 0.5, 0.99, 1.0, 1.0])
     gaps = [after - before for before, after in zip(found, found[1:], strict=False)]
-    assert min(gaps) > picture.APART - 1e-9 and found[-1] <= 1.0
+    assert min(gaps) > plots.APART - 1e-9 and found[-1] <= 1.0
 
 
 @pytest.mark.parametrize("words, said", [

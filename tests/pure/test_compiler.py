@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import torch, mpitrain
-from mpitrain.compiler import leave_asleep, when_awake
+from mpitrain.utils.compiler import leave_asleep, when_awake
 mpitrain.init()
 leave_asleep()
 from torch._dynamo import graph_break

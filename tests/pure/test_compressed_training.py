@@ -8,8 +8,8 @@ from methods import batch, loss_of, network, saved, sgd, trained, values
 from test_methods import CODES, EXACT, averaged, ended
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.together import run
 
 network(0)  # drawn before there are threads
 

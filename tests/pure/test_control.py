@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain import together
+from mpitrain.comm import threaded
 from mpitrain.errors import Disagreement
 from mpitrain.executors.engine.control import Control
 
@@ -74,9 +74,9 @@ def test_an_interrupted_question_is_awaited_again():
     (3, "rank 1 of 3: this rank has not made the same calls as the others")])
 def test_the_rank_that_has_made_other_calls_is_named_on_all(size, said):
     def program(comm):
-        control = Control(together.Words(comm, "control"), [SimpleNamespace(digest=comm.rank == 1)],
+        control = Control(threaded.Words(comm, "control"), [SimpleNamespace(digest=comm.rank == 1)],
                           place=(comm.rank, size))
         control.finish()
         with pytest.raises(Disagreement, match=f"^{said} since the last step"):
             control.finish()
-    together.run(size, program)
+    threaded.run(size, program)

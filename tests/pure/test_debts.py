@@ -9,7 +9,7 @@ import torch
 from methods import batch, loss_of, network, restore, saved, sgd, trained, values
 
 import mpitrain as mt
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 TOP = mt.TopK(0.05)
 RATE = 0.01

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from mpitrain import cli
+from mpitrain.cli.describe import prove
+from mpitrain.cli.describe.page import docstring, page
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.describe import prove
-from mpitrain.describe.page import docstring, page
 
 ROWS = [row for rows in TABLE.values() for row in rows.values()]
 

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from mpitrain import doctor
+from mpitrain.cli.doctor import main as doctor
+from mpitrain.cli.launcher import jobs
 from mpitrain.errors import UsageError
-from mpitrain.launcher import jobs
 
 SOUND = doctor.Facts(torch="2.13.0+cpu", mpi="MPICH 5.0.2", libraries=["/env/lib/libmpi.so.12"],
                      mpiexec="/env/bin/mpiexec", h5py="3.16.0")

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from patience import PATIENCE
 
-from mpitrain import rdma
-from mpitrain.doctor_ranks import checks, facts, links
-from mpitrain.preflight import link
+from mpitrain.cli.doctor import checks, facts, links
+from mpitrain.cli.preflight import link
+from mpitrain.utils import rdma
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSIONS = {"torch": "2.13.0", "numpy": "2.4.6"}
@@ -196,7 +196,7 @@ def test_the_digest_changes_with_the_sources(tmp_path, monkeypatch):
     here = facts.digest()
     (tmp_path / "a.py").write_text("x = 1\n")
     (tmp_path / "b").mkdir()
-    monkeypatch.setattr(facts, "__file__", str(tmp_path / "b" / "facts.py"))
+    monkeypatch.setattr(facts, "__file__", str(tmp_path / "cli" / "b" / "facts.py"))
     one = facts.digest()
     (tmp_path / "a.py").write_text("x = 2\n")
     assert len({here, one, facts.digest()}) == 3

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from mpitrain import drift
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.optim import drift
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
 

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpitrain import config, ending, outcome
+from mpitrain import config
+from mpitrain.runtime.preemption import ending, outcome
 
 
 class Clock:

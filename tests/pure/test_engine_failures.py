@@ -19,11 +19,11 @@ from gates import (
 )
 from patience import PATIENCE, until
 
+from mpitrain.comm.lanes import Bound
 from mpitrain.errors import Broken, PeerFailed, Timeout
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners import library
-from mpitrain.lanes import Bound
 
 
 def test_a_deadline_breaks_the_engine_and_says_what_was_awaited():

@@ -4,14 +4,19 @@ import pytest
 
 pytest.importorskip("torch")
 
-from mpitrain.advise import known, network, rehearsal, speeds, steps  # noqa: E402
-from mpitrain.advise.cores import Clock, Message, shared  # noqa: E402
-from mpitrain.bench.models import AHEAD  # noqa: E402
+from mpitrain.cli.advise import calibration, speeds  # noqa: E402
+from mpitrain.cli.bench.models import AHEAD  # noqa: E402
+from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.perfmodel import (  # noqa: E402
+    constants,
+    network,
+    profiles,  # noqa: E402
+    step_model,
+)
+from mpitrain.cli.perfmodel.event_clock import Clock, Message, shared  # noqa: E402
+from mpitrain.cli.perfmodel.profiles import Layer  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
-from mpitrain.compare import names  # noqa: E402
 from mpitrain.compressors import Int8  # noqa: E402
-from mpitrain.describe import profiles  # noqa: E402
-from mpitrain.describe.profiles import Layer  # noqa: E402
 
 BETA = 1e-8    # seconds a byte
 CORES = 2      # of the machine on which nodes are emulated
@@ -58,7 +63,7 @@ def test_looking_for_messages_hinders_packing_where_no_core_is_left(cores, times
     """Nothing but packing takes time: a second of a core."""
     free, layers = Link(0.0, 0.0), SMALL.stretched(0, 0)
     ranks = network.ranks(Machine(free, free, 0.0), 2, 1, network.Host(cores, polls=0.2))
-    found = steps.step(layers, names.options("int8"), ranks, layers.nbytes, ends=[3])
+    found = step_model.step(layers, method_spec.options("int8"), ranks, layers.nbytes, ends=[3])
     assert found.seconds == pytest.approx(times / min(1, cores))
 
 
@@ -68,11 +73,12 @@ def predicted(profile, size, each, rate, method="wait_free", update=None):
     update = update or UPDATE * layers.nbytes * max(1, size / CORES)
     layers = layers._replace(layers=(Layer("update", 0, update, 0.0), *layers.layers))
     ranks = network.ranks(network.given(f"{rate} Gbit/s, 100 us"), size, each,
-                          network.Host(CORES * each / size, DELAYED * known.CARRY,
-                                       DELAYED * known.POLLS, known.COPY))
+                          network.Host(CORES * each / size, DELAYED * constants.CARRY,
+                                       DELAYED * constants.POLLS, constants.COPY))
     if method == "wait_free":
-        return steps.plain(layers, method, ranks, AHEAD).seconds
-    return steps.step(layers, names.options(method), ranks, speeds.Speeds().rate(method, size),
+        return step_model.plain(layers, method, ranks, AHEAD).seconds
+    return step_model.step(layers, method_spec.options(method), ranks,
+                           speeds.Speeds().rate(method, size),
                       AHEAD).seconds
 
 
@@ -98,8 +104,8 @@ def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, me
 
 
 def test_speeds_of_this_machine_are_those_of_the_codes_it_runs():
-    fast = speeds.here([*known.COMPRESSORS, *known.SYNCHRONIZERS], SMALL, 3)
-    assert set(fast.packs) == {*known.COMPRESSORS, *speeds.MEETING}
+    fast = speeds.here([*constants.COMPRESSORS, *constants.SYNCHRONIZERS], SMALL, 3)
+    assert set(fast.packs) == {*constants.COMPRESSORS, *speeds.MEETING}
     assert all(0 < speed <= 1.001 * fast.copies for speed in fast.packs.values())
     for method in ("int8", "gossip"):
         assert fast.rate(method, 2) == pytest.approx(1e9 * fast.packs[method])
@@ -113,19 +119,19 @@ def test_a_rehearsal_counts_what_a_rank_packs_in_a_step_and_nothing_else(monkeyp
     counts, encode = [], Int8.encode
     monkeypatch.setattr(Int8, "encode", lambda code, values, *rest: (
         counts.append(values.numel()), encode(code, values, *rest)))
-    monkeypatch.setattr(rehearsal.time, "thread_time", lambda: sum(counts))
-    rank = rehearsal.Rehearsal(SMALL, size)
+    monkeypatch.setattr(calibration.time, "thread_time", lambda: sum(counts))
+    rank = calibration.Rehearsal(SMALL, size)
     assert rank.backward() == 0
     assert rank.backward(Int8()) == MATRICES + MATRICES // size
 
 
 def test_the_last_tensors_of_a_long_model_stand_for_all(monkeypatch):
-    monkeypatch.setattr(rehearsal, "MOST", 20_000)
-    assert rehearsal.Rehearsal(SMALL, 2).nbytes == 64 + 20_000
+    monkeypatch.setattr(calibration, "MOST", 20_000)
+    assert calibration.Rehearsal(SMALL, 2).nbytes == 64 + 20_000
 
 
 def test_a_compressor_that_was_not_measured_is_judged_by_bf16():
-    half = speeds.given(str(known.COMPRESSORS["bf16"].speed / 2), [], None, 4)
+    half = speeds.given(str(constants.COMPRESSORS["bf16"].speed / 2), [], None, 4)
     for method in ("bf16", "int8", "gossip", "local_sgd+int8"):
         assert half.rate(method, 8) == pytest.approx(speeds.Speeds().rate(method, 8) / 2)
 
@@ -133,7 +139,7 @@ def test_a_compressor_that_was_not_measured_is_judged_by_bf16():
 def test_where_cores_are_few_messages_slow_down_what_is_packed_beside_them():
     free = Link(0.0, BETA)
     layers = profiles.read("resnet50")
-    found = [steps.step(layers, names.options("int8"), network.ranks(
+    found = [step_model.step(layers, method_spec.options("int8"), network.ranks(
         Machine(free, free, 0.0), 2, 1, network.Host(cores, 0.5 * BETA)), 1e9, AHEAD).seconds
         for cores in (4, 1, 0.5)]
     assert found == sorted(found) and found[0] < found[1] < found[2]

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from mpitrain import filesystem
-from mpitrain.executors.watch import status
+from mpitrain.executors.watchdog import status
+from mpitrain.utils import filesystem
 
 
 def test_the_mount_type_is_that_of_a_links_target(tmp_path):

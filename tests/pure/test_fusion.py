@@ -6,7 +6,12 @@ import time
 
 import pytest
 
-from mpitrain.gradients.fusion import finish, plan_buckets, plan_dear, published_greedy
+from mpitrain.gradients.bucket_assignment.fusion import (
+    finish,
+    plan_buckets,
+    plan_dear,
+    published_greedy,
+)
 
 
 def cuts(count):

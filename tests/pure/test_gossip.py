@@ -9,9 +9,9 @@ from methods import batch, loss_of, network, sgd, trained, values
 from patience import until
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import graphs
-from mpitrain.together import run
+from mpitrain.synchronizers import topology
 
 network(0)  # drawn before there are threads
 ONE_WAY = [(0, 1), (1, 2), (2, 0), (0, 2)]
@@ -32,10 +32,10 @@ def test_pairs_that_are_drawn_lose_what_chance_gives_them():
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6, 12])
-@pytest.mark.parametrize("name", graphs.TABLE)
+@pytest.mark.parametrize("name", topology.TABLE)
 def test_every_rank_gets_as_much_as_it_gives(name, size):
     for turn in range(4):
-        matrix = graphs.matrix(mt.Gossip(name).edges(size, turn), size).numpy()
+        matrix = topology.matrix(mt.Gossip(name).edges(size, turn), size).numpy()
         np.testing.assert_allclose(matrix.sum(0), 1, atol=1e-12)
         np.testing.assert_allclose(matrix.sum(1), 1, atol=1e-12)
         assert (matrix >= -1e-12).all()
@@ -43,12 +43,13 @@ def test_every_rank_gets_as_much_as_it_gives(name, size):
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 9])
-@pytest.mark.parametrize("name", [*graphs.TABLE, "one way"])
+@pytest.mark.parametrize("name", [*topology.TABLE, "one way"])
 def test_turns_hold_each_edge_once_and_a_message_a_rank(name, size):
-    edges = (graphs.given([(a, b) for a in range(size) for b in range(size) if a < b or b == 0 < a])
-             if name == "one way" else graphs.TABLE[name](size, 1, 0))
+    edges = (topology.given([(a, b) for a in range(size) for b in range(size)
+                             if a < b or b == 0 < a])
+             if name == "one way" else topology.TABLE[name](size, 1, 0))
     seen = []
-    for to, source, weight in graphs.turns(edges, size):
+    for to, source, weight in topology.turns(edges, size):
         for rank in range(size):
             assert to[rank] == rank or source[to[rank]] == rank
             if source[rank] != rank:
@@ -88,7 +89,7 @@ def test_with_one_peer_four_ranks_agree_after_two_exchanges():
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
-@pytest.mark.parametrize("graph", [*graphs.TABLE, "one way"])
+@pytest.mark.parametrize("graph", [*topology.TABLE, "one way"])
 def test_the_mean_stays_and_is_what_all_end_with(graph, size):
     links = [(a, b) for a in range(size) for b in range(size) if a < b or b == 0 < a]
     first = [float(3 ** rank) for rank in range(size)]
@@ -113,7 +114,7 @@ def test_training_is_the_rule_of_d_psgd(graph, size):
             loss_of(net, batch(rank, step)).backward()
             optimizer.step()
         change = torch.stack([values(net) for net in nets]) - before
-        weights = (graphs.matrix(gossip.edges(size, step - 1), size) if step
+        weights = (topology.matrix(gossip.edges(size, step - 1), size) if step
                    else torch.eye(size, dtype=torch.float64))
         for net, row in zip(nets, weights @ before + change, strict=True):
             torch.nn.utils.vector_to_parameters(row, net.parameters())

@@ -7,7 +7,7 @@ import pytest
 import torch
 from hooked import SCHEDULES, Net, data, grads, local, mean_of, plain, same, wrap
 
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 
 def twice(net, rank, step):

@@ -3,7 +3,7 @@
 import pytest
 
 from mpitrain.gradients.arena import cut_at
-from mpitrain.gradients.remembered import spans
+from mpitrain.gradients.bucket_assignment.remembered import spans
 
 
 @pytest.mark.parametrize("kinds, groups, fit", [

@@ -9,9 +9,9 @@ from hooked import Net, data, grads, local, mean_of, plain, same, wrap
 from patience import until
 from torch.utils.checkpoint import checkpoint
 
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 
 def checkpointed_layers(net, rank, step):

@@ -10,7 +10,7 @@ from methods import network, trained
 
 import mpitrain as mt
 from mpitrain import compressors
-from mpitrain.compare import names
+from mpitrain.cli.common import method_spec
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-it-works.md"
 network(0)  # drawn before there are threads
@@ -33,7 +33,7 @@ def int16(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority"])
 def test_the_example_trains_and_sends_half(int16, schedule):
-    assert names.options("int16") == {"compressor": int16()}
+    assert method_spec.options("int16") == {"compressor": int16()}
     plain = trained(3, 8, schedule=schedule)
     found = trained(3, 8, schedule=schedule, compressor="int16")
     assert all(torch.equal(each[0], found[0][0]) for each in found)

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from mpitrain import LocalSGD
+from mpitrain.comm.threaded import run
 from mpitrain.errors import Disagreement, NotInThisVersion
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
 

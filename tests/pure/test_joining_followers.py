@@ -3,11 +3,11 @@
 import pytest
 import torch
 
-from mpitrain import together
 from mpitrain.batch_norm import SyncBatchNorm
+from mpitrain.comm import threaded
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 MODES = {"at_end": {"schedule": "at_end"}, "wait_free": {"schedule": "wait_free"},
          "priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},
@@ -169,7 +169,7 @@ def test_a_rank_without_any_batch_cannot_follow_sync_batch_norm_and_says_so():
 
 
 def test_ranks_whose_programs_differ_are_told(monkeypatch):
-    monkeypatch.setattr(together, "SECONDS", 3.0)  # the first rank waits for calls in vain
+    monkeypatch.setattr(threaded, "SECONDS", 3.0)  # the first rank waits for calls in vain
 
     def one_step(net, opt, step, loss):
         opt.zero_grad()

@@ -8,12 +8,12 @@ import signal
 
 import pytest
 
-from mpitrain import launch
-from mpitrain.launcher import cause, command, output, why
-from mpitrain.launcher.cause import Death
-from mpitrain.launcher.output import Output, Screen
-from mpitrain.launcher.records import Failure, Process
-from mpitrain.launcher.terminal import Passthrough
+from mpitrain.cli.launcher import command, output, why
+from mpitrain.cli.launcher.output import Output, Screen
+from mpitrain.cli.launcher.terminal import Passthrough
+from mpitrain.runtime import cause, launch
+from mpitrain.runtime.cause import Death
+from mpitrain.runtime.records import Failure, Process
 
 OPEN_MPI_KILL = """--------------------------------------------------------------------------
 prterun noticed that process rank 2 with PID 7487 on node n1 exited on

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
+from mpitrain.cli.launcher import hosts
 from mpitrain.errors import UsageError
-from mpitrain.launcher import hosts
 
 
 def test_hosts_are_filled_in_order():

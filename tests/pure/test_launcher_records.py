@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from mpitrain.launcher import job, logs, main, records
-from mpitrain.launcher.command import Command
+from mpitrain.cli.launcher import job, logs, main
+from mpitrain.cli.launcher.command import Command
+from mpitrain.runtime import records
 
 RANKS = 50
 _counting = []   # [(folder, {event: how often})], the innermost last; a hook cannot be removed

@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
+from mpitrain.cli.launcher import command, main
 from mpitrain.errors import UsageError
-from mpitrain.launcher import command, main
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "1", "SLURM_CPUS_PER_TASK": "3",
        "SLURMD_NODENAME": "n1"}

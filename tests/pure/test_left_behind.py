@@ -8,10 +8,10 @@ import pytest
 import torch
 from deferred import MODES, usual
 
+from mpitrain.comm.threaded import run
 from mpitrain.gradients import left_behind
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.phases import Phases
-from mpitrain.together import run
+from mpitrain.gradients.phases import Phases
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:.torch.jit.script. is")  # deprecated, and used
 

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain import world
 from mpitrain.collectives.machine import DEFAULT, Link, Machine
+from mpitrain.comm import world
 from mpitrain.executors.engine import links
 from mpitrain.executors.engine.links import SECONDS, decide, there_and_back
 from mpitrain.executors.runners.plan import PIECE

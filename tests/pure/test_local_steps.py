@@ -11,10 +11,10 @@ import torch
 from methods import batch, loss_of, network, sgd, trained, values
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.pace import Pace
-from mpitrain.synchronizers.register import Row
-from mpitrain.together import run
+from mpitrain.synchronizers.period import Pace
+from mpitrain.synchronizers.rank_status import Row
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
@@ -407,7 +407,7 @@ def test_who_waits_for_a_long_round_excuses_the_others():
 
 
 def test_rounds_longer_than_a_batch_systems_notice_are_told_of(monkeypatch):
-    monkeypatch.setattr("mpitrain.synchronizers.apart.NOTICE", 0.0)
+    monkeypatch.setattr("mpitrain.synchronizers.local_base.NOTICE", 0.0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         trained(2, 9, synchronizer=mt.LocalSGD(every=4))

@@ -8,9 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain import lookups, outcome
 from mpitrain.checkpoint import exchange
 from mpitrain.executors.engine import control
+from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import lookups
 
 
 @pytest.fixture

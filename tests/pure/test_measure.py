@@ -7,7 +7,8 @@ import types
 import pytest
 
 from mpitrain.cli import main
-from mpitrain.describe import measure, profiles
+from mpitrain.cli.describe import measure
+from mpitrain.cli.perfmodel import profiles
 
 PROGRAM = """
 import sys, torch, clockwork

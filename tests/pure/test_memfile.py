@@ -5,7 +5,7 @@ import mmap
 import os
 from pathlib import Path
 
-from mpitrain import memfile
+from mpitrain.utils import memfile
 
 PACKAGE = Path(__file__).resolve().parents[2] / "mpitrain"
 # what such a Python lacks of os and signal, whatever C library runs

@@ -7,8 +7,8 @@ import torch
 from methods import batch, loss_of, network, saved, sgd, trained, values
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.together import run
 
 CODES = {**{name: name for name in ("bf16", "fp16", "int8", "int4", "qsgd", "terngrad", "natural",
                                     "one_bit", "sign", "ef_sign")},

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from patience import PATIENCE
 
-from mpitrain.executors.watch import neighbours
+from mpitrain.executors.watchdog import neighbours
 
 
 @pytest.fixture

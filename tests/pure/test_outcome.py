@@ -5,11 +5,12 @@ import time
 
 import pytest
 
-from mpitrain import launch, outcome
-from mpitrain.launcher import limit, verdict
-from mpitrain.launcher.cause import Cause
-from mpitrain.launcher.records import Failure
-from mpitrain.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
+from mpitrain.cli.launcher import limit, verdict
+from mpitrain.runtime import launch
+from mpitrain.runtime.cause import Cause
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
+from mpitrain.runtime.records import Failure
 
 REQUEUED = Outcome(REQUEUE, "rank 1 was killed")
 

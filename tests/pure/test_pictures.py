@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain import plotting
-from mpitrain.bench import plot
 from mpitrain.cli import main
+from mpitrain.cli.bench import plot
+from mpitrain.cli.common import plotting
+from mpitrain.cli.reports import picture
+from mpitrain.cli.reports.read import Rank, Span
 from mpitrain.errors import UsageError
-from mpitrain.reports import picture
-from mpitrain.reports.read import Rank, Span
 
 matplotlib = pytest.importorskip("matplotlib")
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from patience import PATIENCE
 
-from mpitrain.doctor_ranks import gates, mapping, pointers
+from mpitrain.cli.doctor import gates, mapping, pointers
 
 ROOT = Path(__file__).parents[2]
 FAKE = """
     import os, signal, sys, time
-    from mpitrain.doctor_ranks.pointers import pattern, report
+    from mpitrain.cli.doctor.pointers import pattern, report
 
     class Memory:
         def __init__(self, nbytes):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from mpitrain.preflight.judge import Node, best, judge, rounds
-from mpitrain.preflight.main import report, write
+from mpitrain.cli.preflight.judge import Node, best, judge, rounds
+from mpitrain.cli.preflight.main import report, write
 
 FAST, SPEED = 100e9, 10e9
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from mpitrain.errors import UsageError
-from mpitrain.progress import Progress, duration, metric
+from mpitrain.runtime.progress import Progress, duration, metric
 
 
 class Clock:

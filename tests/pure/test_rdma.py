@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from mpitrain import rdma
+from mpitrain.utils import rdma
 
 NBYTES = 4 << 20
 

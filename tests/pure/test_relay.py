@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from mpitrain import relay
+from mpitrain.runtime import pmi_proxy
 
 READS = 1024  # bytes that Slurm's plugin mpi/pmi2 reads of a request, whatever its length
 
@@ -39,7 +39,7 @@ def talk():
 
     def pass_on() -> None:
         with theirs, ours, contextlib.suppress(OSError):
-            relay.relay(theirs, ours)
+            pmi_proxy.relay(theirs, ours)
 
     threads = [threading.Thread(target=pass_on),
                threading.Thread(target=serve, args=(slurm, {}, requests))]
@@ -86,22 +86,22 @@ def test_all_else_passes_as_it_is(talk, request_):
 
 def test_only_a_rank_of_slurm_gets_one(tmp_path):
     with open(tmp_path / "file", "w") as file:  # what a descriptor means in another process
-        relay.install({})
-        relay.install({"PMI_FD": "3"})
-        relay.install({"PMI_FD": str(file.fileno()), "PMI_JOBID": "5.0"})
-        assert not relay._installed and os.path.samestat(os.fstat(file.fileno()),
+        pmi_proxy.install({})
+        pmi_proxy.install({"PMI_FD": "3"})
+        pmi_proxy.install({"PMI_FD": str(file.fileno()), "PMI_JOBID": "5.0"})
+        assert not pmi_proxy._installed and os.path.samestat(os.fstat(file.fileno()),
                                                          os.stat(file.name))
 
 
 def test_a_rank_speaks_to_its_server_through_a_process_that_ends_with_it(monkeypatch):
-    monkeypatch.setattr(relay, "_installed", [])
+    monkeypatch.setattr(pmi_proxy, "_installed", [])
     rank, slurm = socket.socketpair()
     values: dict[bytes, bytes] = {}
     server = threading.Thread(target=serve, args=(slurm, values, []))
     server.start()
-    relay.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
-    relay.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
-    process, = relay._installed
+    pmi_proxy.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
+    pmi_proxy.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
+    process, = pmi_proxy._installed
     rank.settimeout(30)
     rank.sendall(b"cmd=put kvsname=5.0 key=a value=%b\n" % (b"5F" * 511))
     assert rank.recv(65536) == b"cmd=put_result rc=0\n" and len(values) == 2

@@ -17,9 +17,10 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain import outcome, table
 from mpitrain.checkpoint import Checkpoints
+from mpitrain.comm import table
 from mpitrain.data import Sampler
+from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = Path(__file__).parent / "released"

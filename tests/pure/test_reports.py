@@ -7,13 +7,14 @@ import random
 import pytest
 import torch
 
-from mpitrain import outcome, trace
+from mpitrain import trace
+from mpitrain.cli.reports import clocks, curve, merge, picture, read, report, steps
+from mpitrain.cli.reports.traffic import traffic
 from mpitrain.errors import UsageError
-from mpitrain.executors.watch.clocks import Offset
-from mpitrain.launcher import records
-from mpitrain.progress import record
-from mpitrain.reports import clocks, curve, merge, picture, read, report, steps
-from mpitrain.reports.traffic import traffic
+from mpitrain.executors.watchdog.clocks import Offset
+from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.progress import record
 
 
 def recorded(directory, rank=0, size=1, seconds=12, wait=0.010, shift=0.0):

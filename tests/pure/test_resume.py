@@ -16,7 +16,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import mpitrain as mt
-from mpitrain import sequel
+from mpitrain.data import legacy_resume
 from mpitrain.errors import Mismatch, UsageError
 
 EPOCHS, BATCHES = 3, 3
@@ -111,7 +111,8 @@ EVERYWHERE = (1, 2, 3, "epoch 0", 4, 6, 7, 9, "epoch 2")
 class TestExactResume:
     @pytest.fixture(autouse=True)
     def no_bytecode(self, monkeypatch):
-        monkeypatch.setattr(sequel, "analyze", lambda *_: pytest.fail("the program is inspected"))
+        monkeypatch.setattr(legacy_resume, "analyze",
+                            lambda *_: pytest.fail("the program is inspected"))
 
     @pytest.mark.parametrize("wrap", [lambda loader: loader, iter, one_ahead, in_a_thread])
     def test_behind_any_wrapper(self, tmp_path, wrap):

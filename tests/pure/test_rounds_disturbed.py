@@ -7,8 +7,8 @@ import torch
 from methods import batch, loss_of, network, restore, saved, sgd, values
 
 import mpitrain as mt
-from mpitrain.private import tree_leaves
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.utils.torch_compat import tree_leaves
 
 network(0), network(1)  # drawn before there are threads
 STREAMING = mt.DiLoCo(every=4, fragments=2, delay=1)

@@ -4,11 +4,12 @@ import math
 
 import pytest
 
-from mpitrain import table
 from mpitrain.cli import main
+from mpitrain.cli.describe import published
+from mpitrain.cli.perfmodel import clock, links, profiles
+from mpitrain.cli.perfmodel.profiles import Layer, Profile
 from mpitrain.collectives.machine import Link, Machine
-from mpitrain.describe import clock, links, profiles, published
-from mpitrain.describe.profiles import Layer, Profile
+from mpitrain.comm import table
 from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE
 

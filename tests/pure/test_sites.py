@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from mpitrain.cli.submit import plan, toml
 from mpitrain.errors import UsageError
-from mpitrain.submit import plan, toml
 
 SITES = Path(__file__).resolve().parents[2] / "jobs" / "sites"
 RUN = plan.Run("a", ["train.py"])

@@ -2,9 +2,9 @@
 
 import pytest
 
-from mpitrain.compare import sooner
-from mpitrain.compare.runs import Runs
-from mpitrain.compare.trained import Run
+from mpitrain.cli.compare import time_to_loss
+from mpitrain.cli.compare.runs import Runs
+from mpitrain.cli.compare.train import Run
 from mpitrain.errors import UsageError
 
 
@@ -18,12 +18,13 @@ def test_a_method_trains_longer_until_it_is_as_good():
     def train(steps):
         tried.append(steps)
         return runs(3.0 - steps / 300)
-    found = {"dense": sooner.until(2.0, 200, runs(2.0), train),
-             "other": sooner.until(2.0, 200, runs(2.3), train),
-             "never": sooner.until(1.0, 200, runs(2.3), train)}
+    found = {"dense": time_to_loss.until(2.0, 200, runs(2.0), train),
+             "other": time_to_loss.until(2.0, 200, runs(2.3), train),
+             "never": time_to_loss.until(1.0, 200, runs(2.3), train)}
     assert [one.steps for one in found.values()] == [200, 300, None]
     assert tried == [250, 300, 250, 300, 350, 400]
-    text = sooner.table(found, sooner.links(["slow=1.0,0.1,0.1", "fast=0.2,0.1,0.1"], 3))
+    links = time_to_loss.links(["slow=1.0,0.1,0.1", "fast=0.2,0.1,0.1"], 3)
+    text = time_to_loss.table(found, links)
     assert text.splitlines()[3].split() == ["other", "300", "30.0", "s", "6.7x", "30.0", "s",
                                             "1.3x"]
 
@@ -31,7 +32,7 @@ def test_a_method_trains_longer_until_it_is_as_good():
 @pytest.mark.parametrize("text", ["slow=1,2", "slow=1,2,x", "1,2", "slow=1,2,0"])
 def test_times_that_do_not_fit_the_methods_are_refused(text):
     with pytest.raises(UsageError, match="--seconds"):
-        sooner.links([text], 3)
+        time_to_loss.links([text], 3)
 
 
 def test_a_run_that_was_kept_is_not_made_again(tmp_path):

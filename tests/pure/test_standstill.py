@@ -2,8 +2,8 @@
 
 import pytest
 
-from mpitrain.executors.watch.place import END
-from mpitrain.executors.watch.standstill import GRACE, Standstill, odd_one, standing
+from mpitrain.executors.watchdog.deadlock import GRACE, Standstill, odd_one, standing
+from mpitrain.executors.watchdog.place import END
 
 
 def page(awaits=None, call="", time=0.0, **lanes):

@@ -8,7 +8,7 @@ import torch
 from methods import batch, loss_of, network, sgd, trained, values
 
 import mpitrain as mt
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 pytestmark = pytest.mark.filterwarnings("ignore:the program saves the model of one rank")
 SIZE, STEPS = 3, 14

@@ -16,7 +16,7 @@ from by_hand import ByHand, cross
 from gates import Plan, make_engine, opened
 from patience import PATIENCE, until
 
-from mpitrain.doctor_ranks import gates as doctor
+from mpitrain.cli.doctor import gates as doctor
 from mpitrain.errors import Timeout
 from mpitrain.executors.devices.gates import Gates
 from mpitrain.executors.runners import native

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from mpitrain import cli
+from mpitrain.cli.submit import plan
+from mpitrain.cli.submit.main import main, read
+from mpitrain.cli.submit.render import reasons
+from mpitrain.cli.submit.render import render as rendered
 from mpitrain.errors import UsageError
-from mpitrain.submit import plan
-from mpitrain.submit.main import main, read
-from mpitrain.submit.render import reasons
-from mpitrain.submit.render import render as rendered
 
 pytest.importorskip("jinja2")
 ROOT = Path(__file__).resolve().parents[2]

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from mpitrain import together
 from mpitrain.collectives import swap
 from mpitrain.collectives.machine import Link, Machine
+from mpitrain.comm import threaded
 
 
 def test_a_swap_takes_one_message():
@@ -24,11 +24,11 @@ def test_ranks_of_one_process_swap(size):
             work = lane.swap(flat, (comm.rank + shift) % size, (comm.rank - shift) % size)
             got.append(work.result().item())
         return got
-    assert together.run(size, program) == [[(rank - shift) % size for shift in range(size)]
+    assert threaded.run(size, program) == [[(rank - shift) % size for shift in range(size)]
                                            for rank in range(size)]
 
 
 def test_ranks_that_do_not_name_each_other_are_an_error():
     with pytest.raises(AssertionError, match="sends to"):
-        together.run(3, lambda comm: comm.lane("swaps").swap(
+        threaded.run(3, lambda comm: comm.lane("swaps").swap(
             torch.zeros(2), (comm.rank + 1) % 3).wait())

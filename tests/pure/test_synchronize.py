@@ -4,8 +4,8 @@ import pytest
 import torch
 from hooked import Net, data, grads, mean_of, plain
 
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 MODES = {"at_end": {"schedule": "at_end"}, "wait_free": {"schedule": "wait_free"},
          "priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from mpitrain.compressors import Ask
-from mpitrain.talking import Talks
-from mpitrain.traffic import Meter
+from mpitrain.compressors.pipeline import Talks
+from mpitrain.compressors.stats import Meter
 
 
 class Work:

@@ -7,15 +7,15 @@ import re
 
 import pytest
 
-from mpitrain import table
-from mpitrain.bench import report
 from mpitrain.cli import main
+from mpitrain.cli.bench import report
+from mpitrain.cli.launcher import exclude
+from mpitrain.cli.perfmodel import profiles
+from mpitrain.cli.submit import plan, toml
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.machine import DEFAULT
-from mpitrain.describe import profiles
+from mpitrain.comm import table
 from mpitrain.errors import UsageError
-from mpitrain.launcher import exclude
-from mpitrain.submit import plan, toml
 
 SAVED = {  # how an editor saves a text
     "byte-order mark": lambda text: codecs.BOM_UTF8 + text.encode(),

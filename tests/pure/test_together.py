@@ -13,12 +13,12 @@ import torch
 from patience import PATIENCE
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import Timeout
-from mpitrain.together import run
 
 STOPPED = """
 import time, torch
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
 
 def program(comm):
     print("begun", flush=True)

@@ -1,6 +1,6 @@
 """Private names of torch that mpitrain uses: a torch without one of them is told by its name.
 
-mpitrain/private.py holds them all. Those of objects are tried on an object, for nothing else would
+torch_compat.py holds them all. Those of objects are tried on an object, for nothing else would
 say that one is gone: a wrong guess about them is silent.
 """
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from mpitrain.private import ATTRIBUTES
+from mpitrain.utils.torch_compat import ATTRIBUTES
 
 PACKAGE = Path(__file__).resolve().parents[2] / "mpitrain"
 
@@ -77,7 +77,7 @@ def test_every_private_name_of_a_module_is_there():
 def test_one_file_holds_them():
     elsewhere = {str(path.relative_to(PACKAGE)): names for path in PACKAGE.rglob("*.py")
                  if path.name != "private.py" and (names := found_in(path))}
-    assert not elsewhere, "take them from mpitrain.private"
+    assert not elsewhere, "take them from mpitrain.utils.torch_compat"
 
 
 def test_a_name_that_is_gone_is_found():

@@ -6,8 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.gradients import fusion, prices, trials  # noqa: E402
-from mpitrain.gradients.trials import Layout  # noqa: E402
+from mpitrain.gradients.bucket_assignment import fusion, prices, trials  # noqa: E402
+from mpitrain.gradients.bucket_assignment.trials import Layout  # noqa: E402
 
 A, B, C = (Layout("wait_free", (n,)) for n in (1, 2, 3))
 

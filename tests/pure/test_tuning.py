@@ -5,14 +5,15 @@ import json
 import numpy as np
 import pytest
 
-from mpitrain import config, table
+from mpitrain import config
+from mpitrain.cli.tuning import machine, openmpi, search
+from mpitrain.cli.tuning.main import document, main
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.choose import choose
 from mpitrain.collectives.machine import Link, Machine
 from mpitrain.collectives.measured import measured
+from mpitrain.comm import table
 from mpitrain.errors import UsageError
-from mpitrain.tuning import machine, openmpi, search
-from mpitrain.tuning.main import document, main
 
 ABOUT = {"when": "2026-01-31", "where": "2 nodes", "how": "mpitrain tune"}
 MACHINE = Machine(Link(1e-6, 1e-10), Link(20e-6, 1e-9), 1e-11, 2)

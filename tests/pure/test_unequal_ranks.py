@@ -9,8 +9,8 @@ from methods import batch, loss_of, network, restore, saved, sgd, trained, value
 from patience import until
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.together import run
 
 EXACT = 1e-12
 STILL = 1e-9

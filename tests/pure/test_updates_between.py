@@ -8,8 +8,8 @@ import torch
 from deferred import MODES, adamw, check, trained, usual
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from mpitrain.comm.replicas import broadcast_optimizer_state
 from mpitrain.errors import UsageError
-from mpitrain.replicas import broadcast_optimizer_state
 
 
 class Shapes(torch.nn.Module):

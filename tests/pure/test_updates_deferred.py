@@ -21,8 +21,8 @@ from deferred import (
     usual,
 )
 
-from mpitrain.optimizer import DistributedOptimizer
-from mpitrain.together import run
+from mpitrain.comm.threaded import run
+from mpitrain.optim.optimizer import DistributedOptimizer
 
 
 @pytest.mark.few(7)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from mpitrain.together import run
-from mpitrain.updates import shards
+from mpitrain.comm.threaded import run
+from mpitrain.optim.updates import shards
 
 LOOP = """
 import sys, torch

@@ -16,7 +16,7 @@ from optimizer_kinds import (
     Plain,
 )
 
-from mpitrain.updates.proof import Example, Unproven, example, prove
+from mpitrain.optim.updates.shardability import Example, Unproven, example, prove
 
 
 class Shapes(torch.nn.Module):

@@ -6,8 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.updates import heap  # noqa: E402
-from mpitrain.updates.whole import Whole  # noqa: E402
+from mpitrain.optim.updates import heap  # noqa: E402
+from mpitrain.optim.updates.whole import Whole  # noqa: E402
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from mpitrain import config, launch
+from mpitrain import config
+from mpitrain.runtime import launch
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "variables.md").read_text()

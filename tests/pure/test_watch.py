@@ -12,11 +12,12 @@ from types import SimpleNamespace
 import pytest
 from patience import PATIENCE
 
+from mpitrain.cli.launcher import why
 from mpitrain.errors import Disagreement, PeerFailed, Timeout
 from mpitrain.executors.engine.lane import Lane, Work
-from mpitrain.executors.watch import blame, place, watch
-from mpitrain.executors.watch.status import Page, page_path, process_space, read_page
-from mpitrain.launcher import records, why
+from mpitrain.executors.watchdog import blame, place, watch
+from mpitrain.executors.watchdog.status import Page, page_path, process_space, read_page
+from mpitrain.runtime import records
 
 RUN = "this run"
 
@@ -163,7 +164,7 @@ def test_a_launch_removes_nothing_of_the_user_from_its_run_directory(tmp_path):
 OUTSIDE = """
 import time
 from mpitrain.executors.engine.engine import Engine
-from mpitrain.executors.watch.watch import Watch
+from mpitrain.executors.watchdog.watch import Watch
 import sys, types
 runner = types.SimpleNamespace(wake=lambda: None)
 engine = Engine(runner, timeout=1.0)
@@ -199,20 +200,22 @@ def test_the_page_says_where_the_main_thread_is_outside_of_mpitrain():
 
 @pytest.mark.parametrize("frames, call", [
     (["/mpitrain/gradients/hooks.py _leave_root", "/torch/_tensor.py backward"], "loss.backward()"),
-    (["/mpitrain/communicator.py all_gather", "/mpitrain/optimizer.py step",
+    (["/mpitrain/comm/communicator.py all_gather", "/mpitrain/optim/optimizer.py step",
       "/torch/optim/lr_scheduler.py wrapper"], "optimizer.step()"),
-    (["/mpitrain/communicator.py lane", "/mpitrain/optimizer.py __init__"],
+    (["/mpitrain/comm/communicator.py lane", "/mpitrain/optim/optimizer.py __init__"],
      "DistributedOptimizer()"),
-    (["/mpitrain/communicator.py all_gather_object", "/mpitrain/checkpoint/checkpoints.py save"],
+    (["/mpitrain/comm/communicator.py all_gather_object",
+      "/mpitrain/checkpoint/checkpoints.py save"],
      "checkpoints.save()"),
-    (["/mpitrain/joining.py _follow", "/mpitrain/joining.py context"], "optimizer.join()"),
+    (["/mpitrain/optim/joining.py _follow", "/mpitrain/optim/joining.py context"],
+     "optimizer.join()"),
     (["/torch/nn/functional.py linear"], "")])
 def test_a_call_is_named_as_the_program_has_it(frames, call):
     inner = "".join(f'  File "/x/site-packages{frame.split()[0]}", line 5 in {frame.split()[1]}\n'
                     for frame in frames)
     told = (f"Thread 0x{12:016x} (most recent call first):\n{inner}"
             '  File "/home/me/train.py", line 12 in main\n'
-            '  File "/x/site-packages/mpitrain/optimizer.py", line 1 in step\n')
+            '  File "/x/site-packages/mpitrain/optim/optimizer.py", line 1 in step\n')
     assert place.called(told, 12) == call
 
 

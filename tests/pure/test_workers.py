@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from mpitrain import workers
 from mpitrain.errors import UsageError
+from mpitrain.runtime import loader_workers
 
 PROGRAM = """
 import multiprocessing
@@ -47,7 +47,7 @@ class Named:
 def sent(value):
     """Return what a worker makes of it."""
     buffer = io.BytesIO()
-    workers._dump(value, buffer)
+    loader_workers._dump(value, buffer)
     return pickle.loads(buffer.getvalue())
 
 

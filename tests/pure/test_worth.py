@@ -9,13 +9,14 @@ import torch
 from patience import Clock
 
 import mpitrain as mt
-from mpitrain import together, worth
+from mpitrain.cli.reports import report
+from mpitrain.comm import threaded
+from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
-from mpitrain.gradients import prices
-from mpitrain.progress import record
-from mpitrain.reports import report
-from mpitrain.traffic import Traffic
-from mpitrain.worth import AFTER, SETTLED, TURN, TURNS, Tried, Worth
+from mpitrain.gradients.bucket_assignment import prices
+from mpitrain.optim import compression_tuner
+from mpitrain.optim.compression_tuner import AFTER, SETTLED, TURN, TURNS, Tried, Worth
+from mpitrain.runtime.progress import record
 
 
 class Slept:
@@ -67,7 +68,7 @@ def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
                                                  (0.1, 0.0999, False)])
 def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pays):
     clock, used = [0.0], [False]
-    monkeypatch.setattr(worth.time, "perf_counter", lambda: clock[0])
+    monkeypatch.setattr(compression_tuner.time, "perf_counter", lambda: clock[0])
     tried = Tried(lambda use: used.append(use), lambda taken: None)
     for step in range(400):
         slow = 5.0 if step % 50 == 7 else 0.0  # a save now and then
@@ -86,9 +87,9 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
     def told():  # a rank's own time: packed steps are shorter or longer, by another factor on each
         clocks.now = getattr(clocks, "now", 0.0) + clocks.step()
         return clocks.now
-    monkeypatch.setattr(worth.time, "perf_counter", told)
-    monkeypatch.setattr(worth, "SETTLED", 4)
-    monkeypatch.setattr(together.Wishless, "timed", True)
+    monkeypatch.setattr(compression_tuner.time, "perf_counter", told)
+    monkeypatch.setattr(compression_tuner, "SETTLED", 4)
+    monkeypatch.setattr(threaded.Wishless, "timed", True)
 
     def program(comm):
         torch.manual_seed(0)
@@ -106,7 +107,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
             sent.append(opt.traffic.sent)
         return code.pays, sent[-1] - sent[-2], net.weight.detach().clone()
 
-    found = together.run(3, program)
+    found = threaded.run(3, program)
     dense = 2 * 2 / 3 * 4 * 64 * 64
     for chosen, sent, weight in found:
         assert chosen == pays
@@ -121,5 +122,5 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
 def test_auto_is_for_all_gradients_in_each_step(options, said):
     net = torch.nn.Linear(2, 2)
     with pytest.raises(UsageError, match=said):
-        together.run(1, lambda comm: mt.DistributedOptimizer(
+        threaded.run(1, lambda comm: mt.DistributedOptimizer(
             torch.optim.SGD(net.parameters(), lr=0.1), net, comm, **options))

@@ -25,7 +25,7 @@ from cluster.emulated import Cluster  # noqa: E402
 from slurm.batch import Slurm  # noqa: E402
 from slurm.job import STEPS, bits  # noqa: E402
 
-from mpitrain.launcher import command  # noqa: E402
+from mpitrain.cli.launcher import command  # noqa: E402
 from slurm import test_slurm  # noqa: E402
 
 # a test of test_slurm.py: the fault as its record names it

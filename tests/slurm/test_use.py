@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from slurm.job import HERE, STEPS, Job, bits, configure, submit
 
-from mpitrain import table
+from mpitrain.comm import table
 
 GONE_ON = 6   # steps that two jobs at once must both have done while both run
 

@@ -3,7 +3,7 @@
 import pytest
 from launched import Launch
 
-from mpitrain import launch
+from mpitrain.runtime import launch
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ def test_an_address_set_after_the_import_leaves_everything_to_torch(run):
     run(PYTHON, HEAD + """
 os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
 assert joined(rank=0, world_size=1) == ("gloo", 0, 1)
-assert not {"mpi4py", "mpitrain.private"} & set(sys.modules)
+assert not {"mpi4py", "mpitrain.utils.torch_compat"} & set(sys.modules)
 assert dist.monitored_barrier.__code__.co_filename == dist.distributed_c10d.__file__
 """, **SRUN, **PMI)
 
@@ -98,7 +98,7 @@ assert joined("gloo") == ("gloo", int(os.environ["RANK"]), 2)
 
 
 @pytest.mark.parametrize("first, value, registered", [
-    ("mpitrain.private", "", True), ("torch", "perhaps", False)])
+    ("mpitrain.utils.torch_compat", "", True), ("torch", "perhaps", False)])
 def test_import_torch_never_fails(run, first, value, registered):
     ended = run(PYTHON, f"import {first}, torch\n"
                 "print(torch.distributed.is_backend_available('mpitrain'))", MPITRAIN_BACKEND=value)

@@ -11,8 +11,8 @@ from fake_slurm import Queue
 from launched import processes_with
 from slurm.job import STEPS, Job, bits, configure, environment, submit, submit_all, wait_for
 
-from mpitrain import launch
-from mpitrain.launcher import command
+from mpitrain.cli.launcher import command
+from mpitrain.runtime import launch
 
 pytest.importorskip("jinja2")
 PACE = 0.5    # seconds a step: so that something can happen before the last of them

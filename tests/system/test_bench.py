@@ -5,8 +5,8 @@ import json
 import pytest
 from launched import PROGRAMS, mpitrain
 
-from mpitrain import table
-from mpitrain.launcher.command import find_mpi
+from mpitrain.cli.launcher.command import find_mpi
+from mpitrain.comm import table
 
 
 def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):

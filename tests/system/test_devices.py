@@ -6,7 +6,7 @@ import pytest
 import torch
 from launched import PROGRAMS, mpitrain
 
-from mpitrain.doctor_ranks import pointers
+from mpitrain.cli.doctor import pointers
 
 
 @pytest.mark.long

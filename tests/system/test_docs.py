@@ -13,7 +13,7 @@ import torch
 from launched import LIMIT, Launch, mpitrain
 
 import mpitrain as mt
-from mpitrain.communicator import Communicator
+from mpitrain.comm.communicator import Communicator
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 SCHEDULES = (DOCS / "schedules.md").read_text()

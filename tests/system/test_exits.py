@@ -104,7 +104,7 @@ def test_a_bound_call_after_the_shutdown_says_so_each_time(environ):
 
 
 def test_the_outcome_lies_in_the_run_directory_wherever_the_program_has_gone(environ, tmp_path):
-    code = ("import mpitrain, os; from mpitrain.ending import Ending; comm = mpitrain.init(); "
+    code = ("import mpitrain, os; from mpitrain import Ending; comm = mpitrain.init(); "
             "os.chdir('/'); Ending(comm).done()")
     subprocess.run([sys.executable, "-c", code], env={**environ, "MPITRAIN_RUN_DIR": "."},
                    cwd=tmp_path, timeout=LIMIT, check=True)

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from launched import LIMIT, Launch, until
 
-from mpitrain import launch as launch_facts
-from mpitrain.launcher import command
+from mpitrain.cli.launcher import command
+from mpitrain.runtime import launch as launch_facts
 
 PROGRAM = Path(__file__).parent / "programs" / "faults.py"
 LONG = 300_000  # elements: several chunks of the slots, several segments of a ring

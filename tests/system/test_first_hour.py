@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from launched import Launch, mpitrain
 
-from mpitrain import cli, outcome
-from mpitrain.launcher import jobs
+from mpitrain import cli
+from mpitrain.cli.launcher import jobs
+from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "docs" / "getting-started.md").read_text()

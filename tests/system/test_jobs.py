@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from launched import mpitrain, until
 
-from mpitrain import outcome
+from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAIN = [str(ROOT / "jobs" / "train_text.py"), "--width=32", "--layers=2", "--context=32",

@@ -11,8 +11,8 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, mpitrain
 
-from mpitrain import rdma
-from mpitrain.launcher import command
+from mpitrain.cli.launcher import command
+from mpitrain.utils import rdma
 
 
 def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):

@@ -7,7 +7,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, fake, mpitrain, until
 
-from mpitrain.launcher import command
+from mpitrain.cli.launcher import command
 
 
 def test_another_mpis_mpiexec_on_path_is_not_taken(environ, tmp_path):

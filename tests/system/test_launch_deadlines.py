@@ -6,7 +6,7 @@ import sys
 import pytest
 from launched import LIMIT, PROGRAMS
 
-from mpitrain import outcome
+from mpitrain.runtime.preemption import outcome
 
 PLAIN = ["--", sys.executable, str(PROGRAMS / "deadlines.py")]
 WAYS = pytest.mark.parametrize("program", ["deadlines.py", PLAIN], ids=["start", "plain"])

@@ -9,7 +9,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, processes_with, until
 
-from mpitrain import outcome
+from mpitrain.runtime.preemption import outcome
 
 FAILURE_SECONDS = 60  # of a busy machine; the others would wait for ever
 DEATHS = {  # how rank 1 fails: exit code, and what the last line must say of it

@@ -6,7 +6,7 @@ import time
 import pytest
 from launched import until
 
-from mpitrain import outcome
+from mpitrain.runtime.preemption import outcome
 
 WARNING = ("requeue", "warned of the time limit")  # what a batch script writes
 

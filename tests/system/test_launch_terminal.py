@@ -12,7 +12,7 @@ import termios
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, until
 
-from mpitrain.launcher import command
+from mpitrain.cli.launcher import command
 
 COLUMNS = 100
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from launched import PROGRAMS
 
-from mpitrain import leftovers
-from mpitrain.launcher import main, tree
+from mpitrain.cli.launcher import main, tree
+from mpitrain.runtime import cleanup
 
 
 @pytest.fixture
@@ -57,14 +57,14 @@ def test_a_file_that_another_job_has_made_under_the_same_name_stays(tmp_path, mo
     monkeypatch.setattr("multiprocessing.util.get_temp_dir", lambda: str(tmp_path / "pymp"))
     file = tmp_path / "shared"
     file.touch()
-    leftovers.note(str(tmp_path), 0)
+    cleanup.note(str(tmp_path), 0)
     record = tmp_path / "made.0"
     text = record.read_text().replace('"files": {', f'"files": {{"{file}": INODE, ')
     record.write_text(text.replace("INODE", str(file.stat().st_ino + 1)))
-    leftovers.remove(tmp_path, "a-name", ended=())
+    cleanup.remove(tmp_path, "a-name", ended=())
     assert file.exists()
     record.write_text(text.replace("INODE", str(file.stat().st_ino)))
-    leftovers.remove(tmp_path, "a-name", ended={0})
+    cleanup.remove(tmp_path, "a-name", ended={0})
     assert file.exists()
-    leftovers.remove(tmp_path, "a-name", ended=())
+    cleanup.remove(tmp_path, "a-name", ended=())
     assert not file.exists()

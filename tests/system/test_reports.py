@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from launched import LIMIT, Launch, mpitrain
 
-from mpitrain.reports import read
+from mpitrain.cli.reports import read
 
 JOB = Path(__file__).resolve().parents[2] / "jobs" / "train_text.py"
 SMALL = ("--width=32", "--layers=1", "--context=32", "--batch=2", "--log-every=1")

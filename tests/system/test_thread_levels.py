@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mpitrain import launch
+from mpitrain.runtime import launch
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from launched import LIMIT, mpitrain
 
-from mpitrain import launch
 from mpitrain.errors import Timeout
+from mpitrain.runtime import launch
 
 PROGRAM = """
 import os, sys, torch, torch.distributed as dist

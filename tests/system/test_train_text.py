@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 from launched import LIMIT
 
-from mpitrain import outcome
 from mpitrain.data import Sampler
-from mpitrain.launcher import records
+from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).parents[2]
 JOB = ROOT / "jobs" / "train_text.py"

@@ -20,7 +20,7 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from mpitrain import backend
-from mpitrain.backend import doors
+from mpitrain.backend import registration
 from mpitrain.backend.c10d import arguments_of
 
 NAMES = ("mpi", "gloo")
@@ -82,7 +82,7 @@ class Gloo(metaclass=Ours):
 
     def __new__(cls, store, rank, size, timeout):
         ranks = arguments_of("_new_process_group_helper")["global_ranks_in_group"]
-        group = doors._group("gloo", list(ranks), timeout)
+        group = registration._group("gloo", list(ranks), timeout)
         group.options = types.SimpleNamespace()
         group._set_sequence_number_for_group = lambda: None
         group.getBackendName = lambda: "mpitrain"  # by "gloo" C++ takes it for that class

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import pytest
 
-from mpitrain import launch
+from mpitrain.cli.launcher import command
 from mpitrain.collectives import TABLE
-from mpitrain.launcher import command
+from mpitrain.runtime import launch
 
 PROGRAM = Path(__file__).parent / "killed.py"
 CASES = 100

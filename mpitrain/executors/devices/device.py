@@ -198,7 +198,7 @@ class TorchDevice(Device):
             return cuda_ipc.name(_cuda_driver(), flat.data_ptr())
 
     def open(self, record, flat):
-        from mpitrain.private import storage_at
+        from mpitrain.utils.torch_compat import storage_at
 
         with self._context():
             address = cuda_ipc.find(_cuda_driver(), record, self._opened)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mpitrain.executors.engine import alone
+from mpitrain.executors.engine import fast_path
 from mpitrain.executors.engine.control import stable_hash
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners.prepared import BRIEFLY
@@ -33,7 +33,7 @@ class Call:
         """Let it be done sooner in `lane`, the only one in which it is done, if it can be."""
         self.prepared = engine.prepare(lane, self.plan)
         if self.prepared is not None:
-            self.again = alone.again(engine, lane, Operation(
+            self.again = fast_path.again(engine, lane, Operation(
                 Work(engine, lane, self.what), self.plan, prepared=self.prepared), self.digest)
 
     def operation(self, work: Any, span: Any, keep: Any) -> Operation:

@@ -17,7 +17,7 @@ from mpitrain.executors.devices import mapped, staging
 from mpitrain.executors.devices.aware import Aware
 from mpitrain.executors.devices.crossing import Crossing
 from mpitrain.executors.devices.gates import gates_of
-from mpitrain.executors.engine import blocks
+from mpitrain.executors.engine import all_to_all as blocks
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.compare import compare
 from mpitrain.executors.engine.lane import Operation, Work

@@ -11,8 +11,8 @@ import numpy
 
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners.spans import span_of
-from mpitrain.executors.watch.blame import apart, odd_one
-from mpitrain.executors.watch.place import is_foreign
+from mpitrain.executors.watchdog.blame import apart, odd_one
+from mpitrain.executors.watchdog.place import is_foreign
 
 CALL, PLACE = 128, 64  # bytes of what a rank tells
 

@@ -25,7 +25,7 @@ from typing import NamedTuple
 import numpy
 
 from mpitrain.errors import Disagreement, Timeout
-from mpitrain.lookups import Lookups
+from mpitrain.utils.lookups import Lookups
 
 LOOK_EVERY = 0.2  # seconds between two looks for the stop file: a stat on a shared file system
 PATIENCE = 10.0   # seconds for the ranks to tell each other who is the odd one

@@ -6,7 +6,7 @@ They are the engine's data; `engine` moves them.
 from collections import deque
 
 from mpitrain.errors import Broken, PeerFailed
-from mpitrain.executors.engine.books import Books
+from mpitrain.executors.engine.call_log import Books
 from mpitrain.executors.runners import storage
 from mpitrain.executors.runners.spans import is_tensor
 from mpitrain.executors.runners.stages import Progress, Staged

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import numpy
 
-from mpitrain import rdma
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners.dtypes import DTYPES
 from mpitrain.executors.runners.plan import PIECE, Message, Plan, Round, piece_on
+from mpitrain.utils import rdma
 
 SECONDS = 0.05  # after so many no further try begins
 

@@ -22,7 +22,7 @@ import numpy
 from mpitrain.collectives.recursive import fixed_tree
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.executors.runners.dtypes import OPS
-from mpitrain.executors.watch.status import process_space
+from mpitrain.executors.watchdog.status import process_space
 
 COLLECTIVES = {"all_reduce": 0, "reduce_scatter": 1, "all_gather": 2, "broadcast": 3}
 CHUNK = 256 << 10   # bytes exchanged at a time: with its slots it stays in the second-level cache

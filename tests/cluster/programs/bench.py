@@ -5,6 +5,6 @@ import sys
 
 os.environ["GLOO_SOCKET_IFNAME"] = "eth0"  # its guess by host name is wrong in a namespace
 
-from mpitrain.bench import collective  # noqa: E402
+from mpitrain.cli.bench import collective  # noqa: E402
 
 sys.exit(collective.main(sys.argv[1:]))

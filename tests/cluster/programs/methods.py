@@ -18,9 +18,9 @@ os.environ["GLOO_SOCKET_IFNAME"] = "eth0"  # its guess by host name is wrong in 
 import torch  # noqa: E402
 
 import mpitrain as mt  # noqa: E402
-from mpitrain.bench import peers  # noqa: E402
-from mpitrain.compare import names  # noqa: E402
-from mpitrain.compare.text_task import Text  # noqa: E402
+from mpitrain.cli.bench import peers  # noqa: E402
+from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.compare.text_task import Text  # noqa: E402
 
 STEPS = 20
 
@@ -33,7 +33,7 @@ def way(name, task, comm):
     if name == "ddp":
         whole = torch.nn.parallel.DistributedDataParallel(Loss(model))
     elif name != "alone":
-        options = names.options(name)
+        options = method_spec.options(name)
         every = getattr(options.get("synchronizer"), "every", 1)
         adamw = mt.DistributedOptimizer(adamw, model, comm, **options)
 
@@ -70,7 +70,8 @@ def main():
     task = Text(chosen.batch, comm.size, chosen.width, chosen.context)
     peers.gloo_group(comm)
     ways = {name: way(name, task, comm)
-            for name in ("ddp", "alone", *names.split(chosen.methods)) if name != names.DENSE}
+            for name in ("ddp", "alone", *method_spec.split(chosen.methods))
+            if name != method_spec.DENSE}
     taken = {name: [] for name in ways}
     for turn in range(-1, chosen.rounds):  # the first sets up what is needed
         for name, (step, every, steps) in ways.items():

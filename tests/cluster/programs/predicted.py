@@ -27,12 +27,12 @@ import numpy
 import torch
 
 import mpitrain as mt
-from mpitrain.advise import known, network, speeds, steps
-from mpitrain.advise.rehearsal import BUCKET
-from mpitrain.bench import models, ways
+from mpitrain.cli.advise import speeds
+from mpitrain.cli.advise.calibration import BUCKET
+from mpitrain.cli.bench import models, ways
+from mpitrain.cli.common import method_spec
+from mpitrain.cli.perfmodel import constants, network, profiles, step_model
 from mpitrain.collectives.machine import DEFAULT, Link
-from mpitrain.compare import names
-from mpitrain.describe import profiles
 from mpitrain.gradients import arena
 
 METHODS = ("wait_free,int8,top_k,power_sgd(warmup=0),local_sgd(every=4),"
@@ -75,7 +75,7 @@ def measured(comm, given):
     found = {"model": given.model, "size": comm.size, "each": comm.local_size,
              "cores": os.cpu_count(), "methods": {}}
     last = streams(comm, lane) | computed(comm, profile)
-    for name in names.split(given.methods):  # one after the other: together they fill the memory
+    for name in method_spec.split(given.methods):  # in turn: together they fill the memory
         before = last | packs(comm, name, profile)
         taken = trained(comm, profile, name, given.steps, given.rounds)
         gc.collect()
@@ -170,7 +170,7 @@ def packs(comm, name, profile):
 
 def options(name):
     """Return what a method is for a DistributedOptimizer."""
-    return {} if name == "wait_free" else names.options(name)
+    return {} if name == "wait_free" else method_spec.options(name)
 
 
 def table(found):
@@ -191,7 +191,7 @@ def placed(found, link, **host):
     """Return the Ranks of a measurement, were their nodes linked so."""
     size, each = found["size"], found["each"]
     return network.ranks(replace(DEFAULT, inter=link), size, each, network.Host(
-        found["cores"] * each / size, polls=known.POLLS, **host))
+        found["cores"] * each / size, polls=constants.POLLS, **host))
 
 
 def fitted(found, gauged):
@@ -230,8 +230,9 @@ def seconds(found, name, gauged, link, tcp):
     ends = [members[-1] + 1 for members in arena.cut([""] * len(nbytes), nbytes, BUCKET,
                                                      arena.EDGE_BYTES)]
     if name == "wait_free":
-        return steps.plain(profile, name, ranks, models.AHEAD, ends).seconds
-    return steps.step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD, ends).seconds
+        return step_model.plain(profile, name, ranks, models.AHEAD, ends).seconds
+    return step_model.step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD,
+                           ends).seconds
 
 
 if __name__ == "__main__":

@@ -8,6 +8,6 @@ import sys
 
 os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
 
-from mpitrain.bench import step  # noqa: E402
+from mpitrain.cli.bench import step  # noqa: E402
 
 sys.exit(step.main(["step", *sys.argv[1:]]))

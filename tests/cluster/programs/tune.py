@@ -2,6 +2,6 @@
 
 import sys
 
-from mpitrain.tuning.main import run
+from mpitrain.cli.tuning.main import run
 
 sys.exit(run(sys.argv[1:]))

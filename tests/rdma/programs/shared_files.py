@@ -4,9 +4,9 @@ import os
 import time
 
 import mpitrain as mt
-from mpitrain import outcome
-from mpitrain.executors.watch import status
-from mpitrain.launcher import exclude
+from mpitrain.cli.launcher import exclude
+from mpitrain.executors.watchdog import status
+from mpitrain.runtime.preemption import outcome
 
 comm = mt.init()
 for run in ("/nfs3/files3", "/nfs4/files4"):

@@ -2,7 +2,7 @@
 
 So that a fault comes in the middle of the run on any machine. The bits are those of train_text.
 Step number HOLD is never made: it waits for the fault. MPI begins in memory full of text, as in a
-program that has read much: see `mpitrain.relay`.
+program that has read much: see `mpitrain.runtime.pmi_proxy`.
 """
 
 import ctypes

@@ -9,7 +9,7 @@ import time
 from mpi4py import MPI
 
 import mpitrain as mt
-from mpitrain import roll_call
+from mpitrain.comm import roll_call
 
 TIMEOUT = 4
 when, *ranks = sys.argv[1:]

@@ -5,12 +5,12 @@ import sys
 import time
 
 import mpitrain as mt
-from mpitrain import launch, mpi_runtime
+from mpitrain.runtime import launch, mpi_lifecycle
 
 how, rank = sys.argv[1], launch.identity().rank
 atexit.register(print, "exit handler")
 if how == "init":
-    mpi_runtime.MIN_INIT_SECONDS = 0
+    mpi_lifecycle.MIN_INIT_SECONDS = 0
     time.sleep(150 * rank)
 mt.init(timeout=2 if how == "init" else 150)
 if how == "finalize" and rank == 1:

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 import mpitrain as mt
-from mpitrain.executors.watch.status import read_page
+from mpitrain.executors.watchdog.status import read_page
 
 DEADLINE = 10  # seconds: a busy machine may not run a sound rank for some
 fault, count = sys.argv[1], int(sys.argv[2])

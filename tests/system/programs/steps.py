@@ -10,7 +10,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from mpitrain.signals import polling
+from mpitrain.runtime.preemption.signals import polling
 
 stop = Path(os.environ["MPITRAIN_RUN_DIR"], "stop")
 go = stop.with_name("go" if "held" in sys.argv else "stop")

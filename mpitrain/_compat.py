@@ -1,0 +1,313 @@
+"""Keeps the import paths of earlier releases working, for programs, pickles and batch scripts.
+
+Names are relative to `mpitrain`. The modules of a moved package follow it without a row of their
+own. To rename a released module, class, function or constant, add it to one of the two tables.
+"""
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Sequence
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+# Released module: its place today.
+MOVED = {
+    # backend
+    "backend.doors": "backend.registration",
+    "backend.group": "backend.process_group",
+    "backend.messages": "backend.p2p",
+    "backend.moved": "backend.ops",
+    "backend.records": "backend.profiler",
+    "backend.way": "backend.context",
+    "backend.works": "backend.work",
+    # cli
+    "advise": "cli.advise",
+    "advise.apart": "cli.perfmodel.apart",
+    "advise.choice": "cli.advise.ranking",
+    "advise.cores": "cli.perfmodel.event_clock",
+    "advise.exchange": "cli.perfmodel.message_cost",
+    "advise.known": "cli.perfmodel.constants",
+    "advise.network": "cli.perfmodel.network",
+    "advise.overlap": "cli.perfmodel.overlap",
+    "advise.rehearsal": "cli.advise.calibration",
+    "advise.steps": "cli.perfmodel.step_model",
+    "advise.traced": "cli.advise.trace_profile",
+    "advise.unequal": "cli.perfmodel.unequal",
+    "bench": "cli.bench",
+    "bench.codes": "cli.bench.compressors",
+    "bench.pauses": "cli.bench.stragglers",
+    "bench.statistics": "cli.common.statistics",
+    "checkpoint.inspect": "cli.inspect",
+    "compare": "cli.compare",
+    "compare.across": "cli.compare.tables",
+    "compare.alike": "cli.compare.shared_update",
+    "compare.clocked": "cli.compare.step_time",
+    "compare.crew": "cli.compare.pool",
+    "compare.names": "cli.common.method_spec",
+    "compare.picture": "cli.compare.plots",
+    "compare.sooner": "cli.compare.time_to_loss",
+    "compare.trained": "cli.compare.train",
+    "describe": "cli.describe",
+    "describe.clock": "cli.perfmodel.clock",
+    "describe.links": "cli.perfmodel.links",
+    "describe.options": "cli.perfmodel.options",
+    "describe.profiles": "cli.perfmodel.profiles",
+    "describe.sheet": "cli.perfmodel.csv_reader",
+    "doctor": "cli.doctor.main",
+    "doctor_ranks": "cli.doctor",
+    "launcher": "cli.launcher",
+    "plotting": "cli.common.plotting",
+    "preflight": "cli.preflight",
+    "reports": "cli.reports",
+    "submit": "cli.submit",
+    "tuning": "cli.tuning",
+    # comm
+    "alone": "comm.alone",
+    "announcing": "comm.announcing",
+    "chooser": "comm.algorithm_selector",
+    "communicator": "comm.communicator",
+    "differentiable": "comm.autograd",
+    "lanes": "comm.lanes",
+    "meeting": "comm.meeting",
+    "objects": "comm.objects",
+    "replicas": "comm.replicas",
+    "roll_call": "comm.roll_call",
+    "table": "comm.table",
+    "together": "comm.threaded",
+    "tracked": "comm.autograd_dispatch",
+    "turns": "comm.turns",
+    "world": "comm.world",
+    # compressors
+    "compressors.agreed": "compressors.shared_indices",
+    "compressors.chosen": "compressors.selection",
+    "compressors.kept": "compressors.error_feedback",
+    "compressors.quantisers": "compressors.quantizers",
+    "compressors.talks": "compressors.exchange",
+    "talking": "compressors.pipeline",
+    "traffic": "compressors.stats",
+    # data
+    "datasets": "data.checks",
+    "loops": "data.loops",
+    "pace": "data.pace",
+    "resume": "data.resume",
+    "sequel": "data.legacy_resume",
+    # executors
+    "executors.arrivals": "executors.watchdog.arrivals",
+    "executors.aware": "executors.devices.aware",
+    "executors.blame": "executors.watchdog.blame",
+    "executors.caller": "executors.engine.caller",
+    "executors.clocks": "executors.watchdog.clocks",
+    "executors.compare": "executors.engine.compare",
+    "executors.control": "executors.engine.control",
+    "executors.crossing": "executors.devices.crossing",
+    "executors.cuda_ipc": "executors.devices.cuda_ipc",
+    "executors.device": "executors.devices.device",
+    "executors.device_folds": "executors.devices.device_folds",
+    "executors.dtypes": "executors.runners.dtypes",
+    "executors.engine.alone": "executors.engine.fast_path",
+    "executors.engine.blocks": "executors.engine.all_to_all",
+    "executors.engine.books": "executors.engine.call_log",
+    "executors.engine.swapping": "executors.engine.sendrecv",
+    "executors.folds": "executors.runners.folds",
+    "executors.gates": "executors.devices.gates",
+    "executors.lane": "executors.engine.lane",
+    "executors.library": "executors.runners.library",
+    "executors.links": "executors.engine.links",
+    "executors.mapped": "executors.devices.mapped",
+    "executors.native": "executors.runners.native",
+    "executors.neighbours": "executors.watchdog.neighbours",
+    "executors.node": "executors.runners.node",
+    "executors.place": "executors.watchdog.place",
+    "executors.plan": "executors.runners.plan",
+    "executors.python": "executors.runners.python",
+    "executors.questions": "executors.watchdog.remote_status",
+    "executors.seat": "executors.engine.seat",
+    "executors.spans": "executors.runners.spans",
+    "executors.stages": "executors.runners.stages",
+    "executors.staging": "executors.devices.staging",
+    "executors.standstill": "executors.watchdog.deadlock",
+    "executors.status": "executors.watchdog.status",
+    "executors.tables": "executors.runners.tables",
+    "executors.traced": "executors.engine.traced",
+    "executors.underway": "executors.engine.underway",
+    "executors.watch": "executors.watchdog",
+    "executors.watch.questions": "executors.watchdog.remote_status",
+    "executors.watch.standstill": "executors.watchdog.deadlock",
+    "executors.windows": "executors.devices.windows",
+    # gradients
+    "buffers": "gradients.buffers",
+    "gradients.attendance": "gradients.join_state",
+    "gradients.flags": "gradients.used_flags",
+    "gradients.fusion": "gradients.bucket_assignment.fusion",
+    "gradients.late": "gradients.late_grads",
+    "gradients.learning": "gradients.bucket_assignment.learning",
+    "gradients.lent": "gradients.aliasing",
+    "gradients.places": "gradients.layout",
+    "gradients.prices": "gradients.bucket_assignment.prices",
+    "gradients.remembered": "gradients.bucket_assignment.remembered",
+    "gradients.standing": "gradients.grad_state",
+    "gradients.trials": "gradients.bucket_assignment.trials",
+    "gradients.untouched": "gradients.change_tracker",
+    "phases": "gradients.phases",
+    # horovod
+    "horovod.rounds": "horovod.negotiation",
+    "horovod.sets": "horovod.process_sets",
+    "horovod.verbs": "horovod.mpi_ops",
+    # optim
+    "agreement": "optim.consistency",
+    "choices": "optim.options",
+    "debts": "optim.residual_carryover",
+    "drift": "optim.drift",
+    "hyperparameters": "optim.hyperparameters",
+    "joining": "optim.joining",
+    "methods": "optim.strategy",
+    "optimizer": "optim.optimizer",
+    "updates": "optim.updates",
+    "updates.clocks": "optim.updates.step_counters",
+    "updates.meetings": "optim.updates.op_tracer",
+    "updates.proof": "optim.updates.shardability",
+    "updates.proven": "optim.updates.checked",
+    "worth": "optim.compression_tuner",
+    # runtime
+    "ending": "runtime.preemption.ending",
+    "failing": "runtime.exit_hooks",
+    "launch": "runtime.launch",
+    "launcher.cause": "runtime.cause",
+    "launcher.records": "runtime.records",
+    "leaving": "runtime.leaving",
+    "leftovers": "runtime.cleanup",
+    "mpi_runtime": "runtime.mpi_lifecycle",
+    "outcome": "runtime.preemption.outcome",
+    "progress": "runtime.progress",
+    "relay": "runtime.pmi_proxy",
+    "signals": "runtime.preemption.signals",
+    "workers": "runtime.loader_workers",
+    # synchronizers
+    "companions": "synchronizers.scheduler_sync",
+    "synchronizers.apart": "synchronizers.local_base",
+    "synchronizers.clerk": "synchronizers.background",
+    "synchronizers.coded": "synchronizers.compressed",
+    "synchronizers.flights": "synchronizers.delayed_reduce",
+    "synchronizers.graphs": "synchronizers.topology",
+    "synchronizers.mixing": "synchronizers.gossip_mixing",
+    "synchronizers.moments": "synchronizers.optimizer_state",
+    "synchronizers.own_model": "synchronizers.unsynced_warning",
+    "synchronizers.pace": "synchronizers.period",
+    "synchronizers.register": "synchronizers.rank_status",
+    "synchronizers.scaled": "synchronizers.grad_scaler",
+    "synchronizers.servers": "synchronizers.parameter_server",
+    # utils
+    "compiler": "utils.compiler",
+    "filesystem": "utils.filesystem",
+    "fused": "utils.flatten",
+    "installed": "utils.resources",
+    "lookups": "utils.lookups",
+    "memfile": "utils.memfile",
+    "private": "utils.torch_compat",
+    "rdma": "utils.rdma",
+    "textfile": "utils.textfile",
+}
+
+# Released module: "Old=New" for each renamed definition; "Old=module:New" if it is elsewhere.
+RENAMED = {
+    # backend
+    # checkpoint
+    # cli
+    # comm
+    # compressors
+    # data
+    "datasets": "beside=optim.consistency:beside",
+    # executors
+    # gradients
+    # horovod
+    # optim
+    "hyperparameters": "warn=utils.user_code:warn",
+    # runtime
+    # synchronizers
+    # utils
+}
+
+_FORMER = {new: old for old, new in MOVED.items()}
+
+
+def resolve(name: str) -> str:
+    """Return the current name of a module, which is `name` unless it has moved."""
+    parent, _, child = name.rpartition(".")
+    path = f"{resolve(parent)}.{child}" if parent else child
+    return MOVED.get(name) or MOVED.get(_released_name(path), path)
+
+
+def _released_name(name: str) -> str:
+    """Undo the move of the parent: `from mpitrain.old import x` asks for `mpitrain.new.x`."""
+    parent, _, child = name.rpartition(".")
+    return f"{_FORMER[parent]}.{child}" if parent in _FORMER else name
+
+
+def _find_attribute(released: str, name: str) -> Any:
+    """Serve as `__getattr__` of a module of RENAMED."""
+    target = dict(pair.split("=") for pair in RENAMED[released].split()).get(name, name)
+    home, _, attribute = target.rpartition(":")
+    module = importlib.import_module(f"mpitrain.{home or resolve(released)}")
+    if attribute not in vars(module):
+        raise AttributeError(f"module 'mpitrain.{released}' has no attribute {name!r}")
+    return vars(module)[attribute]
+
+
+class _RenamingLoader(SourceFileLoader):
+    """Loads a module that has kept its name and renamed some definitions."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        released = _released_name(self.name.partition(".")[2])
+        vars(module)["__getattr__"] = partial(_find_attribute, released)
+
+
+class _Finder:
+    """Imports a moved module under its old name, without running it a second time."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        package, _, name = fullname.partition(".")
+        if package != "mpitrain" or not name:
+            return None
+        if resolve(name) != name:
+            spec = self._current_spec(fullname)
+            return spec and ModuleSpec(
+                fullname,
+                self,  # type: ignore[arg-type]
+                origin=spec.origin,
+                is_package=spec.submodule_search_locations is not None,
+            )
+        spec = PathFinder.find_spec(fullname, path) if _released_name(name) in RENAMED else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _RenamingLoader(fullname, spec.loader.path)
+        return spec
+
+    def _current_spec(self, fullname: str) -> Any:
+        return importlib.util.find_spec(f"mpitrain.{resolve(fullname.partition('.')[2])}")
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, alias: ModuleType) -> None:
+        name = alias.__name__.partition(".")[2]
+        module = importlib.import_module(f"mpitrain.{resolve(name)}")
+        released = _released_name(name)
+        if released in MOVED and released in RENAMED:  # merged modules may share an old name
+            vars(alias)["__getattr__"] = partial(_find_attribute, released)
+        else:
+            sys.modules[alias.__name__] = module
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return the code that `python -m` runs."""
+        spec = self._current_spec(fullname)
+        return spec.loader.get_code(spec.name)
+
+
+def install() -> None:
+    """Put the finder first; otherwise the modules of a moved package would be loaded twice."""
+    sys.meta_path.insert(0, _Finder())

@@ -1,0 +1,228 @@
+"""Registers the backend, and decides in `init_process_group` whether a program gets it.
+
+Every `import torch` runs `open_all`, so this module imports torch, MPI and `torch_compat` only
+inside functions. docs/torch-distributed.md has the table of who gets which backend.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from datetime import timedelta
+from functools import cache
+from typing import Any
+from urllib.parse import parse_qsl, urlparse
+
+from mpitrain import config
+from mpitrain.backend import c10d
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+
+NAME = "mpitrain"
+_torch_defaults: dict[str, str] = {}  # device type: the default backend that ours has replaced
+
+
+def open_all() -> None:
+    """Register the backend with torch.distributed, once. Local."""
+    import torch.distributed as dist
+
+    if not dist.is_available() or NAME in dist.Backend.backend_list:
+        return
+    dist.Backend.register_backend(NAME, _make, extended_api=True, devices=["cpu"])
+    c10d.wrap_rendezvous("env", _rendezvous)
+    os.register_at_fork(after_in_child=_restore_defaults)
+    if launch.by_mpi() and not dist.is_mpi_available():
+        c10d.offer_mpi(Mpi)
+    if launch.started_by_mpitrain():
+        _replace_default("cpu")  # Lightning looks it up before `init_process_group`
+        _wrap_gloo_only_functions()  # before the program imports them by name
+
+
+def _replace_default(device: str) -> None:
+    import torch.distributed as dist
+
+    defaults = dist.Backend.default_device_backend_map
+    _torch_defaults.setdefault(device, defaults[device])
+    defaults[device] = NAME
+
+
+def _restore_defaults() -> None:
+    import torch.distributed as dist
+
+    dist.Backend.default_device_backend_map.update(_torch_defaults)
+    _torch_defaults.clear()
+
+
+def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
+    """Yield (store, rank, size) for env://, and choose the backend if the program names none."""
+    import torch
+    import torch.distributed as dist
+
+    backend = c10d.arguments_of("init_process_group").get("backend")
+    if backend is None:  # RPC, for example
+        yield from original(url, **options)
+        return
+    timeout = options.get("timeout")
+    rank, size, complete = _read_request(url)
+    if backend == dist.Backend.UNDEFINED:
+        _restore_defaults()
+    devices = dist.BackendConfig(backend).get_device_backend_map()
+    ours = set(devices.values()) == {NAME}
+    if ours:
+        _check_child(rank, size)
+    elif not (launch.started_by_mpitrain() or launch.by_mpi() and not complete):
+        yield from original(url, **options)
+        return
+    from mpitrain.backend import rendezvous
+    from mpitrain.comm import world
+
+    me = launch.identity()
+    mpi_size = world.current().size if world.is_initialized() else me.size
+    if ours or (backend == dist.Backend.UNDEFINED and size in (None, mpi_size)
+                and not torch.accelerator.is_available()):
+        comm = _begin(timeout)
+        rank = comm.rank if rank is None else rank
+        ranks = comm.all_gather_object(rank)  # so that all ranks decide alike
+        in_order = list(range(comm.size))
+        if ours or sorted(ranks) != in_order:
+            for mpi_rank, requested in enumerate(ranks):
+                _check_request(requested, size, mpi_rank, comm.size)
+        elif ranks == in_order:
+            # without a GPU, torch still goes by the accelerator that it was compiled for
+            for device in {"cpu", *devices}:
+                _replace_default(device)
+        yield rendezvous.store_of(comm), rank, comm.size
+    elif size in (None, me.size) and (
+            not complete or launch.address_is_ours() and me.size > me.local_size):
+        mpi = world.connect(timeout=_chosen(timeout))  # no engine: the program uses gloo or NCCL
+        yield (rendezvous.tcp_store(mpi.rank, mpi.bcast), mpi.rank if rank is None else rank,
+               size or mpi.size)
+    else:
+        yield from original(url, **options)
+
+
+def _read_request(url: str) -> tuple[int | None, int | None, bool]:
+    """Return the requested rank and size, or None, and whether torch's env:// has all it needs."""
+    me, variables = launch.identity(), launch.torch_variables()
+    arguments = {name.upper(): value for name, value in parse_qsl(urlparse(url).query)}
+    complete = {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= {*variables, *arguments}
+    if (variables.get("RANK"), variables.get("WORLD_SIZE")) == (str(me.rank), str(me.size)):
+        variables = {}  # they repeat the launcher, and say nothing about `mpitrain.init(comm)`
+    rank, size = ((variables | arguments).get(name) for name in ("RANK", "WORLD_SIZE"))
+    return int(rank) if rank else None, int(size) if size else None, complete
+
+
+def _check_request(rank: int | None, size: int | None, mpi_rank: int, mpi_size: int) -> None:
+    if rank not in (None, mpi_rank) or size not in (None, mpi_size):
+        raise UsageError(
+            f"init_process_group got rank={rank}, world_size={size} (as arguments, or from RANK "
+            f"and WORLD_SIZE) on MPI rank {mpi_rank} of {mpi_size}; start one process per rank "
+            "with `mpitrain launch` and leave both out, or pass backend='gloo'")
+
+
+def _check_child(rank: int | None, size: int | None) -> None:
+    """Check a child process before MPI_Init, where it would claim the place of its parent."""
+    if launch.is_child():
+        parent = launch.identity()
+        _check_request(rank, size, parent.rank, parent.size)
+
+
+def _begin(timeout: timedelta | None) -> Any:
+    launch.load_mpi(timeout=_chosen(timeout))  # else the import starts MPI, without deadlines
+    from mpitrain.backend import members
+
+    return members.begin(None if timeout is None else timeout.total_seconds()).comm
+
+
+class Mpi:
+    """Stands for the class that torch lacks where it was built without MPI."""
+
+    @staticmethod
+    def create(ranks: list[int]) -> Any:
+        """Return the group of these ranks, of all if there are none; None on others."""
+        timeout = c10d.arguments_of("_new_process_group_helper").get("timeout")
+        call = c10d.arguments_of("init_process_group")
+        if not call or call["world_size"] == 0:  # a common placeholder with this backend
+            return _group("mpi", ranks, timeout)
+        rank, size = (None if call[name] == -1 else call[name] for name in ("rank", "world_size"))
+        _check_child(rank, size)
+        group = _group("mpi", ranks, timeout)
+        _check_request(rank, size, group.rank(), group.size())
+        return group
+
+
+def _make(options: Any, _: Any) -> Any:
+    """Return the group that torch asks for."""
+    ranks = list(options.global_ranks_in_group)
+    if not ranks:
+        _check_child(options.group_rank, options.group_size)
+    group = _group(NAME, ranks, options.timeout)
+    _check_request(options.group_rank, options.group_size, group.rank(), group.size())
+    return group
+
+
+def _group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
+    import torch.distributed as dist
+    from torch.distributed.constants import default_pg_timeout
+
+    launch.load_mpi(timeout=_chosen(timeout))  # else the import starts MPI, without deadlines
+    from mpitrain.backend import members
+    from mpitrain.backend import process_group as group
+
+    _wrap_gloo_only_functions()
+    devices = c10d.arguments_of("_new_process_group_helper").get("backend_config")
+    if devices is not None and len(set(devices.get_device_backend_map().values())) > 1:
+        raise UsageError(f"backend={str(devices)!r}: torch would give tensors of every device to "
+                         f"{name}; make two groups, init_process_group(\"nccl\") and "
+                         f"new_group(backend={name!r}), say")
+    seconds = None if timeout is None else timeout.total_seconds()
+    if not ranks:
+        return group.Group(members.begin(seconds), name,
+                           None if timeout == default_pg_timeout else _chosen(timeout))
+    everyone = members.whole(seconds)
+    if dist.is_initialized():  # `ranks` are those of the default group, which may be gloo's
+        _check_request(dist.get_rank(), dist.get_world_size(), everyone.comm.rank,
+                       everyone.comm.size)
+    if everyone.comm.rank not in ranks:
+        return None
+    return group.Group(members.circle_of(everyone, ranks, seconds), name,
+                       _chosen(c10d.arguments_of("new_group").get("timeout")))
+
+
+def _chosen(timeout: timedelta | None) -> float | None:
+    """Return the seconds that a group has of its own; None: those of all ranks' group."""
+    return None if timeout is None else config.timeout_or(timeout.total_seconds())
+
+
+@cache
+def _wrap_gloo_only_functions() -> None:
+    c10d.wrap_function("monitored_barrier", _monitored)
+    c10d.wrap_function("_register_builtin_comm_hook", _built_in)
+
+
+def _monitored(before: Any, group: Any = None, timeout: Any = None,
+               wait_all_ranks: bool = False) -> Any:
+    """Do torch's monitored_barrier, which it offers to gloo alone, for our groups, too."""
+    import torch.distributed as dist
+
+    ours: Any = group if group is not None else dist.group.WORLD
+    if getattr(ours, "circle", None) is None:
+        return before(group, timeout, wait_all_ranks)
+    return ours.monitored_barrier(timeout, wait_all_ranks)
+
+
+def _built_in(before: Any, reducer: Any, kind: Any) -> None:
+    """Give DDP a hook that is written in Python for one in C++, which looks into gloo's futures."""
+    import torch.distributed as dist
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    from mpitrain.utils import torch_compat
+
+    call = c10d.arguments_of("_register_builtin_comm_hook", "torch.nn.parallel.distributed")
+    group = getattr(call.get("self"), "process_group", None)
+    if getattr(group, "circle", None) is None:
+        before(reducer, kind)
+        return
+    torch_compat.register_hook(reducer, group, {
+        dist.BuiltinCommHookType.ALLREDUCE: default_hooks.allreduce_hook,
+        dist.BuiltinCommHookType.FP16_COMPRESS: default_hooks.fp16_compress_hook}[kind])

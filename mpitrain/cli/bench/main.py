@@ -1,0 +1,67 @@
+"""The command `mpitrain bench`: a table of benchmarks, whose modules are loaded when they run."""
+
+import importlib
+
+from mpitrain import config
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+
+COLLECTIVE = "mpitrain.cli.bench.collective"
+# benchmark: the module that times it, and what that is. Its check(arguments) raises UsageError,
+# before ranks are started; its main(arguments) -> exit code runs in every rank.
+BENCHMARKS = {
+    "all_reduce": (COLLECTIVE, "the sum of all ranks, on all ranks"),
+    "reduce_scatter": (COLLECTIVE, "the sum of all ranks, a chunk on each"),
+    "all_gather": (COLLECTIVE, "the chunks of all ranks, on all ranks"),
+    "broadcast": (COLLECTIVE, "one rank's buffer, on all ranks"),
+    "all_to_all": (COLLECTIVE, "from every rank a block to every rank"),
+    "p2p": (COLLECTIVE, "from the first rank to the last, half of there and back"),
+    "ckpt": ("mpitrain.cli.bench.ckpt", "saving and loading a checkpoint"),
+    "step": ("mpitrain.cli.bench.step", "a training step: our schedules, DDP over gloo, and none"),
+    "codes": ("mpitrain.cli.bench.compressors", "compressors, beside a plain copy; in one process"),
+}
+WITHOUT_RANKS = {"codes"}
+
+
+def main(argv):
+    """Run a benchmark in this rank, or start ranks that do; return the exit code."""
+    if not argv or argv[0] in ("-h", "--help"):
+        print(_usage())
+        return 0 if argv else 2
+    config.check_names(argv[:1], BENCHMARKS, what="benchmark")
+    module = importlib.import_module(BENCHMARKS[argv[0]][0])
+    if argv[0] in WITHOUT_RANKS:
+        return module.main(argv)
+    return with_ranks("mpitrain.cli.bench", argv, module.check, module.main)
+
+
+def with_ranks(name, argv, check, run):
+    """Return run(argv) in a rank; else check(argv), and launch `python -m name` on -n ranks."""
+    ranks, rest = _take_ranks(argv)
+    if in_ranks():
+        return run(rest)
+    check(rest)
+    from mpitrain.cli.launcher import main as launcher
+
+    return launcher.main(["-n", ranks or "2", "--no-tag-output", "-m", name, *rest])
+
+
+def in_ranks():
+    """Say whether this process is a rank already: srun's shell is one rank, and no job."""
+    return launch.identity().size > 1 or launch.launched()
+
+
+def _take_ranks(argv):
+    """Return what follows -n or --ranks, or None, and the other arguments."""
+    for place, word in enumerate(argv):
+        if word in ("-n", "-np", "--ranks"):
+            if place + 1 == len(argv):
+                raise UsageError(f"{word}: give a number of ranks")
+            return argv[place + 1], [*argv[:place], *argv[place + 2:]]
+    return None, list(argv)
+
+
+def _usage():
+    rows = [f"  {name:<15} {what}" for name, (_, what) in BENCHMARKS.items()]
+    return "\n".join(["usage: mpitrain bench BENCHMARK [-n RANKS] ...   "
+                      "(mpitrain bench BENCHMARK -h tells more)", *rows])

@@ -1,0 +1,236 @@
+"""A training step, end to end: what `mpitrain bench step` times in every rank.
+
+Ways to do the same step, each with a copy of one model: `no_exchange` (every rank for itself: what
+remains if communication were free), `alone` (the same while the other ranks are idle), our
+schedules, methods, and the peers: torch's DistributedDataParallel over gloo, and one all-reduce of
+the MPI library after backward. They take turns, a few steps each, so that what drifts, drifts for
+all; a round is one turn of each, and differences and ratios are taken within rounds. Who comes
+first changes from round to round. A turn's time is that of the slowest rank. At the end all ways
+that exchange must hold the same model. The models are in `models`, what the clock of a step
+predicts in `forecast`. For one collective alone see `collective`.
+"""
+
+import shlex
+
+import numpy
+
+from mpitrain import config
+from mpitrain.cli.bench import stragglers
+from mpitrain.cli.bench.measure import Wrong
+from mpitrain.cli.bench.options import Parser, listed, names
+from mpitrain.cli.bench.options import nbytes as bytes_of
+from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
+from mpitrain.cli.perfmodel import profiles
+from mpitrain.errors import UsageError
+from mpitrain.gradients.schedule import TABLE as SCHEDULES
+
+MODELS = ("gpt", "gpt_small", "resnet50", "resnet50_32", "mlp")
+PEERS = ("ddp", "ddp_fp16", "ddp_mpitrain", "mpi", "horovod")
+SAME = 1e-3     # relative distance of models that add float32 gradients in different orders
+ALONE, FREE = "alone", "no_exchange"
+
+
+def check(argv):
+    """Return the options of `mpitrain bench step ...`; raises UsageError. Local."""
+    parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s step [options]",
+                    description="Time a training step of our schedules and of others.")
+    add = parser.add_argument
+    add("benchmark")
+    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), resnet50 "
+        "(25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or replay:PROFILE, whose layers sleep "
+        f"for the times in a file or of {', '.join(profiles.names())} (%(default)s)")
+    add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
+        f"auto,{','.join(SCHEDULES)} (%(default)s)")
+    add("--bucket-bytes", default="auto", help="of our buckets (%(default)s)")
+    add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
+        "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, all over gloo; "
+        "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; mpi (one all-reduce of "
+        "the library after backward); more between commas (%(default)s)")
+    add("--methods", default="", help="compressors and synchronizers beside them, as for mpitrain "
+        "compare: 'int8,local_sgd(every=8)'; for rounds let --steps be a multiple of theirs")
+    add("--rounds", type=int, default=30, help="turns of each way (%(default)s)")
+    add("--steps", type=int, default=4, help="steps in a turn, whose last one "
+        "is awaited to the end: with 1, dear has no next forward (%(default)s)")
+    add("--pauses", default="", help="let each rank be late now and then: 0.2:50 for 50 ms in a "
+        "fifth of its steps; take many --steps")
+    add("--slow", type=float, default=1.0, help="let the last rank take so many times as long for "
+        "each step of a replay; a step is then as many batches as there are ranks")
+    add("--device", default="cpu", help="cpu, or gpu: this rank's (%(default)s)")
+    add("--overhead", action="store_true", help="instead, what hooks, arena and engine cost where "
+        "the collectives do nothing: CPU seconds beside those of a plain step")
+    return _checked(parser.parse(argv))
+
+
+def _checked(chosen):
+    kind, _, profile = chosen.model.partition(":")
+    config.check_choice("--device", chosen.device, ("cpu", "gpu"))
+    if chosen.device == "gpu" and (kind == "replay" or chosen.overhead):
+        raise UsageError("--device=gpu: replays and --overhead are of the CPU; leave one out")
+    if not 1 <= chosen.slow < 1000 or chosen.slow > 1 and kind != "replay":
+        raise UsageError(f"--slow={chosen.slow}: give a number from 1 on, with --model replay:...")
+    if kind == "replay":
+        profiles.read(profile)
+    else:
+        config.check_choice("--model", chosen.model, MODELS)
+    chosen.schedules = names("schedule", ["auto", *SCHEDULES] if chosen.schedule == "all"
+                             else chosen.schedule, ("auto", *SCHEDULES))
+    chosen.peers = listed(chosen.peers)
+    for word in chosen.peers:
+        peer, _, size = word.partition(":")
+        config.check_names([peer], PEERS, what="peer")
+        if size and word != "ddp:best":
+            bytes_of(size)
+    if chosen.methods:
+        from mpitrain.cli.common import method_spec as methods  # it loads torch
+
+        chosen.methods = methods.split(chosen.methods)
+        for method in chosen.methods:
+            methods.options(method)
+    chosen.pauses = stragglers.read(chosen.pauses)
+    if chosen.bucket_bytes != "auto":
+        chosen.bucket_bytes = bytes_of(chosen.bucket_bytes)
+    for option in ("rounds", "steps"):
+        if getattr(chosen, option) < 1:
+            raise UsageError(f"--{option}={getattr(chosen, option)}: give at least 1")
+    return chosen
+
+
+def main(argv):
+    """Run the benchmark; rank 0 prints. Collective; returns the exit code."""
+    chosen = check(argv)
+    import mpitrain
+    from mpitrain.cli.bench import peers
+    from mpitrain.cli.bench.provenance import provenance
+
+    comm = mpitrain.init()
+    if comm.size < 2:
+        raise UsageError("a step on one rank has no communication to time: give -n 2")
+    where = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
+    if chosen.overhead:
+        from mpitrain.cli.bench import overhead
+
+        text = overhead.told(chosen, comm, where)
+    else:
+        text = compared(chosen, comm, where)
+    if comm.rank == 0:
+        print(text)
+    peers.end(comm)
+    mpitrain.shutdown()
+    return 0
+
+
+def compared(chosen, comm, where):
+    """Time all ways in turns; return the table. Collective."""
+    from mpitrain.cli.bench import forecast
+    from mpitrain.cli.bench.ways import gauges, made
+
+    ways = made(chosen, comm)
+    measures = gauges(chosen, ways[0].model, comm)
+    samples = measured(comm, [*ways, *measures], chosen.rounds, chosen.steps)
+    compare([way for way in ways if way.name not in (ALONE, FREE, *chosen.methods)])
+    remarks = [f"{way.name}: {way.told()}" for way in ways if way.told()]
+    if chosen.slow > 1:  # of which the clock knows nothing
+        shown = table({name: taken for name, taken in samples.items() if name != "t_ar"}, {}, {},
+                      ways[0].model, chosen.model, where)
+        return "\n".join([shown, "", faster(samples, chosen.schedules[0]), *remarks])
+    if chosen.pauses:
+        free = forecast.profile(ways[1], chosen.model)
+        shown = table({name: taken for name, taken in samples.items() if name != "t_ar"}, {}, {},
+                      ways[0].model, chosen.model, where)
+        return "\n".join([shown, "", stragglers.told(
+            chosen.pauses, comm.size, free.forward + free.backward, chosen.steps), *remarks])
+    if chosen.device == "gpu":  # when its layers end the host does not see: no forecasts
+        alone = {gauge.name: median(samples.pop(gauge.name)) for gauge in measures}
+        shown = table(samples, {}, {}, ways[0].model, chosen.model, where)
+        return "\n".join([shown, "", gauged(alone), *remarks])
+    model, price = forecast.profile(ways[1], chosen.model), forecast.prices(comm, ways[1].model)
+    rest = max(0.0, median(samples[FREE]) - model.forward - model.backward)
+    slowed = forecast.slowed(comm, ways[1], price)
+    ours = [way for way in ways if way.schedule is not None]
+    alone = {gauge.name: median(samples.pop(gauge.name)) for gauge in measures}
+    ideals = {way.name: forecast.ideal(way, model, price, rest, alone) for way in ours}
+    forecasts = {way.name: forecast.predicted(
+        way, model, price, rest + forecast.own(comm, way, ways[1]), slowed) for way in ours}
+    shown = table(samples, forecasts, ideals, ways[0].model, chosen.model, where)
+    return "\n".join([shown, "", said(model, alone, slowed), *remarks])
+
+
+def faster(samples, usual):
+    """Return how many times as many samples a second each way has, as the way `usual`."""
+    found = ", ".join(f"{name} {median(ratios(samples[usual], seconds)):.2f}"
+                      for name, seconds in samples.items() if name not in (ALONE, FREE, "t_ar"))
+    return f"samples a second, as a multiple of {usual}: {found}"
+
+
+def gauged(alone):
+    """Return what the Gauges have shown."""
+    shown = ", ".join(f"{name} {1e3 * seconds:.2f}" for name, seconds in alone.items())
+    return f"ms: all gradients at once, alone: {shown}"
+
+
+def said(model, alone, slowed):
+    """Return what the predictions are made of."""
+    return (f"{gauged(alone)}; forward {1e3 * model.forward:.2f}, "
+            f"backward {1e3 * model.backward:.2f}; a second of communication beside computing "
+            f"lengthens that by {slowed:.2f} s")
+
+
+def measured(comm, ways, rounds, steps):
+    """Return {name: seconds per step in each round}, of the slowest rank. Collective."""
+    from mpitrain.cli.bench.ways import timed
+
+    for way in ways:
+        way.warm_up()
+    samples = numpy.zeros((len(ways), rounds))
+    for turn in range(rounds):
+        for place in range(len(ways)):
+            number = (turn + place) % len(ways)
+            way = ways[number]
+            comm.barrier()
+            if way.name == ALONE and comm.rank > 0:
+                continue
+            samples[number, turn] = timed(way, steps)
+    comm.all_reduce(samples, "max")
+    return {way.name: list(samples[number]) for number, way in enumerate(ways)}
+
+
+def compare(ways):
+    """Raise Wrong unless all `ways`, which took the same steps, hold the same model. Local."""
+    import torch
+
+    vectors = [torch.cat([p.detach().flatten() for p in way.model.parameters()]) for way in ways]
+    for way, vector in zip(ways[1:], vectors[1:], strict=True):
+        distance = float((vector - vectors[0]).norm() / vectors[0].norm())
+        if not distance < SAME:
+            raise Wrong(f"{way.name} and {ways[0].name} took the same steps to different models: "
+                        f"relative distance {distance:.3g}")
+
+
+def table(samples, forecasts, ideals, model, name, where):
+    """Return what is printed: how it was measured, and a row for each way.
+
+    forecasts, ideals: {way: seconds} of the clock, and of communication that costs nothing beside.
+    """
+    parameters = list(model.parameters())
+    count = sum(p.numel() for p in parameters)
+    nbytes = sum(p.numel() * p.element_size() for p in parameters)
+    lines = [f"step of {name}: {count / 1e6:.1f} M parameters in {len(parameters)} tensors, "
+             f"{nbytes / 1e6:.1f} MB of gradients",
+             f"{where['when']}: {where['how']}", f"on {where['where']}",
+             f"median of {len(samples[FREE])} rounds, quartiles; within rounds, with 95 % "
+             "intervals of the median: efficiency (alone by this), exposed (beyond no_exchange)",
+             "clock: what the model of a step predicts; ideal: max(t_bp, t_ar) and the like", "",
+             f"{'':12} {'ms':>8} {'quartiles':>17} {'effic.':>7} {'95 %':>13} "
+             f"{'exposed ms':>11} {'95 %':>17} {'clock ms':>9} {'ideal ms':>9}"]
+    for way, seconds in samples.items():
+        low, high = quartiles(seconds)
+        efficiency = ratios(samples[ALONE], seconds)
+        exposed = [1e3 * (one - free) for one, free in zip(seconds, samples[FREE], strict=True)]
+        clock = (f"{1e3 * forecasts[way]:9.2f} {1e3 * ideals[way]:9.2f}" if way in forecasts
+                 else "")
+        lines.append(f"{way:12} {1e3 * median(seconds):8.2f} "
+                     f"{1e3 * low:8.2f} {1e3 * high:8.2f} {median(efficiency):7.3f} "
+                     f"{'{:6.3f} {:6.3f}'.format(*interval(efficiency))} {median(exposed):11.2f} "
+                     f"{'{:8.2f} {:8.2f}'.format(*interval(exposed))} {clock}".rstrip())
+    return "\n".join(lines)

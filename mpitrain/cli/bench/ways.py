@@ -1,0 +1,275 @@
+"""The ways to train one model that `mpitrain bench step` compares, each with a copy of its own.
+
+And the Gauges that go with them: all gradients in one collective, with nothing beside it.
+"""
+
+import copy
+import importlib
+import time
+
+import torch
+
+import mpitrain
+from mpitrain.cli.bench import models
+from mpitrain.cli.bench.options import nbytes
+from mpitrain.cli.bench.peers import gloo_group, own_group
+from mpitrain.cli.bench.stragglers import late
+from mpitrain.cli.common import method_spec as methods
+from mpitrain.cli.common.statistics import median
+from mpitrain.errors import UsageError
+
+SIZES = ("1M", "4M", "25M", "100M")   # of DDP's buckets, of which ddp:best takes the best
+
+
+class Way:
+    """One way to train `model`: `step()` does one step of it.
+
+    begin: the state to go back to after the warm-up; if left out, a copy of what the model has.
+    comm: that of ranks which make as many steps as they can, until the model has made enough: in a
+    turn `longer` times as many as others, for at its end all wait for the slowest.
+    """
+
+    def __init__(self, name, model, loss, schedule=None, begin=None, comm=None,
+                 longer=1.0):
+        self.name = name
+        self.model = model
+        self.schedule = schedule    # of ours; None for others
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+        self._comm, self._longer = comm, longer
+        self._loss = loss
+        self._called = model        # what the loss is taken of
+        self._after = lambda: None  # between backward and update
+        self._begin = copy.deepcopy(model.state_dict()) if begin is None else begin
+        self.remark = ""
+
+    def warm_up(self):
+        """Step until it is as fast as it will be, then go back to where it began. Collective."""
+        for _ in range(3):   # the first step learns the order of gradients, in DDP too
+            self.step()
+        while not getattr(self.optimizer, "layout", {}).get("settled", True):
+            self.step()
+        self.settle()
+        with torch.no_grad():
+            self.model.load_state_dict(self._begin)
+        if hasattr(self.optimizer, "layout"):
+            self.remark = "{schedule}, buckets: {buckets}".format(**self.optimizer.layout)
+
+    def told(self):
+        """Return what the table says of it: of a method, what it has sent."""
+        if self.schedule is None and hasattr(self.optimizer, "traffic"):
+            return f"{self.optimizer.traffic}"
+        return self.remark
+
+    def step(self):
+        """Do one step. Collective, unless nothing is exchanged."""
+        self.optimizer.zero_grad()
+        self._loss(self._called).backward()
+        self._after()
+        self.optimizer.step()
+
+    def settle(self):
+        """Return when the last step is done to the end: parameters may be under way."""
+        for param in self.model.parameters():
+            param.detach()   # waits; opt.synchronize() would also complete a backward to come
+        finish(param.device)
+        if self._comm is not None:
+            self.optimizer.synchronize()
+
+    def turn(self, steps):
+        """Do so many; return a function for how many batches each rank has then done, on average.
+
+        That is collective, and not to be timed.
+        """
+        if self._comm is None:
+            for _ in range(steps):
+                self.step()
+            self.settle()
+            return lambda: steps
+        calls = torch.zeros(1, dtype=torch.float64)
+        last = self.optimizer.steps + round(self._longer * steps)
+        while self.optimizer.steps < last:
+            self.step()
+            calls += 1
+        self.settle()
+        return lambda: self._comm.all_reduce(calls, "mean").item()
+
+    def phases(self):
+        """Do one step; return when it began, when forward and when backward had ended."""
+        self.optimizer.zero_grad()
+        begun = time.perf_counter()
+        loss = self._loss(self._called)
+        middle = time.perf_counter()
+        loss.backward()
+        ended = time.perf_counter()
+        self.optimizer.step()
+        return begun, middle, ended
+
+
+class Gauge:
+    """All gradients in one collective, alone: what the parts of a step are compared with."""
+
+    def __init__(self, name, collective, count, comm, device):
+        self.name = name
+        lane = comm.lane(name)
+        flat = torch.zeros(count, device=device)
+        verb = getattr(lane, collective)
+        self.step = lambda: verb(flat, what=name).wait(block=True)
+
+    def warm_up(self):
+        """Do it once. Collective."""
+        self.step()
+
+    def turn(self, steps):
+        """Do it so many times; return a function that says so."""
+        for _ in range(steps):
+            self.step()
+        return lambda: steps
+
+    def settle(self):
+        """Nothing is under way between steps."""
+
+
+def finish(device):
+    """Return when `device` has done what it was given."""
+    if device.type != "cpu":
+        torch.get_device_module(device).synchronize(device)
+
+
+def timed(way, steps, clock=time.perf_counter):
+    """Return the seconds of a step of a Way or Gauge by `clock`: the mean of `steps` of them."""
+    begun = clock()
+    done = way.turn(steps)
+    seconds = clock() - begun
+    return seconds / done()
+
+
+def where(chosen, comm):
+    """Return the torch.device to measure on; raises UsageError where there is no such device."""
+    if chosen.device == "gpu" and comm.device.type == "cpu":
+        raise UsageError("--device=gpu: torch sees no GPU on this node; leave it out")
+    return comm.device if chosen.device == "gpu" else torch.device("cpu")
+
+
+def made(chosen, comm):
+    """Return the Ways: alone, no_exchange, our schedules, the peers. Collective."""
+    torch.manual_seed(0)
+    last = comm.rank == comm.size - 1
+    model, plain = models.made(chosen.model, comm.rank, where(chosen, comm),
+                               chosen.slow if last else 1.0)
+    begin = model.state_dict()  # one for all ways: of a large model copies would fill the memory
+
+    def loss():
+        return late(plain, chosen.pauses, comm.rank)
+    ways = [Way(name, copy.deepcopy(model), loss(), begin=begin)
+            for name in ("alone", "no_exchange")]
+    for schedule in chosen.schedules:
+        way = Way(schedule, copy.deepcopy(model), loss(), schedule, begin)
+        way.optimizer = mpitrain.DistributedOptimizer(way.optimizer, way.model, comm,
+                                                      schedule=schedule,
+                                                      bucket_bytes=chosen.bucket_bytes)
+        ways.append(way)
+    for method in chosen.methods:
+        own_pace = getattr(methods.options(method).get("synchronizer"), "own_pace", False)
+        way = Way(method, copy.deepcopy(model), loss(), begin=begin,
+                  comm=comm if own_pace else None, longer=chosen.slow)
+        way.optimizer = mpitrain.DistributedOptimizer(
+            way.optimizer, way.model, comm, bucket_bytes=chosen.bucket_bytes, schedule="wait_free",
+            **methods.options(method))
+        ways.append(way)
+    for word in chosen.peers:
+        peer, _, size = word.partition(":")
+        way = Way(word, copy.deepcopy(model), loss(), begin=begin)
+        try:
+            PEERS[peer](way, comm, size)
+        except ImportError as error:
+            if comm.rank == 0:
+                print(f"{word}: left out, for it cannot be imported here: {error}", flush=True)
+            continue
+        ways.append(way)
+    return ways
+
+
+def gauges(chosen, model, comm):
+    """Return the Gauges for a model's gradients: t_ar, and the halves for dear. Collective."""
+    count = sum(param.numel() for param in model.parameters())
+    wanted = [("t_ar", "all_reduce")]
+    if "dear" in chosen.schedules:
+        wanted += [("t_rs", "reduce_scatter"), ("t_ag", "all_gather")]
+    return [Gauge(name, collective, count, comm, where(chosen, comm))
+            for name, collective in wanted]
+
+
+def _ddp(way, comm, size):
+    """Let DistributedDataParallel exchange, in buckets of `size`: '' for its default, or best."""
+    gloo_group(comm)
+    if size == "best":
+        size = _best(way, comm)
+        way.remark = f"buckets of {size}, best of {', '.join(SIZES)}"
+    buckets = {"bucket_cap_mb": nbytes(size) / (1 << 20)} if size else {}
+    way._called = torch.nn.parallel.DistributedDataParallel(way.model, **buckets)
+
+
+def _ddp_fp16(way, comm, size):
+    """Let DistributedDataParallel exchange gradients that its own hook casts to 16 bits."""
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    _ddp(way, comm, size)
+    way._called.register_comm_hook(None, default_hooks.fp16_compress_hook)
+
+
+def _best(way, comm, rounds=4):
+    """Return the size of DDP's buckets with which a step is shortest: they take turns."""
+    tried = {}
+    for size in SIZES:
+        tried[size] = Way(size, copy.deepcopy(way.model), way._loss)
+        _ddp(tried[size], comm, size)
+    taken = {size: [] for size in SIZES}
+    for turn in range(rounds + 2):
+        for size, one in tried.items():
+            comm.barrier()
+            begun = time.perf_counter()
+            one.step()
+            if turn >= 2:    # DDP changes its buckets after the first
+                taken[size].append(time.perf_counter() - begun)
+    return comm.broadcast_object(min(SIZES, key=lambda size: median(taken[size])))
+
+
+def _horovod(way, comm, size):
+    """Let Horovod's optimizer exchange, with its own settings. Raises ImportError."""
+    if size:
+        raise UsageError(f"--peers=horovod:{size}: horovod takes no size; set HOROVOD_*")
+    horovod = importlib.import_module("horovod.torch")
+    horovod.init()
+    horovod.broadcast_parameters(way.model.state_dict(), root_rank=0)
+    way.optimizer = horovod.DistributedOptimizer(
+        way.optimizer, named_parameters=way.model.named_parameters())
+
+
+def _mpi(way, comm, size):
+    """Exchange all gradients in one all-reduce of the MPI library after backward."""
+    from mpi4py import MPI
+
+    params = list(way.model.parameters())
+    flat = torch.zeros(sum(param.numel() for param in params))
+
+    def exchange():
+        flat.copy_(torch.cat([param.grad.flatten() for param in params]))
+        comm.mpi.Allreduce(MPI.IN_PLACE, flat.numpy())
+        flat.div_(comm.size)
+        begin = 0
+        for param in params:
+            end = begin + param.numel()
+            param.grad.copy_(flat[begin:end].view_as(param))
+            begin = end
+    way._after = exchange
+
+
+def _ddp_mpitrain(way, comm, size):
+    """Let DistributedDataParallel exchange over mpitrain."""
+    buckets = {"bucket_cap_mb": nbytes(size) / (1 << 20)} if size else {}
+    way._called = torch.nn.parallel.DistributedDataParallel(
+        way.model, process_group=own_group(comm), **buckets)
+
+
+PEERS = {"ddp": _ddp, "ddp_fp16": _ddp_fp16, "ddp_mpitrain": _ddp_mpitrain, "mpi": _mpi,
+         "horovod": _horovod}

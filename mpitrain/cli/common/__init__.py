@@ -1,0 +1,1 @@
+"""Argument parsing, formatting and statistics shared by the commands."""

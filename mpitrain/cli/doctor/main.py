@@ -1,0 +1,316 @@
+"""`mpitrain doctor`: what is wrong with this environment, and what to do about it.
+
+`gather` looks at the installation, once, in a child process where that can crash or hang; each
+check is then a function of those Facts. So every check can be shown to fail: tests hand it others.
+What needs several ranks is in `doctor_ranks`: mpirun -n N mpitrain doctor --mpi.
+"""
+
+import argparse
+import importlib.metadata
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from dataclasses import asdict, dataclass, field
+
+from mpitrain import config
+from mpitrain.cli.doctor import installation, pointers
+from mpitrain.cli.doctor.finding import Finding
+from mpitrain.runtime import launch
+from mpitrain.utils import rdma, resources
+
+PROBE_SECONDS = 60
+SHM_NEEDED = 64 << 20  # bytes: the slots of a node's ranks, and the MPI's own
+
+# Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
+PROBE = """
+import json, multiprocessing, re, sys
+from mpitrain import launch
+MPI = launch.load_mpi()
+facts = {"start_method": multiprocessing.get_start_method(),
+         "vendor": MPI.get_vendor()[0], "version": ".".join(map(str, MPI.get_vendor()[1])),
+         "standard": list(MPI.Get_version()),
+         "level": MPI.Query_thread(), "size": MPI.COMM_WORLD.Get_size()}
+for name in sys.argv[1:]:
+    try:
+        __import__(name)
+    except Exception as error:
+        facts["broken " + name] = f"{type(error).__name__}: {error}"
+facts["gpus"] = sys.modules["torch"].cuda.device_count() if "torch" in sys.modules else 0
+try:
+    mapped = open("/proc/self/maps").read()
+except OSError:
+    mapped = ""
+pattern = r" (/.*/libmpi(?:ch)?(?:_abi|_cray)?\\.so[^/\\s]*)"   # a path may hold spaces
+facts["libraries"] = sorted(set(re.findall(pattern, mapped)))
+print("FACTS" + json.dumps(facts))
+launch.finalize()
+"""
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What was found. Strings are '' and numbers 0 where nothing was."""
+
+    python: tuple = (3, 11)
+    torch: str = ""           # its version
+    torch_error: str = ""
+    mpi: str = ""             # "Open MPI 5.0.11"
+    mpi_error: str = ""       # why the probe ended without an answer
+    level: int = 3            # thread level that MPI provides: 0 single ... 3 multiple
+    world: int = 1            # ranks that a process started alone sees
+    libraries: list = field(default_factory=list)  # MPI libraries mapped after all imports
+    wheels: list = field(default_factory=list)     # MPIs installed as packages: "mpich 5.0.2"
+    mpiexec: str = ""         # its path
+    mpiexec_error: str = ""
+    native: str = ""          # why there is no native part, '' if there is one
+    again: bool = True        # whether the native part has its extension module
+    compiler: str = ""        # its path
+    gpus: int = 0             # that torch sees
+    gpu_files: int = 0        # GPUs for which there is a file in /dev
+    kernels: str = ""         # why there are no kernels for GPUs, '' if there are
+    pointers: str = ""        # whether MPI takes device pointers, '' if it was not tried
+    in_prefix: bool = True    # whether the MPI library lies in this environment: from a wheel
+    job: str = ""             # the batch job that this process is in
+    job_nodes: int = 0
+    start_method: str = "fork"  # of multiprocessing, in a rank that `launch` starts
+    fork_hazard: str = ""       # why a fork after MPI_Init is unsafe on this node
+    shm_free: int = 1 << 40   # bytes
+    shm_total: int = 1 << 40
+    h5py: str = ""
+    h5py_error: str = ""
+    memlock: str = ""         # why the limit on locked memory is too low
+
+
+def gather():
+    """Return the Facts of this environment. Starts child processes; takes a few seconds."""
+    facts = {"python": tuple(sys.version_info[:2])}
+    facts |= _probe()
+    facts |= {"wheels": installation.wheels()} | installation.launcher() | installation.native()
+    if facts.get("gpus") and facts.get("mpiexec"):
+        facts["pointers"] = pointers.answer(pointers.command())[1]
+    facts |= installation.memory()
+    job = launch.allocation()
+    facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
+              "fork_hazard": rdma.fork_hazard()}
+    return Facts(**facts)
+
+
+def _probe():
+    wanted = [name for name in ("torch", "h5py") if importlib.util.find_spec(name)]
+    with tempfile.NamedTemporaryFile("w", suffix=".py") as script:
+        script.write(PROBE)
+        script.flush()
+        try:
+            child = subprocess.run([sys.executable, "-m", "mpitrain.start", script.name, *wanted],
+                                   capture_output=True, text=True, timeout=PROBE_SECONDS,
+                                   stdin=subprocess.DEVNULL, check=False)
+        except subprocess.TimeoutExpired:
+            return {"mpi_error": f"MPI_Init did not return within {PROBE_SECONDS} s",
+                    **_versions({}, wanted)}
+    line = next((text for text in child.stdout.splitlines() if text.startswith("FACTS")), None)
+    if line is None:
+        last = (child.stderr.strip().splitlines() or ["no message"])[-1]
+        return {"mpi_error": f"a program that only starts MPI ends with exit code "
+                             f"{child.returncode}: {last}", **_versions({}, wanted)}
+    told = json.loads(line[5:])
+    return {"mpi": f"{told['vendor']} {told['version']}", "level": told["level"],
+            "world": told["size"], "start_method": told["start_method"],
+            "libraries": told["libraries"], "gpus": told["gpus"],
+            "in_prefix": all(path.startswith(os.path.realpath(sys.prefix))
+                             for path in map(os.path.realpath, told["libraries"])),
+            **_versions(told, wanted)}
+
+
+def _versions(told, wanted):
+    found = {}
+    for name in ("torch", "h5py"):
+        if name in wanted:
+            found[name] = importlib.metadata.version(name)
+            found[f"{name}_error"] = told.get(f"broken {name}", "")
+        else:
+            found[f"{name}_error"] = "it is not installed"
+    return found
+
+
+# -- the checks: Facts -> (verdict, what was found, remedy) ----------------------------------------
+
+def check_python(facts):
+    found = ".".join(map(str, facts.python))
+    return ("PASS", found, "") if facts.python >= (3, 10) else (
+        "FAIL", found, "use Python 3.10 or newer")
+
+
+def check_mpi(facts):
+    if facts.mpi_error and facts.memlock:
+        return "FAIL", facts.mpi_error, "see the check 'locked memory'"
+    if facts.mpi_error:
+        return ("FAIL", facts.mpi_error, "pip install 'mpitrain[mpich]' or 'mpitrain[openmpi]'; on "
+                "a cluster load the site's MPI module and build mpi4py for it. If MPI_Init aborts, "
+                "try MPITRAIN_THREAD_LEVEL=serialized; with Cray MPICH before 8.1.30 on GH200, "
+                "MPICH_OPT_THREAD_SYNC=0")
+    return "PASS", facts.mpi, ""
+
+
+def check_thread_level(facts):
+    name = launch.THREAD_LEVELS[facts.level]
+    if facts.level == 3:
+        return "PASS", name, ""
+    if facts.level == 2:
+        return ("WARN", name, "communication overlaps, but the program must not call mpi4py itself "
+                "beside pending work; an MPI with MPI_THREAD_MULTIPLE lifts that")
+    return ("WARN", name, "nothing overlaps: all communication happens inside wait(); use an MPI "
+            "with MPI_THREAD_MULTIPLE, or set MPITRAIN_THREAD_LEVEL=multiple if it was lowered; "
+            "MVAPICH2 needs MV2_ENABLE_AFFINITY=0")
+
+
+def check_one_mpi(facts):
+    families = {os.path.basename(path).split(".so")[0] + path.split(".so")[-1].rsplit(".", 2)[0]
+                for path in facts.libraries}
+    folders = {os.path.dirname(os.path.realpath(path)) for path in facts.libraries}
+    if len(folders) > 1 and len(families) >= 1:
+        return ("FAIL", f"several MPI libraries in one process: {', '.join(facts.libraries)}",
+                "build h5py, torch and mpi4py for one MPI, or use serial h5py from a wheel")
+    if len(facts.wheels) > 1:
+        names = [wheel.split()[0] for wheel in facts.wheels]
+        return ("FAIL", f"{' and '.join(facts.wheels)} are installed side by side: each has "
+                "overwritten files of the other, bin/mpiexec among them",
+                f"pip uninstall {' '.join(names)}, then install the one you want anew: pip install "
+                f"{names[0]}")
+    return "PASS", facts.libraries[0] if facts.libraries else "none mapped", ""
+
+
+def check_launcher(facts):
+    if facts.mpiexec_error:
+        return "FAIL", facts.mpiexec_error, "install the MPI that has both, or give --mpi its path"
+    return "PASS", facts.mpiexec, ""
+
+
+def check_alone(facts):
+    if facts.world == 1:
+        return "PASS", "a process started alone is a world of one", ""
+    return ("FAIL", f"a process started alone sees a world of {facts.world}",
+            "variables of another launcher leak into this shell; start from a clean one")
+
+
+def check_native(facts):
+    if not facts.native:
+        without = "" if facts.again else (
+            " without its extension module, so short calls take 4 us more: that is compiled where "
+            "there is Python 3.11 or later with its headers (python3-dev)")
+        return "PASS", f"the native part is loaded{without}", ""
+    if facts.mpi_error:
+        return "WARN", f"not known: {facts.native}", "see the check 'mpi library'"
+    remedy = "" if facts.compiler else "install a C compiler, then "
+    return ("WARN", f"no native part: {facts.native}", f"{remedy}{resources.how_to_build()}; "
+            "without it the Python executor does everything, slower, and overlaps less")
+
+
+def check_torch(facts):
+    if facts.torch_error:
+        return "FAIL", f"torch: {facts.torch_error}", "pip install torch (2.8 or newer)"
+    if tuple(int(part) for part in facts.torch.split("+")[0].split(".")[:2]) < (2, 8):
+        return "FAIL", f"torch {facts.torch}", "install torch 2.8 or newer"
+    return "PASS", f"torch {facts.torch}", ""
+
+
+def check_h5py(facts):
+    if facts.h5py_error:
+        return ("WARN", f"h5py: {facts.h5py_error}", "pip install h5py; checkpoints need it")
+    return "PASS", f"h5py {facts.h5py}", ""
+
+
+def check_allocation(facts):
+    if not facts.job:
+        return "PASS", "not inside a batch job", ""
+    if facts.in_prefix and facts.job_nodes > 1:
+        return ("WARN", f"job {facts.job} on {facts.job_nodes} nodes, with an MPI from a wheel: it "
+                "may not use this site's fastest network",
+                "check the transport with doctor --mpi, or load the site's MPI module and build "
+                "mpi4py for it")
+    return "PASS", f"job {facts.job}", ""
+
+
+def check_fork(facts):
+    found = f"workers of a launched rank are started by {facts.start_method!r}"
+    if not facts.fork_hazard:
+        return "PASS", found, ""
+    return ("WARN", f"{found}, because {facts.fork_hazard}",
+            "they import the program again: guard it with `if __name__ == '__main__':`, and store "
+            "the rank in the dataset")
+
+
+def check_shared_memory(facts):
+    found = f"{facts.shm_free >> 20} of {facts.shm_total >> 20} MiB free in /dev/shm"
+    if facts.shm_free >= SHM_NEEDED:
+        return "PASS", found, ""
+    return ("WARN", found, "ranks of one node exchange through it: remove stale files, or start "
+            "the container with a larger one (docker: --shm-size=1g)")
+
+
+def check_locked_memory(facts):
+    if facts.memlock:
+        return "WARN", facts.memlock, rdma.MEMLOCK_REMEDY
+    return "PASS", "enough, or no RDMA port is active", ""
+
+
+CHECKS = {
+    "python": check_python, "mpi library": check_mpi, "thread level": check_thread_level,
+    "one mpi": check_one_mpi, "launcher": check_launcher, "alone": check_alone,
+    "native": check_native, "gpu": pointers.check, "torch": check_torch, "h5py": check_h5py,
+    "allocation": check_allocation, "fork": check_fork, "shared memory": check_shared_memory,
+    "locked memory": check_locked_memory,
+}
+
+
+PROBED = {"thread level", "one mpi", "alone", "fork"}  # what only a process that runs MPI can say
+UNKNOWN = ("FAIL", "not known: no process that starts MPI could say", "see the check 'mpi library'")
+
+
+def examine(facts):
+    """Return the Finding of every check, in the table's order."""
+    return [Finding(name, *(UNKNOWN if facts.mpi_error and name in PROBED else check(facts)))
+            for name, check in CHECKS.items()]
+
+
+def main(argv):
+    """Print the findings; return 0 if none is FAIL, else 1."""
+    parser = argparse.ArgumentParser(prog="mpitrain doctor", description="check this environment")
+    parser.add_argument("--json", action="store_true", help="print facts and findings as JSON")
+    parser.add_argument("--mpi", action="store_true", help="compare the ranks of this job: mpirun "
+                        "-n 4 mpitrain doctor --mpi, or mpitrain launch -n 4 -m mpitrain doctor "
+                        "--mpi")
+    parser.add_argument("--directory", default=".", help="with --mpi: where checkpoints will lie")
+    arguments, unknown = parser.parse_known_args(argv)
+    config.check_names(unknown, parser._option_string_actions)
+    if arguments.mpi:
+        from mpitrain.cli.doctor import checks, facts
+
+        ranks = facts.gather(arguments.directory)
+        findings = checks.examine(ranks)
+        if launch.identity().rank == 0:
+            tell([asdict(rank) for rank in ranks], findings, arguments.json)
+        launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
+    else:
+        alone = gather()
+        findings = examine(alone)
+        tell(asdict(alone), findings, arguments.json)
+    return failed(findings)
+
+
+def tell(facts, findings, as_json):
+    """Print the findings, for people or as JSON with the facts."""
+    if as_json:
+        print(json.dumps({"facts": facts, "findings": [f._asdict() for f in findings]}, indent=1))
+        return
+    for finding in findings:
+        print(f"{finding.verdict:<5} {finding.check:<14} {finding.found}")
+        if finding.remedy:
+            print(f"{'':<20} -> {finding.remedy}")
+
+
+def failed(findings):
+    """Return the exit code: 1 if a finding is FAIL."""
+    return int(any(finding.verdict == "FAIL" for finding in findings))

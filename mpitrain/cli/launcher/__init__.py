@@ -1,0 +1,13 @@
+"""`mpitrain launch`: start a program on n ranks with this environment's own MPI.
+
+    command   decides: which mpiexec or srun, with which settings
+    job       acts: one loop that forwards output, stops on request, and leaves no process behind
+    output    puts the ranks' lines together again
+    terminal  gives the ranks of this host the terminal
+    hosts     reads -H and --hostfile
+    records   what each rank leaves in the run directory
+    cause     decides which rank failed first, and why
+    tree      the processes of one launch, wherever they went
+
+Inside a rank `mpitrain.start` runs first; what it finds out about itself is `runtime.launch`.
+"""

@@ -1,0 +1,58 @@
+"""Read the hosts of `-H` and `--hostfile`, in the notations of horovodrun and mpiexec."""
+
+import os
+import re
+
+from mpitrain.errors import UsageError
+from mpitrain.utils import textfile
+
+Hosts = dict[str, int]  # name: slots, in the order given
+_ENTRY = re.compile(r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)([0-9]+))?(?:\s+max[-_]slots=[0-9]+)?")
+
+
+def parse(text: str) -> Hosts:
+    """Return the hosts of `-H node1:4,node2:4`. Raises UsageError."""
+    return _collect([(f"-H {text!r}", entry) for entry in text.split(",")], "HOST:SLOTS,...")
+
+
+def read(path: str) -> Hosts:
+    """Return the hosts of a file with lines like `node1 slots=4`. Raises UsageError."""
+    try:
+        lines = [line.partition("#")[0] for line in textfile.read(path).split("\n")]
+    except OSError as error:
+        raise UsageError(f"--hostfile={path!r}: {error.strerror}") from None
+    hosts = _collect([(f"--hostfile={path!r}, line {number}", line)
+                      for number, line in enumerate(lines, 1) if line.strip()],
+                     "one host a line, as HOST slots=N or HOST:N")
+    if not hosts:
+        raise UsageError(f"--hostfile={path!r} names no host; give one a line, as HOST slots=N")
+    return hosts
+
+
+def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
+    """Add up the slots of (where, entry); an entry without a count is one slot."""
+    hosts: Hosts = {}
+    for where, entry in entries:
+        match = _ENTRY.fullmatch(entry.strip())
+        if not match or int(match[2] or 1) < 1:
+            raise UsageError(f"{where}: {entry.strip()!r} is not a host with at least one slot; "
+                             f"give {notation}")
+        name = os.uname().nodename if _is_local(match[1]) else match[1]
+        hosts[name] = hosts.get(name, 0) + int(match[2] or 1)
+    return hosts
+
+
+def _is_local(name: str) -> bool:
+    return name in ("localhost", "127.0.0.1", os.uname().nodename.partition(".")[0])
+
+
+def fill(hosts: Hosts, ranks: int) -> Hosts:
+    """Return the ranks of each host that gets some, filled in order. Raises UsageError."""
+    if ranks > sum(hosts.values()):
+        raise UsageError(f"-n {ranks}: the hosts have only {sum(hosts.values())} slots; give more, "
+                         "as HOST:SLOTS, or fewer ranks")
+    used: Hosts = {}
+    for name, slots in hosts.items():
+        if count := min(slots, ranks - sum(used.values())):
+            used[name] = count
+    return used

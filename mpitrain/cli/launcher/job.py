@@ -1,0 +1,347 @@
+"""Run one launch: a loop that forwards output, watches the ranks, and leaves no process behind.
+
+mpiexec gets a session of its own, so that a Ctrl-C reaches only this loop: the first asks the ranks
+to save and stop (the file `stop` in the run directory), the second ends them. A SIGTERM, or the end
+of the terminal, asks first, too, and ends the ranks STOP_SECONDS later. SIGUSR1 and SIGUSR2 only
+ask, for a run that goes on later. A program that does not poll the request gets the signal itself:
+see `mpitrain.runtime.preemption.signals`. If this process is killed, the kernel ends mpiexec.
+"""
+
+import ctypes
+import os
+import selectors
+import signal
+import subprocess
+import sys
+import time
+import uuid
+
+from mpitrain.cli.launcher import tree, why
+from mpitrain.cli.launcher.logs import Logs
+from mpitrain.cli.launcher.output import Output, Screen
+from mpitrain.cli.launcher.terminal import Terminal
+from mpitrain.runtime import cause, cleanup, launch, records
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.signals import WARNINGS
+
+LIMIT_SECONDS = 15.0  # that a batch script needs before the time limit, to requeue its job
+STOP_SECONDS = 30.0   # between a SIGTERM's request and the end
+MISSED = 2.0          # seconds after a rank's death until the launcher acts where mpiexec does not
+FAULT_SECONDS = 4.0   # that mpiexec gets to end the ranks after one has failed
+TERM_SECONDS = 2.0    # between SIGTERM and SIGKILL of what is left
+GONE_SECONDS = 20.0   # that killed processes get to vanish: on a busy machine that takes a while
+HELD_SECONDS = 0.5    # that a line of mpiexec's waits for the failure which it may announce
+TIMED_OUT = 124       # exit code, as of timeout(1)
+TICK = 0.1
+SLOWEST_LOOK = 2.0    # seconds between two looks into the run directory, of however many ranks
+PR_SET_PDEATHSIG = 1  # linux/prctl.h
+
+
+class Job:
+    """A started Command. Use it as a context manager: at its end no process of it is left."""
+
+    def __init__(self, command, size, run_dir, environ, timeout=None, prefix=True, watch=True):
+        """command: what to start; timeout: seconds, None for no limit; prefix: mark lines with
+        their rank; watch: the ranks are on this host, so their deaths can be seen.
+        """
+        self.command, self.size, self.run_dir = command, size, run_dir
+        self.prefix, self.watch = prefix, watch
+        self.id = uuid.uuid4().hex
+        self.environ = {**environ, "MPITRAIN_LAUNCH": self.id, "MPITRAIN_RUN_DIR": str(run_dir),
+                        "MPITRAIN_SIZE": str(size),
+                        "MPITRAIN_TERMINAL": "1" if sys.stdout.isatty() else "0"}
+        self.logs = Logs(run_dir, f"launch {self.id} of {size} ranks")
+        self.screen = Screen(True, [stream.buffer for stream in (sys.stdout, sys.stderr)
+                                    if not stream.isatty()])
+        self.terminal = Terminal(self.screen, b"[0] " * prefix, lambda line: self._saw(0, line))
+        self.environ["MPITRAIN_TTY"] = self.terminal.address()
+        left = (launch.job_end(environ, ["MPITRAIN_JOB_END"]) or 0) - time.time() - LIMIT_SECONDS
+        self.limit = time.monotonic() + left if left > 0 else None  # the last moment to requeue
+        self.selector = selectors.DefaultSelector()
+        self.signals = set()    # that have come
+        self.interrupted_twice = False
+        self.deaths = {}        # rank: its Death, as this process saw it
+        self.fault = None       # when it became known that a rank has failed
+        self.deadline = None    # (when, code, why): when the launcher will end the job
+        self.ending = None      # the same, once it does
+        self.aborted = None     # the rank that called MPI_Abort
+        self.first = None       # the Cause of the end, once it is known
+        self.own_lines = []     # what mpiexec itself said
+        self.printed = 0        # how many of these are printed; the others wait, since held_since
+        self.held_since = 0.0
+        self.told = None        # the rank that they name: Said, or None
+        self.understood = None  # how many lines and processes that was found out from
+        self.records = records.Reader(run_dir)
+        self.looked = self.ticked = 0.0   # when the records, and the clock, were last looked at
+        if timeout:
+            self.deadline = (time.monotonic() + timeout, TIMED_OUT,
+                             f"ended: --timeout {timeout:g} s have passed")
+
+    def __enter__(self):
+        heard = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *WARNINGS]
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # started by nohup, to outlive it
+            heard.remove(signal.SIGHUP)
+        self.handlers = {number: signal.signal(number, self._on_signal) for number in heard}
+        for fd, rank in (records.watch(self.run_dir, self.size) if self.watch else {}).items():
+            self.selector.register(fd, selectors.EVENT_READ, rank)
+        if self.terminal.master is not None:
+            self.selector.register(self.terminal.master, selectors.EVENT_READ, self.terminal)
+        self.process = subprocess.Popen(
+            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+            preexec_fn=_end_with_parent())
+        for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
+            stream.flush()
+            os.set_blocking(pipe.fileno(), False)
+            self.selector.register(pipe, selectors.EVENT_READ, Output(
+                self.command.mark, self.screen, stream.buffer, self._saw, self.prefix))
+        return self
+
+    def __exit__(self, *_):
+        ended = self.records.look(surely=True).ended
+        lost = self.fault or self.ending or not ended.issuperset(self.deaths)
+        if self.process.poll() is None or lost:
+            tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
+            try:
+                self.process.wait(TERM_SECONDS)
+            except subprocess.TimeoutExpired:
+                self.process.kill()
+        self.process.wait()
+        ended = self.records.look(surely=True).ended
+        if self.records.finalize_timed_out:  # their shared memory is still there
+            ended = set()
+        patience = GONE_SECONDS if lost else TERM_SECONDS  # else something is to outlive the job
+        if len(ended) < self.size and tree.gone(self.id, patience):
+            cleanup.remove(self.run_dir, self.id, ended)
+        self.logs.close()
+        why.keep(self.run_dir)
+        self.selector.close()
+        self.terminal.close()
+        for number, handler in self.handlers.items():
+            signal.signal(number, handler)
+
+    def run(self):
+        """Return the job's exit code once it has ended; its cause is printed last, and once."""
+        left = None
+        while True:
+            self._forward()
+            if not self._outputs():
+                break
+            self._look()
+            if self.process.poll() is not None:
+                left = left or time.monotonic() + 1.0  # a stray process may hold the pipes
+                if time.monotonic() > left:
+                    break
+        self.process.wait()
+        self._look()
+        self._forward()  # an mpiexec may end before its ranks
+        self.terminal.finish()
+        for output in self._outputs():
+            output.close()
+        for stream in (sys.stdout, sys.stderr):
+            self.screen.end(stream.buffer)
+        return self._verdict()
+
+    def _outputs(self):
+        return [key.data for key in self.selector.get_map().values()
+                if isinstance(key.data, Output)]
+
+    def _forward(self):
+        """Wait for something to happen, at most a tick; pass output on, note deaths."""
+        events = self.selector.select(TICK)
+        if not events:
+            for output in self._outputs():
+                output.flush()
+        for key, _ in events:
+            if key.data is self.terminal:
+                self.terminal.forward()
+                continue
+            if not isinstance(key.data, Output):  # the process of rank key.data has ended
+                self.selector.unregister(key.fileobj)
+                os.close(key.fd)
+                if self.ending is None:
+                    self._note_death(key.data)
+                continue
+            data = os.read(key.fd, 1 << 16)
+            if data:
+                key.data.feed(data)
+            else:
+                key.data.close()
+                self.selector.unregister(key.fileobj)
+                key.fileobj.close()
+
+    def _note_death(self, rank):
+        if rank not in self.records.processes:
+            self.records.look(surely=True)
+        process = self.records.processes.get(rank)
+        status = tree.exit_status(process.pid) if process else None
+        self.deaths[rank] = cause.Death(time.time(), *(status or (0, 0)))
+
+    def _look(self):
+        """Look for failures, once a tick; end the job where it does not end by itself."""
+        now = time.monotonic()
+        if now - self.ticked < TICK:
+            return
+        self.ticked = now
+        if self.fault is None and self._has_failed():
+            self.fault = now
+            self._end_workers()
+            if self.deadline is None or self.deadline[0] > now + FAULT_SECONDS:
+                self.deadline = (now + FAULT_SECONDS, None, "")
+        if self.fault is None and not self.deaths and now - self.held_since > HELD_SECONDS:
+            self._print_held()
+        if self.ending is None:
+            self._stop_waiting(now)
+            if self.interrupted_twice:
+                self.deadline = (now, 130, "ended by a second interrupt")
+            if self.deadline and now >= self.deadline[0]:
+                self.ending = (now, *self.deadline[1:])
+                self.process.terminate()
+        elif now - self.ending[0] > TERM_SECONDS:
+            tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
+            if now - self.ending[0] > 2 * TERM_SECONDS:
+                self.process.kill()
+
+    def _stop_waiting(self, now):
+        """Bring the deadline forward for a program that will not act on the request to stop."""
+        if (self.signals & {signal.SIGTERM, signal.SIGHUP} and self.deadline
+                and outcome.noted(self.run_dir, outcome.HEEDED) == outcome.UNHANDLED):
+            self.deadline = (now, *self.deadline[1:])
+        if self.limit is None or now < self.limit:
+            return
+        self.limit, request = None, outcome.asked(self.run_dir)
+        if (request is not None and request.verdict == outcome.REQUEUE
+                and outcome.noted(self.run_dir, outcome.HEEDED) != outcome.POLLED):
+            text = ("ended just before the time limit: the program did not stop when warned; the "
+                    "next start has to resume from the program's own checkpoints")
+            if outcome.read(self.run_dir) is None:
+                outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
+                self.deadline = (now, outcome.CODES[outcome.REQUEUE], text)
+
+    def _has_failed(self):
+        now = time.monotonic()
+        if now - self.looked >= pace(self.size):
+            self.looked = now
+            self.records.look()
+        return (bool(self.records.failures) or self.records.finalize_timed_out
+                or self._is_missed() or self._said() is not None)
+
+    def _is_missed(self):
+        """Say whether a rank has died without a word and mpiexec, which may not know, goes on."""
+        late = [rank for rank, death in self.deaths.items() if time.time() - death.time > MISSED]
+        if self.records.ended.issuperset(late):
+            return False
+        return not self.records.look(surely=True).ended.issuperset(late)
+
+    def _end_workers(self):
+        """End those of dead ranks: while they hold a rank's output, Open MPI tells nothing."""
+        seen = self.records
+        dead = {seen.processes[rank].pid for rank in self.deaths
+                if rank in seen.processes and rank not in seen.ended and rank not in seen.failures}
+        if dead:
+            tree.kill(tree.orphans(self.id, dead))
+
+    def _said(self):
+        """Return the rank that mpiexec's own lines name, or None; read anew where there are new."""
+        known = len(self.own_lines), len(self.records.processes)
+        if known != self.understood:
+            self.understood = known
+            self.told = cause.said("\n".join(self.own_lines), self.records.processes)
+        return self.told
+
+    def _saw(self, rank, line):
+        """Take note of a line; mpiexec's own wait once a rank failed: the end says it better."""
+        if rank is not None:
+            self.logs.line(rank, line)
+            if cause.aborts(line):
+                self.aborted = rank
+        else:
+            if self.printed == len(self.own_lines):
+                self.held_since = time.monotonic()
+            self.own_lines.append(line)
+            self._note_loss(cause.lost_node(line))
+
+    def _note_loss(self, host):
+        """Tell of a lost node at once: the batch system leaves this process a few seconds."""
+        if not host:
+            return
+        ranks = cause.ranks_of(host, self.records.look(surely=True).processes)
+        text = f"{host} is lost, with {len(ranks)} of {self.size} ranks"
+        if ranks:
+            text += f"; last seen: {why.last_activity(self.run_dir, ranks[0])}"
+        outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
+        self._say(text)
+
+    def _print_held(self):
+        for line in self.own_lines[self.printed:]:
+            self.screen.line(sys.stderr.buffer, line.encode())
+        self.printed = len(self.own_lines)
+
+    def _on_signal(self, number, _):
+        if number in self.signals and number not in WARNINGS:
+            self.interrupted_twice |= number == signal.SIGINT  # make passes on a SIGTERM it has got
+            return
+        self.signals.add(number)
+        self.screen.unheard = True  # a Ctrl-C also ends the `tee` behind this, and ranks save still
+        name, how = signal.Signals(number).name, "Ctrl-C again ends it at once"
+        if number in (signal.SIGTERM, signal.SIGHUP):
+            how = f"it is ended in {STOP_SECONDS:g} s"
+            end = (time.monotonic() + STOP_SECONDS, 128 + number, f"ended by {name}")
+            self.deadline = min(self.deadline or end, end)
+        request = self.run_dir / records.STOP
+        try:
+            self.run_dir.mkdir(parents=True, exist_ok=True)  # /tmp is tidied up in long runs
+            outcome.note_signal(self.run_dir, number)
+            if number in WARNINGS and not request.exists():
+                outcome.ask(self.run_dir, outcome.REQUEUE, f"warned by {name}")
+            else:
+                request.touch()  # what a batch script has written there stays
+        except OSError as error:
+            self._say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
+            return
+        self._say(f"asked the ranks to save and stop at the next step; {how}")
+
+    def _verdict(self):
+        """Print why the job ended, if not regularly; return its exit code."""
+        code = self.process.returncode
+        code = 128 - code if code < 0 else code
+        if self.ending and self.ending[1] is not None:
+            self._say(self.ending[2])
+            return self.ending[1]
+        seen = self.records.look(surely=True)
+        if seen.finalize_timed_out and not seen.failures:
+            detail = outcome.noted(self.run_dir, outcome.FINALIZE_TIMEOUT)
+            self._say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
+            return 0
+        first = cause.first_cause(seen.failures, self.deaths, seen.ended, seen.processes,
+                                  self._said(), self.aborted)
+        self.first = first
+        if first is None:
+            self._print_held()
+            if code:
+                self._say(f"the job ended with exit code {code}; no rank left a cause")
+            return code
+        mark = f"[{first.rank}] " if self.prefix else ""
+        sys.stderr.writelines(f"{mark}{line}\n" for line in first.trace.splitlines())
+        line = first.line(self.size)
+        if not first.text.startswith("failed"):  # nobody said why: its status page may
+            last = why.last_activity(self.run_dir, first.rank)
+            line += f"; last seen: {last}" if last else ""
+        self._say(line)
+        return first.code or code or 1
+
+    def _say(self, text):
+        self.screen.line(sys.stderr.buffer, f"mpitrain launch: {text}".encode())
+
+
+def pace(size):
+    """Return the seconds between two looks into the run directory: one file system serves all."""
+    return min(SLOWEST_LOOK, max(TICK, size / 1000))
+
+
+def _end_with_parent():
+    """Return what mpiexec's process does first: ask the kernel to end it when this one dies."""
+    if sys.platform != "linux":
+        return None
+    prctl = ctypes.CDLL(None).prctl  # found before the fork: the child may not load anything
+    return lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

@@ -1,0 +1,98 @@
+"""`mpitrain jobs`: look at a run, or ask it for something, by the files in its run directory.
+
+No rights in the batch system are needed, only the directory.
+"""
+
+import argparse
+import os
+import time
+
+from mpitrain import config
+from mpitrain.cli.launcher import logs, why
+from mpitrain.errors import UsageError
+from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
+
+LINES = 20  # that `tail` shows
+
+
+def main(argv):
+    """Run `mpitrain jobs VERB RUN`; return its exit code. Raises UsageError."""
+    parser = argparse.ArgumentParser(prog="mpitrain jobs", description=__doc__)
+    parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
+                        help="status: where the run is, what became of it; tail: the last lines "
+                        "of a rank; why: what each rank did last; stop: save and end at the next "
+                        "step; save-now: save at the next step and go on")
+    parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`")
+    parser.add_argument("--rank", type=int, default=0, help="of tail (%(default)s)")
+    parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")
+    parser.add_argument("--after-checkpoint", action="store_true",
+                        help="of stop: as it does in any case")
+    options, unknown = parser.parse_known_args(argv)
+    config.check_names(unknown, parser._option_string_actions)
+    config.check_names([options.verb], VERBS, what="verb")
+    _check(options.run)
+    VERBS[options.verb](options)
+    return 0
+
+
+def _check(run):
+    """Refuse what no launch has used; an empty directory may be that of a launch to come."""
+    if not os.path.isdir(run):
+        raise UsageError(f"{run!r} is no directory; give the --run-dir of the launch")
+    there = set(os.listdir(run))
+    if there and not there & {"logs", "rank.0", outcome.OUTCOME, outcome.STARTS, records.STOP}:
+        raise UsageError(f"{run!r} is not the run directory of a launch; give its --run-dir")
+
+
+def _why(options):
+    print("\n".join(why.report(options.run)))
+
+
+def _status(options):
+    print("\n".join(status(options.run, time.time())))
+
+
+def status(run, now):
+    """Return the lines of `mpitrain jobs status`, from the files of the run."""
+    left = outcome.read(run)
+    began = outcome.starts(run)
+    step, seconds = outcome.read_saved(run)
+    seen = records.Reader(run).look()
+    hosts = sorted({process.host for process in seen.processes.values()})
+    state = f"{left.verdict} (exit code {left.code}): {left.why}" if left else "running, or lost"
+    lines = [f"outcome   {state}", f"saved     step {step}, {seconds:.1f} s a save",
+             f"starts    {len(began)}" + f", from step {', '.join(map(str, began))}" * bool(began),
+             f"ranks     {len(seen.processes)} started on {', '.join(hosts) or 'no node'}, "
+             f"{len(seen.ended)} ended regularly"]
+    pages = why.pages(run)
+    steps = {rank: page["step"] for rank, page in pages.items() if page.get("step") is not None}
+    if steps:
+        last = max(page["time"] for page in pages.values())
+        lines.append(f"last seen step {min(steps.values())} to {max(steps.values())}, "
+                     f"{max(0.0, now - last):.0f} s ago")
+    lines += [f"failed    rank {f.rank} on {f.host}: {f.kind or 'exit'}: {f.message}"
+              for f in sorted(seen.failures.values(), key=lambda f: f.time)[:3]]
+    return lines
+
+
+def _tail(options):
+    path = logs.path(os.path.join(options.run, "logs"), options.rank)
+    try:
+        lines = logs.last_lines(path, options.lines)
+    except FileNotFoundError:
+        raise UsageError(f"rank {options.rank} has printed nothing: there is no {path}") from None
+    print("".join(f"{line}\n" for line in lines), end="")
+
+
+def _ask(name, what):
+    def ask(options):
+        with open(os.path.join(options.run, name), "w"):
+            pass
+        print(f"asked: {what}")
+    return ask
+
+
+VERBS = {"status": _status, "tail": _tail, "why": _why,
+         "stop": _ask(records.STOP, "save and end at the next step"),
+         "save-now": _ask("save", "save at the next step")}

@@ -1,0 +1,97 @@
+"""Decide what became of a launch: what its ranks left, and what the launcher saw.
+
+The ranks know best whether all steps are done. Where they left nothing, a rank or node that was
+lost is a reason to run the job again, an exception of the program is not.
+"""
+
+import sys
+
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
+
+# exceptions that tell of a fault of the world, not of the program
+OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken")
+
+
+def begin(run_dir):
+    """Forget an earlier launch's outcome, and note that a new one starts."""
+    outcome.clear(run_dir)
+    outcome.note_start(run_dir)
+
+
+def settle(job, code):
+    """Leave the outcome of an ended Job, whose exit code is `code`; return the launcher's own."""
+    ended_by_us = job.ending[2] if job.ending else ""
+    left, step = outcome.read(job.run_dir), outcome.read_saved(job.run_dir)[0]
+    heeded = outcome.noted(job.run_dir, outcome.HEEDED)
+    request = outcome.asked(job.run_dir)
+    # Ranks that do not run through `mpitrain.start` leave no records of how they took a request.
+    asked = acted_on(request, bool(heeded) or not job.records.processes,
+                     outcome.noted(job.run_dir, outcome.EXIT_CODE))
+    if code == 0 and left is None and step and request and asked:
+        print(f"mpitrain launch: stopped as asked; step {step} is saved, the same command goes on",
+              file=sys.stderr, flush=True)
+    if code == 0 and left is None and request and not asked:
+        print("mpitrain launch: the program did not act on the request to stop and has finished; "
+              "one that stops early exits with code 75 or 76", file=sys.stderr, flush=True)
+    if code == 0 and left is None and outcome.was_idle(job.run_dir):
+        print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: if all "
+              "epochs are done, raise their number; for a new run, give mt.Checkpoints a new "
+              "directory", file=sys.stderr, flush=True)
+    first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
+                   heeded == outcome.SIGNALLED)
+    planned = code == 0 or (request is not None and request.verdict == REQUEUE)
+    if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own
+        outcome.note_requeued(job.run_dir)
+    result = outcome.worth_another(first, outcome.counted_starts(job.run_dir), step)
+    outcome.write(job.run_dir, result)
+    if result != first:
+        print(f"mpitrain launch: {result.why}", file=sys.stderr, flush=True)
+    return code or result.code
+
+
+def acted_on(request, heeded, exit_code):
+    """Return the Outcome for which the program has stopped early, None if it has not. Pure.
+
+    request: the Outcome that was asked for, or None; heeded: the program has learnt of it;
+    exit_code: '75' or '76' if the program exited with that, else ''.
+    """
+    if not exit_code:
+        return request if heeded else None
+    verdict = REQUEUE if exit_code == str(outcome.CODES[REQUEUE]) else STOP
+    if request is not None and request.verdict in (verdict, STOP):
+        return request
+    return Outcome(verdict, f"the program exited with code {exit_code}")
+
+
+def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False):
+    """Return the Outcome of a launch. Pure.
+
+    left: the Outcome that the ranks left, or None; code: the launcher's own exit code; cause: the
+    Cause it named, or None; failures: {rank: Failure}; ended_by_us: why the launcher ended the job
+    itself, '' if it did not; asked: see `acted_on`. Ranks that left no outcome then ended because
+    of that, as far as can be known: if they had just done all their steps, the next start finds
+    that out. signalled: the request went to the program's handlers, which stop the ranks in
+    different places: failures that follow are taken for a consequence.
+    """
+    if left is not None:
+        return left
+    if ended_by_us:
+        return Outcome(STOP, ended_by_us)
+    if code == 0:
+        return Outcome(DONE) if asked is None else Outcome(asked.verdict,
+                                                           asked.why or "asked to stop")
+    if signalled and asked is not None:
+        return Outcome(asked.verdict, asked.why or "asked to stop")
+    if cause is None:
+        return Outcome(REQUEUE, f"ended with exit code {code}; no rank left a cause")
+    text = f"rank {cause.rank} on {cause.host or 'an unknown host'} {cause.text}"
+    failure = failures.get(cause.rank)
+    if failure is None and cause.text.startswith("failed"):  # others tell of it
+        failure = min(failures.values(), key=lambda failure: failure.time, default=None)
+    if failure is None and (cause.code == 0 or cause.code > 128):
+        return Outcome(REQUEUE, text)     # it was killed, or is gone with its node
+    if failure is not None and failure.kind in OF_THE_WORLD:
+        return Outcome(REQUEUE, text)
+    return Outcome(FAILED, text)
+

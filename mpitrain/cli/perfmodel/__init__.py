@@ -1,0 +1,1 @@
+"""The performance model: predicts step times from a model profile and a network."""

@@ -1,0 +1,81 @@
+"""The command `mpitrain preflight`: measure, tell, write the list of nodes to leave out."""
+
+import argparse
+
+from mpitrain import config
+from mpitrain.cli.bench.main import with_ranks
+from mpitrain.cli.preflight.judge import best, judge
+from mpitrain.errors import UsageError
+from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import filesystem
+
+MEASUREMENTS = 3  # a node is bad if it is slow in each: one that something disturbed is good
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message):
+        raise UsageError(message)
+
+
+def main(argv):
+    """Start ranks that measure, or measure in a rank; return the exit code: 1 for a bad node."""
+    return with_ranks("mpitrain.cli.preflight", argv, check, run)
+
+
+def check(argv):
+    """Return the options; raises UsageError."""
+    parser = _Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
+                     "of a job with each other, in under a minute; name the slow ones.")
+    parser.add_argument("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    parser.add_argument("--exclude", metavar="FILE", help="write the bad nodes there, one a line, "
+                        "for mpitrain launch --exclude and sbatch --exclude")
+    return parser.parse_args(argv)
+
+
+def run(argv):
+    """Measure, and tell what was found. Collective; returns 0: the outcome tells of bad nodes."""
+    chosen = check(argv)
+    import mpitrain
+    from mpitrain.cli.preflight.measure import measure
+
+    comm = mpitrain.init()
+    nodes = measure(comm)
+    for _ in range(MEASUREMENTS - 1):
+        if any(judge(nodes)):  # every rank has the same figures, and so the same answer
+            nodes = best(nodes, measure(comm))
+    bad, slow = judge(nodes)
+    if comm.rank == 0:
+        print("\n".join(report(nodes, bad, slow)), flush=True)
+        if chosen.exclude:
+            write(chosen.exclude, bad)
+        leave(bad)
+    mpitrain.shutdown()
+    return 0
+
+
+def report(nodes, bad, slow):
+    """Return the lines that tell what was found. Pure."""
+    why = {entry.host: entry.why for entry in bad}
+    lines = [f"{'BAD ' if node.host in why else 'good'} {node.host:<16} "
+             f"{node.flops / 1e9:8.1f} Gflop/s a rank"
+             + (f"  {max(node.links.values()) / 1e6:8.0f} MB/s" if node.links else "")
+             + (f"  {why[node.host]}" if node.host in why else "") for node in nodes]
+    lines += [f"slow link, neither node to blame: {text}" for text in slow]
+    return [*lines, f"preflight: {len(bad)} of {len(nodes)} nodes are bad"]
+
+
+def write(path, bad):
+    """Write the names of the bad nodes, by rename: the batch script may look at any time."""
+    try:
+        filesystem.replace_file(path, "".join(f"{entry.host}\n" for entry in bad).encode())
+    except OSError as error:
+        raise UsageError(f"--exclude={path!r}: {error.strerror}") from None
+
+
+def leave(bad):
+    """Leave the outcome: the launcher turns it into its exit code."""
+    run_dir = config.environment().run_dir
+    if run_dir:
+        names = ", ".join(entry.host for entry in bad)
+        outcome.write(run_dir, outcome.Outcome(outcome.FAILED, f"bad nodes: {names}") if bad
+                      else outcome.Outcome(outcome.DONE, "no bad node"))

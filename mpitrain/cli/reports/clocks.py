@@ -1,0 +1,61 @@
+"""From every rank's clock to rank 0's: a straight line through two measured offsets. Pure.
+
+Clocks of different hosts count from different moments and run at slightly different speed. Their
+offset is measured when the trace begins and when it ends (`executors.clocks`), each with a bound of
+its error; between them the line is wrong by no more than the worse bound, as long as the drift is
+steady. A run that died has no second offset: then the drift is unknown, and the bound grows.
+"""
+
+from typing import NamedTuple
+
+from mpitrain.executors.watchdog.clocks import Offset
+
+STRAY = 2e-4  # seconds a second: what two quartz clocks may differ by, each 100 ppm off
+
+
+class Line(NamedTuple):
+    """Turns the clock of one rank into rank 0's."""
+
+    first: Offset
+    last: Offset      # the same as `first` if the run died
+
+    @property
+    def drift(self):
+        """Seconds a second by which rank 0's clock runs faster; 0 where it is not known."""
+        passed = self.last.at - self.first.at
+        return (self.last.seconds - self.first.seconds) / passed if passed > 0 else 0.0
+
+    @property
+    def known(self):
+        """Whether the drift was measured."""
+        return self.last.at > self.first.at
+
+    def moment(self, seconds):
+        """Return rank 0's time when this rank's clock showed `seconds`."""
+        return seconds + self.first.seconds + self.drift * (seconds - self.first.at)
+
+    def error(self, seconds):
+        """Return by how much `moment(seconds)` may be wrong, either way."""
+        outside = max(self.first.at - seconds, seconds - self.last.at, 0.0)
+        return max(self.first.error, self.last.error) + STRAY * outside
+
+
+def line(facts):
+    """Return the Line of a rank from the facts in its trace, None if it measured nothing."""
+    first, last = facts.get("clock at the start"), facts.get("clock at the end")
+    if first is None:
+        return None
+    first = Offset(**first)
+    return Line(first, first if last is None else Offset(**last))
+
+
+def describe(rank, found):
+    """Say in one line how the clock of `rank` stands to rank 0's."""
+    if found is None:
+        return f"rank {rank}: its clock was not compared; its times are its own"
+    text = f"rank {rank}: clock {1e3 * found.first.seconds:+.3f} ms to rank 0's"
+    if not found.known:
+        return (f"{text}, error {1e6 * found.first.error:.0f} us and {1e6 * STRAY:.0f} more each "
+                "second: the run did not end in order, or the file was full")
+    worst = max(found.first.error, found.last.error)
+    return f"{text}, drift {1e6 * found.drift:+.1f} ppm, error at most {1e6 * worst:.0f} us"

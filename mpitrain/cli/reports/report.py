@@ -1,0 +1,247 @@
+"""The command `mpitrain report RUN`: what came of a run, from the files it left.
+
+    mpitrain report runs/a                  its metrics.jsonl, and the trace that it names
+    mpitrain report runs/a --run-dir DIR    and what its launcher kept: failures, last activity
+
+RUN is the directory with metrics.jsonl, or with a trace alone. Nothing is asked of the ranks.
+"""
+
+import json
+import os
+import statistics
+from pathlib import Path
+
+from mpitrain.cli.bench.options import Parser
+from mpitrain.cli.launcher import why
+from mpitrain.cli.reports import curve, read
+from mpitrain.cli.reports.steps import splits
+from mpitrain.cli.reports.traffic import traffic
+from mpitrain.compressors.stats import Traffic
+from mpitrain.errors import UsageError
+from mpitrain.executors.watchdog import arrivals
+from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.progress import duration, metric
+
+SHOWN = 6   # rows of traffic
+TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
+
+
+def main(argv):
+    """Print the report; return the exit code. Raises UsageError."""
+    parser = Parser(prog="mpitrain report", allow_abbrev=False, usage="%(prog)s RUN [options]",
+                    description="Tell what came of a run, from the files it left.")
+    parser.add_argument("run", help="the directory with its metrics.jsonl, or with its trace")
+    parser.add_argument("--trace", default="", metavar="DIR", help="default: the one that "
+                        "metrics.jsonl names, RUN/trace, or RUN itself")
+    parser.add_argument("--run-dir", default="", metavar="DIR", help="the --run-dir of the "
+                        "launch; default RUN")
+    chosen = parser.parse(argv)
+    if not os.path.isdir(chosen.run):
+        raise UsageError(f"{chosen.run!r} is no directory; give that of the run's metrics.jsonl")
+    rows = metrics(Path(chosen.run, "metrics.jsonl"))
+    directory = chosen.trace or trace_directory(chosen.run, rows)
+    ranks = read.ranks(directory) if directory else []
+    if not rows and not ranks:
+        raise UsageError(f"{chosen.run!r} holds neither metrics.jsonl nor a trace; a program "
+                         f"writes the first by mpitrain.record({chosen.run!r}, step, loss=loss)")
+    ended, well = ending(rows, chosen.run_dir or chosen.run)
+    lines = [*progress(rows), *sent(rows), *curves(rows),
+             *(time_of_steps(ranks) if ranks else exposed(rows)), *layout(ranks), *moved(ranks),
+             *slowest(ranks), *ended, *next_command(rows, directory, well)]
+    print("\n".join(lines))
+    return 0
+
+
+def metrics(path):
+    """Return the objects in metrics.jsonl, [] without it; torn and others' lines are left out."""
+    rows = []
+    for line in path.read_text().splitlines() if path.is_file() else ():
+        try:
+            row = json.loads(line)
+        except ValueError:
+            continue
+        if isinstance(row, dict) and "kind" in row:
+            rows.append(row)
+    return rows
+
+
+def trace_directory(run, rows):
+    """Return where the trace of the run lies, '' if it kept none."""
+    named = [row.get("options", {}).get("trace") for row in rows if row["kind"] == "start"]
+    for place in (*reversed(named), os.path.join(run, "trace"), run):
+        if place and any(Path(place).glob("rank-*.json")):
+            return place
+    return ""
+
+
+def progress(rows):
+    """Say how far it came and how fast."""
+    starts = [row for row in rows if row["kind"] == "start"]
+    steps = [row for row in rows if row["kind"] == "step"]
+    lines = []
+    if starts:
+        last = starts[-1]
+        lines.append(f"{last['ranks']} ranks on {last['nodes']} nodes, "
+                     f"{metric(last['parameters'])} parameters"
+                     + (f"; started {len(starts)} times" if len(starts) > 1 else ""))
+    if steps:
+        last = f"step {steps[-1]['step']}"
+        if "loss" in steps[-1]:
+            last += f", loss {_number(steps[-1]['loss'])}"
+        told = []
+        seconds = _values(steps, "seconds_per_step")
+        if seconds:
+            told.append(f"{1e3 * statistics.median(seconds):.1f} ms a step")
+        unit = next((key for key in steps[-1] if key.endswith("_per_second")), "")
+        rates = _values(steps, unit)
+        if rates:
+            told.append(f"{metric(statistics.median(rates))} {unit.removesuffix('_per_second')}/s")
+        if told:
+            last += ", median " + ", ".join(told)
+        lines.append(last)
+    return lines
+
+
+def sent(rows):
+    """Say what its compressor or synchronizer did, if the program has recorded it."""
+    told = next((row["traffic"] for row in reversed(rows)
+                 if row.get("traffic") and isinstance(row["traffic"], dict)), None)
+    return [str(Traffic(*(told.get(name) or 0 for name in Traffic._fields)))] if told else []
+
+
+def curves(rows):
+    """Return a drawing of the loss, and of whatever else the program has recorded by step.
+
+    A run that went on from a checkpoint has some steps twice: the later ones count.
+    """
+    found = {}
+    for row in rows:
+        if row["kind"] in ("step", "validation"):
+            for name, value in row.items():
+                if type(value) in (int, float) and not name.endswith(TIMES):
+                    found.setdefault(name, {})[row["step"]] = value
+    return [line for name, values in found.items() for line in ("", *curve.draw(name, values))]
+
+
+def exposed(rows):
+    """Say what metrics.jsonl alone tells of waiting."""
+    steps = [row for row in rows if row["kind"] == "step" and _values([row], "exposed_per_step")
+             and any(_values([row], "seconds_per_step"))]
+    if not steps:
+        return []
+    share = statistics.median(row["exposed_per_step"] / row["seconds_per_step"] for row in steps)
+    return ["", f"exposed communication {100 * share:.1f} % of a step on rank 0; for the rest of "
+            "it, record a trace (--trace DIR)"]
+
+
+def time_of_steps(ranks):
+    """Return a row for each rank: the medians of where its steps' time went."""
+    lines = ["", f"{'median ms':10} {'steps':>6} {'step':>9} {'compute':>9} {'exposed':>9} "
+             f"{'data':>9} {'checkp.':>9} {'other':>9} {'hidden':>9}"]
+    for rank in ranks:
+        found = splits(rank)[1:]   # the first learns the order of gradients
+        if not found:
+            lines.append(f"rank {rank.rank:<5} no steps recorded")
+            continue
+        figures = [statistics.fmean(part) if name == "checkpoint" else statistics.median(part)
+                   for name, part in zip(found[0]._fields[1:],
+                                         list(zip(*found, strict=True))[1:], strict=True)]
+        lines.append(f"rank {rank.rank:<5} {len(found):>6} "
+                     + " ".join(f"{1e3 * figure:9.2f}" for figure in figures))
+    lines.append("exposed: it only waited for others; hidden: travelled while it did not wait; "
+                 "checkpoints: the mean")
+    return lines
+
+
+def layout(ranks):
+    """Say how gradients travelled once the first steps had shown what is fastest."""
+    found = next((rank.facts["layout"] for rank in ranks if "layout" in rank.facts), None)
+    if found is None:
+        return []
+    tried = "; ".join(f"{schedule} in {buckets}: {1e3 * seconds:.2f} ms"
+                      for schedule, buckets, seconds in found["tried"])
+    return ["", f"gradients left by {found['schedule']} in {found['buckets']} "
+            f"bucket{'s' * (found['buckets'] != 1)} of {found['nbytes'] / 1e6:.2f} MB in all"
+            + (f", chosen in the first steps ({tried})" if tried else "")]
+
+
+def moved(ranks):
+    """Return a row for each way in which rank 0, or the first there is, moved bytes."""
+    if not ranks:
+        return []
+    hosts = len({rank.host for rank in ranks})
+    found = traffic(ranks[0], hosts)
+    lines = ["", f"rank {ranks[0].rank} moved", f"{'lane':22} {'collective':15} {'through':16} "
+             f"{'algorithm':22} {'calls':>7} {'MB':>9} {'GB/s':>7}"]
+    for one in found[:SHOWN]:
+        rate = f"{one.nbytes / one.seconds / 1e9:7.3f}" if one.seconds else f"{'':7}"
+        lines.append(f"{one.lane:22} {one.collective:15} {one.link:16} {one.algorithm[:22]:22} "
+                     f"{one.operations:7} {one.nbytes / 1e6:9.2f} {rate}")
+    rest = found[SHOWN:]
+    if rest:
+        lines.append(f"and {len(rest)} ways more, {sum(one.nbytes for one in rest) / 1e6:.2f} MB")
+    return [*lines, "GB/s: bytes of the buffers over the time in which any was under way, the wait "
+            "for later ranks included"]
+
+
+def slowest(ranks):
+    """Say which rank the others wait for, if there is one."""
+    every = [{split.step: split for split in splits(rank)[1:]} for rank in ranks]
+    common = sorted(set.intersection(*map(set, every))) if every else []
+    if len(every) < 2 or len(common) < arrivals.FEWEST:
+        return []
+    waits = [[found[step].exposed for step in common] for found in every]
+    typical = statistics.median(every[0][step].total for step in common)
+    found = arrivals.slowest(waits, typical)
+    if found is None:
+        return ["", "no rank is slower than the others, by order of arrival"]
+    number = ranks[found.rank].rank
+    return ["", arrivals.describe(found._replace(rank=number)) + f" (on {ranks[found.rank].host})"]
+
+
+def ending(rows, run_dir):
+    """Return lines on how it ended, and whether it did so in order."""
+    failures = sorted(records.failures(run_dir).values(), key=lambda failure: failure.time)
+    last = rows[-1] if rows else {"kind": "none"}
+    left = outcome.read(run_dir)
+    if left is not None and left.verdict != outcome.DONE:
+        return ["", f"ended, to {left.verdict}: {left.why}" if left.verdict == outcome.REQUEUE
+                else f"ended, {left.verdict}: {left.why}"], False
+    if failures:
+        return ["", *(f"failed: rank {f.rank} on {f.host}: {f.kind}: {f.message}"
+                      for f in failures[:3])], False
+    if last["kind"] == "summary":
+        return ["", f"ended: done, {last['steps']} steps in {duration(last['seconds'])}"], True
+    if last["kind"] == "stopped":
+        return ["", f"ended: stopped on request and saved, after step {last['step']}"], False
+    if left is not None:
+        return ["", "ended: done"], True
+    if not any(row["kind"] == "start" for row in rows):  # by `mpitrain.record`, which says no more
+        return [], True
+    lines = ["", f"ended: unknown; the last word is of kind {last['kind']!r}, step "
+             f"{last.get('step', '?')}: it still runs, or it was killed"]
+    if os.path.isdir(os.path.join(run_dir, "pages")):
+        lines += why.report(run_dir)
+    return lines, False
+
+
+def next_command(rows, directory, well):
+    """Say what to do next: go on, or look closer."""
+    commands = [row["command"] for row in rows if row["kind"] == "start" and "command" in row]
+    if not well and commands:
+        return [f"to go on: {commands[-1]}"]
+    if directory:
+        return [f"to look closer: mpitrain trace merge {directory}"]
+    return []
+
+
+def _values(rows, name):
+    """Return the numbers of that name, from the rows that have one."""
+    return [row[name] for row in rows if type(row.get(name)) in (int, float)]
+
+
+def _number(value):
+    if value is None:
+        return "not finite"
+    return f"{value:.3f}" if type(value) in (int, float) else str(value)

@@ -1,0 +1,188 @@
+"""The command `mpitrain submit`: render a batch script and submit it, or only show it."""
+
+import argparse
+import io
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+from mpitrain import config
+from mpitrain.cli.submit import plan, render
+from mpitrain.cli.submit.toml import read
+from mpitrain.errors import UsageError
+from mpitrain.utils import resources
+
+SUBMIT = {"slurm": ("sbatch", "--parsable"), "pbs": ("qsub",), "lsf": ("bsub",)}
+AFTER = "--dependency=afterany:{}"
+ARRAY = r"\d+(-\d+(:\d+)?)?(,\d+(-\d+(:\d+)?)?)*(%\d+)?"  # Slurm's own notation
+SUBMIT_SECONDS = 60
+CLOSED = {"summit": "generic-lsf"}  # systems that are gone: the profile for others of their kind
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message):
+        raise UsageError(message)
+
+
+def main(argv):
+    """Run `mpitrain submit` with these arguments; return its exit code. Raises UsageError."""
+    options = _options(argv)
+    folder = jobs_folder(options.jobs)
+    site = plan.made(plan.Site, read(site_file(folder, options.site)), f"site {options.site!r}")
+    site = replace(site, scheduler=site.scheduler.strip().lower())
+    config.check_choice(f"site {options.site!r}: scheduler", site.scheduler, plan.TEMPLATES)
+    table = read(options.config)
+    run = plan.made(plan.Run, table, options.config)
+    if options.nodes is None:
+        options.nodes = run.nodes
+    if options.time is None:
+        options.time = plan.slurm_time(run.time or "60")
+    if options.kind != "apptainer":  # an image has its own
+        run = here(run)
+    if options.chain > 1 and site.scheduler != "slurm":
+        raise UsageError(f"--chain={options.chain}: only under Slurm; the script for "
+                         f"{site.scheduler} goes on by itself until the run is done")
+    kind = "chain" if options.chain > 1 else options.kind
+    script = unused(f"{run.name}-{time.strftime('%Y%m%d-%H%M%S')}",
+                    plan.TEMPLATES[site.scheduler][1])
+    template, values = plan.values(run, site, options.site, options.nodes, options.time, kind,
+                                   str(script), options.array)
+    text = render.render(folder, template, values, options.explain)
+    if values["own_run_dir"] not in text:
+        raise UsageError(f"run_dir={run.run_dir!r}: {folder / template} does not use it; copy the "
+                         "templates from mpitrain again")
+    for warning in _warnings(run, options, text, "expand" in table):
+        print(f"mpitrain submit: {warning}", file=sys.stderr)
+    if options.print or options.explain:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8")  # as the script's file, in any locale
+        sys.stdout.write(text)
+        return 0
+    command = [*SUBMIT.get(site.scheduler, ("bash",))]
+    if options.dry_run:
+        times = f", {options.chain} times, each after the one before" if options.chain > 1 else ""
+        print(f"would write {script} ({len(text.splitlines())} lines) and run{times}: "
+              f"{' '.join(command)} {script}")
+        return 0
+    try:
+        with script.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except OSError as error:
+        raise UsageError(f"{str(script)!r}: {error.strerror}; submit again where that can be "
+                         "written") from None
+    return submit(command, script, site.scheduler, options.chain)
+
+
+def _warnings(run, options, text, chose_expand):
+    """Yield what is allowed in the script `text`, but probably not meant."""
+    if plan.misread(options.time):
+        yield plan.misread(options.time)
+    literal = [word for word in map(str, [run.python, *run.program, *run.env.values()])
+               if re.search(plan.VARIABLE, word)]
+    if literal and not chose_expand:
+        yield (f"$ and ~ stay literal in {', '.join(map(repr, literal))}; set expand = true in "
+               f"{options.config} to expand them in the job, or expand = false to keep them")
+    hours, minutes, seconds = map(int, plan.clock(options.time).split(":"))
+    limit = 3600 * hours + 60 * minutes + seconds
+    if run.warn_seconds >= limit and re.search(r"(?m)^#(SBATCH --signal|BSUB .*-wt)", text):
+        yield (f"warn_seconds={run.warn_seconds} in a job of {limit} s: it is asked to stop as "
+               "soon as it starts; lower warn_seconds or raise --time")
+    script = str(run.program[0]) if run.program else "-"
+    expanded = plan.quote(script, run.expand) != shlex.quote(script)  # known only in the job
+    if not (script.startswith("-") or expanded or options.kind == "apptainer"
+            or os.path.exists(script)):
+        yield f"{script!r}: no such script, seen from {os.getcwd()!r}; the job fails without it"
+
+
+def unused(stem, ending):
+    """Return a path that no file has: PBS reads the script of a job again when the run goes on."""
+    path, number = Path(stem + ending), 1
+    while path.exists():
+        number += 1
+        path = Path(f"{stem}-{number}{ending}")
+    return path
+
+
+def submit(command, script, scheduler, chain):
+    """Submit `script` so many times, each after the one before; print the jobs' names."""
+    after = []
+    for _ in range(chain):
+        with open(script if scheduler == "lsf" else "/dev/null", encoding="utf-8") as source:
+            words = [*command, *after, *([] if scheduler == "lsf" else [str(script)])]
+            try:
+                told = subprocess.run(words, stdin=source, capture_output=scheduler != "local",
+                                      text=True, check=False,
+                                      timeout=None if scheduler == "local" else SUBMIT_SECONDS)
+            except FileNotFoundError:
+                raise UsageError(f"{words[0]!r}: no such command here; submit {script} on a login "
+                                 "node, or give the --site of this system") from None
+        if told.returncode and scheduler == "local":
+            return told.returncode  # it has said why
+        if told.returncode:
+            raise UsageError(f"{' '.join(words)}: {(told.stderr or '').strip()}")
+        job = (told.stdout or "").strip().partition(";")[0]
+        print(f"submitted {job}: {script}" if job else f"ended: {script}")
+        after = [AFTER.format(job)]
+    return 0
+
+
+def _options(argv):
+    parser = _Parser(prog="mpitrain submit", allow_abbrev=False,
+                     description="Render a batch script for a site and submit it: mpitrain submit "
+                     "jobs/train_text.toml --site perlmutter --nodes 2 --time 4:00:00")
+    add = parser.add_argument
+    add("config", metavar="CONFIG", help="what to run, a TOML file: see jobs/train_text.toml")
+    add("--site", required=True, help="the name of a profile in jobs/sites/, or a TOML file")
+    add("--nodes", type=int, help="default: CONFIG's nodes, or 1")
+    add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
+        "(default: CONFIG's time, or 60)")
+    add("--chain", type=int, default=1, metavar="K", help="K jobs, each goes on after the one "
+        "before: for sites that allow no requeue")
+    add("--array", default="", metavar="TASKS", help="as many runs as tasks, 0-9 or 1,3,5, or "
+        "0-9%%2, two at once; {task} in the program's words is the task's number")
+    add("--kind", default="train", help=f"which template: {', '.join(plan.KINDS)}")
+    add("--print", action="store_true", help="print the script and nothing else")
+    add("--explain", action="store_true", help="print it with the reason above each line")
+    add("--dry-run", action="store_true", help="write and submit nothing, say what would be")
+    add("--jobs", help="the folder of templates; default: jobs/ here, or what was installed")
+    options = parser.parse_args(argv)
+    if options.chain < 1:
+        raise UsageError(f"--chain={options.chain}: give at least 1")
+    if options.array and not re.fullmatch(ARRAY, options.array):
+        raise UsageError(f"--array={options.array!r}: give tasks, as 0-9, 1,3,5 or 0-9%2")
+    return options
+
+
+def jobs_folder(given=None):
+    """Return the folder that holds the templates."""
+    folder = Path(given) if given else resources.templates()
+    if folder is None or not (folder / "parts").is_dir():
+        raise UsageError(f"no templates in {given or 'jobs/ here, nor installed'}; give --jobs")
+    return folder
+
+
+def here(run):
+    """Return `run` with what is not in this folder as it is installed: program and Python."""
+    program = [resources.find(str(word)) or word for word in run.program[:1]] + run.program[1:]
+    python = run.python
+    if python == plan.Run.python and not Path(python).exists():
+        python = sys.executable
+    return replace(run, program=program, python=python)
+
+
+def site_file(folder, name):
+    """Return the path of a profile; raises UsageError naming the nearest."""
+    if name.lower().endswith(".toml"):
+        return name
+    known = sorted(path.stem for path in (folder / "sites").glob("*.toml"))
+    if name not in known and name.lower() in CLOSED:
+        print(f"mpitrain submit: --site={name!r} is deprecated: this system is closed; for another "
+              f"with its scheduler take {CLOSED[name.lower()]!r}", file=sys.stderr)
+        return resources.find(f"jobs/sites/deprecated/{name.lower()}.toml")
+    config.check_choice("--site", name, known)
+    return folder / "sites" / f"{name}.toml"

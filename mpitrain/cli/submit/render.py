@@ -1,0 +1,62 @@
+"""Render the templates of jobs/. A template holds its own reasons: '#?' and what follows.
+
+They are left out, or, to explain, become comments above their lines.
+"""
+
+import re
+import shlex
+from pathlib import Path
+
+from mpitrain.cli.submit.plan import Quoted
+from mpitrain.errors import UsageError
+from mpitrain.utils import textfile
+
+REMEDY = "pip install 'mpitrain[cli]'"
+
+
+def render(folder, template, values, explain=False):
+    """Return the text of jobs/`template` in `folder` with `values`."""
+    try:
+        import jinja2
+    except ImportError:
+        raise UsageError(f"batch scripts are rendered by Jinja: {REMEDY}") from None
+    environment = jinja2.Environment(  # a template may be a user's own, saved anywhere
+        loader=jinja2.FunctionLoader(lambda name: _source(Path(folder, name))),
+        trim_blocks=True, lstrip_blocks=True, undefined=jinja2.StrictUndefined,
+        keep_trailing_newline=True, autoescape=False)
+    environment.filters["q"] = lambda text: (
+        text if isinstance(text, Quoted) else shlex.quote(str(text)))
+    try:
+        return reasons(environment.get_template(template).render(values), explain)
+    except jinja2.TemplateNotFound as error:
+        raise UsageError(f"{folder}/{error.message}: no such template; copy it from mpitrain's "
+                         "own") from None
+    except OSError as error:
+        raise UsageError(f"{error.filename!r}: {error.strerror}") from None
+    except jinja2.TemplateError as error:
+        place = f"{error.name}, line {error.lineno}" if hasattr(error, "lineno") else template
+        raise UsageError(f"{folder}/{place}: {error.message}") from None
+
+
+def _source(path):
+    """Return the text of a template, None if there is none: a script may do without."""
+    try:
+        return textfile.read(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def reasons(text, explain):
+    """Return `text` without its reasons, or with each as a comment above its line. Pure."""
+    lines = []
+    for line in text.splitlines():
+        code, mark, reason = line.partition("#?")
+        code = code.rstrip()
+        if mark and explain:
+            place = len(lines)
+            while place and lines[place - 1].endswith("\\"):  # above the whole of a continued line
+                place -= 1
+            lines.insert(place, f"{re.match(' *', code)[0]}# {reason.strip()}")
+        if code or not mark:
+            lines.append(code)
+    return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)) + "\n"

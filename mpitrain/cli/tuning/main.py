@@ -1,0 +1,119 @@
+"""The command `mpitrain tune`: options, then measuring in ranks, then writing."""
+
+import shlex
+from pathlib import Path
+
+from mpitrain import config
+from mpitrain.cli.bench import options as bench_options
+from mpitrain.cli.bench.main import in_ranks, with_ranks
+from mpitrain.cli.bench.provenance import provenance
+from mpitrain.cli.doctor import gates, mapping, pointers
+from mpitrain.cli.tuning import openmpi
+from mpitrain.collectives import TABLE
+from mpitrain.collectives.measured import LINKS
+from mpitrain.comm import table
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+
+
+def main(argv):
+    """Export an existing table, or start ranks that measure one; return the exit code."""
+    chosen = check(argv)
+    if chosen.table:
+        export(table.read(chosen.table), chosen.export_openmpi)
+        return 0
+    if not in_ranks():
+        nodes = launch.allocation().nodes
+        aware = pointers.links(nodes)
+        argv = [*argv, *(["--aware", ",".join(aware)] if aware else []),
+                *(["--mapped"] if mapping.works(nodes) else []),
+                *(["--gates"] if gates.works() else [])]
+    return with_ranks("mpitrain.cli.tuning", argv, check, run)
+
+
+def check(argv):
+    """Return the options; raises UsageError for what can be seen to be wrong without ranks."""
+    parser = bench_options.Parser(prog="mpitrain tune", allow_abbrev=False)
+    add = parser.add_argument
+    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    add("--output", help="where to write the table; default: the user's own for this MPI and kind "
+        "of host, which every later run on it uses")
+    add("--sizes", default="8..64M:8", help="bytes, as for mpitrain bench")
+    add("--collectives", default=",".join(TABLE), help="which; default all")
+    add("--pairs", type=int, default=15, help="rounds in which each algorithm is timed once")
+    add("--export-openmpi", help="also write Open MPI's rules file (coll_tuned_dynamic_rules)")
+    add("--table", help="measure nothing: export this table, with --export-openmpi")
+    add("--aware", default="", help="links on which MPI takes pointers to device memory, intra and "
+        "inter; found by a trial where this command starts the ranks")
+    add("--mapped", action="store_true", help="the ranks of a node can map each other's device "
+        "memory; found in the same way")
+    add("--gates", action="store_true", help="streams of a device can wait for the host; found in "
+        "the same way")
+    chosen = parser.parse(argv)
+    chosen.sizes = sorted(bench_options.sizes(chosen.sizes))
+    chosen.collectives = bench_options.names("collective", chosen.collectives, TABLE)
+    chosen.aware = bench_options.names("link", chosen.aware, LINKS) if chosen.aware else []
+    if chosen.pairs < 6:
+        raise UsageError(f"--pairs={chosen.pairs}: fewer than 6 give no 95 % interval")
+    if chosen.table and not chosen.export_openmpi:
+        raise UsageError("--table without --export-openmpi FILE: nothing to do")
+    return chosen
+
+
+def run(argv):
+    """Measure and write. Collective; returns the exit code."""
+    chosen = check(argv)
+    config.prefer("TABLE", "none")
+    import mpitrain
+    from mpitrain.cli.tuning import machine, search
+
+    comm = mpitrain.init()
+    if comm.size < 2:
+        raise UsageError("tuning takes at least 2 ranks: give -n 2")
+
+    def tell(text):
+        if comm.rank == 0:
+            print(text, flush=True)
+
+    measured, notes = machine.measure(comm)
+    tell(f"intra {measured.intra}, inter {measured.inter}, gamma {measured.gamma:.3g} s a byte")
+    found = {name: search.best(comm, name, chosen.sizes, chosen.pairs, measured, tell)
+             for name in chosen.collectives}
+    about = provenance(comm, ["mpitrain", "tune", *map(shlex.quote, argv)])
+    about["where"] = "; ".join([about["where"], *notes])
+    if comm.rank == 0:
+        save({**document(about, measured, found), "aware": chosen.aware, "mapped": chosen.mapped,
+              "gates": chosen.gates}, chosen)
+    mpitrain.shutdown()
+    return 0
+
+
+def document(about, measured, found):
+    """Return the table as it is written: see `collectives.measured`. Pure."""
+    return {"measured": about,
+            "machine": {"intra": list(measured.intra), "inter": list(measured.inter),
+                        "gamma": measured.gamma, "adapters": measured.adapters},
+            "best": found}
+
+
+def save(written, chosen):
+    """Write the table and what was asked for beside it; say where."""
+    from mpi4py import MPI
+
+    place = Path(chosen.output) if chosen.output else table.usual_place(
+        config.environment(), MPI.get_vendor()[0])
+    table.write(place, written)
+    print(f"written to {place}"
+          + (f"; use it with MPITRAIN_TABLE={place}" if chosen.output else ""), flush=True)
+    if chosen.export_openmpi:
+        export(table.read(place), chosen.export_openmpi)
+
+
+def export(measured, path):
+    """Write Open MPI's rules file and say how it is used."""
+    try:
+        Path(path).write_text(openmpi.rules(measured))
+    except OSError as error:
+        raise UsageError(f"--export-openmpi={path!r}: {error.strerror}") from None
+    print(f"export OMPI_MCA_coll_tuned_use_dynamic_rules=1\n"
+          f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={Path(path).absolute()}", flush=True)

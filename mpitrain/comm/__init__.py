@@ -1,0 +1,1 @@
+"""The `Communicator`: `init`, collectives on tensors and arrays, and algorithm selection."""

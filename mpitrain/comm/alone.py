@@ -1,0 +1,57 @@
+"""One process without MPI: what stands in for the Communicator where none was made.
+
+Only what checkpoints and samplers ask of a Communicator. For the verbs call `mpitrain.init`, which
+works on one process as well.
+"""
+
+import contextlib
+
+
+class Alone:
+    """The only rank."""
+
+    rank = 0
+    size = 1
+    node = 0
+    node_count = 1
+    local_rank = 0
+    local_size = 1
+
+    def broadcast_object(self, o, root=0):
+        """Return `o`."""
+        return o
+
+    def all_gather_object(self, o):
+        """Return [o]."""
+        return [o]
+
+    def barrier(self):
+        """Return."""
+
+    def note_step(self, step, saved=False):
+        """Return: there is no status page."""
+
+    def announce(self, what):
+        """Return a context that tells nobody."""
+        return contextlib.nullcontext()
+
+
+def communicator_or_alone(comm):
+    """Return `comm`; if it is None, what `mpitrain.init` made, or the only rank of a plain process.
+
+    Raises UsageError in a process that a launcher started as one of several ranks and that has not
+    called mpitrain.init: it would otherwise take itself for the only one.
+    """
+    if comm is not None:
+        return comm
+    from mpitrain.comm import world
+    from mpitrain.errors import UsageError
+    from mpitrain.runtime import launch
+
+    if world.is_initialized():
+        return world.current()
+    identity = launch.identity()
+    if identity.size > 1:
+        raise UsageError(f"this is rank {identity.rank} of {identity.size} and there is no "
+                         "Communicator yet: call mpitrain.init() first")
+    return Alone()

@@ -1,0 +1,321 @@
+"""Communicator: who takes part, and the verbs. How bytes move is decided below, in `executors`.
+
+    comm = mpitrain.init()
+    comm.all_reduce(gradient, op="mean")
+"""
+
+import contextlib
+
+import numpy
+
+from mpitrain import config
+from mpitrain.collectives import TABLE
+from mpitrain.collectives.step import chunk_bounds
+from mpitrain.comm import objects
+from mpitrain.comm.algorithm_selector import Chooser
+from mpitrain.comm.autograd_dispatch import check_bound, through
+from mpitrain.comm.lanes import Bound, GroupLane, Spare
+from mpitrain.errors import UsageError
+from mpitrain.executors.devices import device
+from mpitrain.executors.engine.caller import Caller
+from mpitrain.executors.engine.control import Control
+from mpitrain.executors.engine.lane import Lane
+from mpitrain.executors.runners import node
+from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
+
+
+class Communicator:
+    """The ranks, which of them share a node, and the verbs among them. Made by `mpitrain.init`.
+
+    rank, size: this rank's number, from 0, and how many there are. node, node_count: the same of
+    its node. local_rank, local_size: the same among the ranks of its node. nodes: the node of every
+    rank. timeout: seconds until a wait is given up and the Communicator is broken.
+
+    Every verb is collective: all ranks of the Communicator call it, in the same order, with tensors
+    or arrays of the same dtype and, unless said, the same number of elements. `op` is sum, mean,
+    max, min or prod; `algorithm` is auto, library (the MPI's own), or a row of `collectives.TABLE`.
+    With `async_op=True` a verb returns a Work at once; do not touch its operands until `wait()`.
+    Gradients pass through all verbs but broadcast, reduce and op=prod, whose backward raises; the
+    backward is collective, too, so all ranks use the result in their loss, or none does.
+
+    Sixteen-bit floats are folded in float32 and rounded once per round; their mean scales every
+    contribution by 1/size before the first round, so that it does not overflow if the mean does
+    not. A mean of integers or bools is refused: take the sum.
+    Raises UsageError before communicating; Timeout, PeerFailed, Broken.
+    """
+
+    def __init__(self, mpi_comm, engine, nodes, *, timeout, reproducible=False, debug=False,
+                 run_dir="", name="world", ranks=None, measured=None, seat=None):
+        self.mpi = mpi_comm
+        self.rank = mpi_comm.Get_rank()
+        self.size = mpi_comm.Get_size()
+        self.nodes = nodes
+        self.node = nodes[self.rank]
+        self.node_count = len(set(nodes))
+        self.local_size = nodes.count(self.node)
+        self.local_rank = nodes[:self.rank].count(self.node)
+        self.timeout = timeout
+        self.reproducible = reproducible
+        self.debug = debug
+        self._engine = engine
+        self._name = name
+        self._choose = Chooser(nodes, reproducible, measured)
+        self._measured = measured  # what `mpitrain tune` found here, a Measured, or None
+        self._ranks = tuple(range(self.size)) if ranks is None else ranks  # in the job
+        self._seat = self.local_rank if seat is None else seat  # on the node, in the job
+        self._splits, self._lanes = 0, []
+        self._spare = Spare(self._lanes)
+        self._caller = Caller(engine, self.rank, self.size, nodes, self._choose, reproducible,
+                              measured)
+        self._setup = Lane(engine, mpi_comm, f"{name} set-up", ranks=self._ranks)
+        engine.lanes.append(self._setup)
+        self._verbs = None
+        self._new_lane("verbs")
+        self.control = Control(GroupLane(self, self._new_lane("control")), self._lanes, run_dir,
+                               (self.rank, self.size))
+
+    def __repr__(self):
+        return (f"Communicator({self._name}: rank {self.rank} of {self.size}, "
+                f"node {self.node} of {self.node_count})")
+
+    @property
+    def device(self):
+        """This rank's GPU, a torch.device, which becomes torch's current one; else the CPU."""
+        return device.take(self._seat)
+
+    # -- verbs ---------------------------------------------------------------------------------
+
+    def all_reduce(self, x, op="sum", algorithm="auto", async_op=False):
+        """Combine `x` over the ranks with `op`, in place; return x, or a Work.
+
+        x: a torch tensor or numpy array of any shape, or a list of them (one fused call), on a
+        device on all ranks or on none. All get the same bits.
+        Cost: the algorithm's, see `mpitrain draw`; two copies more where x is strided, a list, or
+        on a device (those in segments, beside the transfer).
+        """
+        if done := self._caller.repeat(self._verbs, x, op, algorithm, async_op):
+            return done if async_op else x
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
+            return passing.all_reduce(self, x, op, algorithm, async_op)
+        return self._verb("all_reduce", span_of(x, "all_reduce"), op, algorithm, async_op, x)
+
+    def reduce_scatter(self, x, op="sum", algorithm="auto", async_op=False):
+        """Combine flat `x` over the ranks; return this rank's chunk, a view of x, or a Work.
+
+        x: 1-D and contiguous; what is not this rank's chunk is left without meaning. Chunks lie in
+        the order of ranks; the first len(x) % size have one element more than the others.
+        """
+        span = span_of(x, "reduce_scatter")
+        shape = getattr(x, "shape", None)
+        if span.settle is not None or len(shape) != 1:
+            what = "a list" if shape is None else f"one of shape {tuple(shape)}"
+            raise UsageError(f"reduce_scatter takes a flat contiguous tensor, not {what}; "
+                             "pass x.reshape(-1)")
+        if getattr(x, "requires_grad", False) and (passing := through(x)):
+            return passing.reduce_scatter(self, x, op, algorithm, async_op)
+        bounds = chunk_bounds(span.count, self.size)
+        chunk = x[bounds[self.rank]:bounds[self.rank + 1]]
+        return self._verb("reduce_scatter", span, op, algorithm, async_op, chunk)
+
+    def all_gather(self, x, algorithm="auto", async_op=False):
+        """Return a new (size, *x.shape) tensor with every rank's `x`, or a Work."""
+        check_one(x, "all_gather")
+        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+            return passing.all_gather(self, x, algorithm, async_op)
+        out = empty_like(x, (self.size, *x.shape))
+        out[self.rank] = x
+        return self._verb("all_gather", span_of(out, "all_gather"), None, algorithm, async_op, out)
+
+    def all_gather_v(self, x, algorithm="auto", async_op=False):
+        """Return every rank's `x` joined along the first dimension, which may differ in length.
+
+        The other dimensions must agree. One short all-gather of the lengths comes first.
+        """
+        check_one(x, "all_gather_v")
+        if not x.shape:
+            raise UsageError("all_gather_v joins along the first dimension and x has none; "
+                             "use all_gather")
+        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+            return passing.all_gather_v(self, x, algorithm, async_op)
+        rows = self.all_gather(numpy.array([x.shape[0]], numpy.int64)).reshape(-1)
+        ends = [0, *(int(end) for end in rows.cumsum())]
+        out = empty_like(x, (ends[-1], *x.shape[1:]))
+        out[ends[self.rank]:ends[self.rank + 1]] = x
+        width = int(numpy.prod(x.shape[1:], dtype=numpy.int64))
+        return self._verb("all_gather", span_of(out, "all_gather_v"), None, algorithm, async_op,
+                          out, bounds=tuple(end * width for end in ends))
+
+    def all_to_all(self, x, async_op=False):
+        """Return a new tensor whose block r is rank r's block for this rank, or a Work.
+
+        x: size blocks along the first dimension, which size must divide.
+        """
+        check_one(x, "all_to_all")
+        if not x.shape or x.shape[0] % self.size:
+            raise UsageError(f"all_to_all: the first dimension of shape {tuple(x.shape)} is not "
+                             f"divisible by the {self.size} ranks; pad it")
+        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+            return passing.all_to_all(self, x, async_op)
+        out = empty_like(x, x.shape)
+        if self.size == 1:
+            out[...] = x
+        source, target = span_of(x, "all_to_all", writable=False), span_of(out, "all_to_all")
+        work = self._caller.all_to_all(self._verbs, source, target, out, not async_op)
+        return work if async_op else work.result()
+
+    def broadcast(self, x, root=0, algorithm="auto", async_op=False):
+        """Overwrite `x` with that of rank `root`, in place; return x, or a Work."""
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
+            return passing.barred(self, "broadcast", x, root, algorithm, async_op)
+        span = span_of(x, "broadcast", writable=self.rank != root)
+        return self._verb("broadcast", span, None, algorithm, async_op, x, root=root)
+
+    def reduce(self, x, root=0, op="sum", algorithm="auto", async_op=False):
+        """Combine `x` over the ranks into that of rank `root`; elsewhere x keeps its values."""
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
+            return passing.barred(self, "reduce", x, root, op, algorithm, async_op)
+        span = span_of(x if self.rank == root else copy_of(x), "reduce")
+        if self.rank != root:
+            span.settle = None
+        return self._verb("reduce", span, op, algorithm, async_op, x, root=root)
+
+    def bind(self, collective, x, op="sum", algorithm="auto", root=0):
+        """Return a Bound: `collective` prepared for `x`, to be called many times. Local.
+
+        For short messages in a loop. It follows x if its storage moves. collective: all_reduce,
+        reduce_scatter, all_gather, broadcast or reduce. x: a contiguous host tensor or array; an
+        all_gather's has room for the chunks of all ranks, cut as those of `reduce_scatter`. root:
+        of broadcast and reduce. Raises UsageError for what would be copied, or is part of a loss.
+        """
+        config.check_choice("collective", collective, tuple(TABLE))
+        # a reduce leaves partial sums where it works: elsewhere than at the root, in a copy
+        source = x if collective == "reduce" and self.rank != root else None
+        span = span_of(x if source is None else copy_of(x), collective)
+        check_bound(collective, x, span)
+        op = op if "reduce" in collective else None
+        call = self._caller.call_of(self._verbs, collective, span, op, algorithm, root)
+        return Bound(self._caller, self._verbs, call, span, x, source)
+
+    def barrier(self):
+        """Return when every rank has called it."""
+        self._caller.meet(self._verbs, "barrier()")
+
+    def broadcast_object(self, o, root=0):
+        """Return rank `root`'s `o` on every rank. Pickled: at most 1 GiB, trusted code only."""
+        return o if self.size == 1 else objects.broadcast_object(self.rank, self.broadcast, o, root)
+
+    def all_gather_object(self, o):
+        """Return the list of every rank's `o`. Pickled: at most 1 GiB each, trusted code only."""
+        return [o] if self.size == 1 else objects.all_gather_object(self, o)
+
+    @contextlib.contextmanager
+    def announce(self, what):
+        """Let no other rank's deadline pass meanwhile: for what takes this rank long. Local.
+
+            with comm.announce("reading the data set"):
+                ...
+
+        It counts while this process lives and does not wait for others itself, for an hour at most.
+        The first step, compilations and checkpoints are announced without asking.
+        """
+        watch = self._engine.witness
+        if watch is None:
+            yield
+            return
+        busy = watch.announce(what)
+        try:
+            yield
+        finally:
+            watch.retract(busy)
+
+    def note_step(self, step, saved=False):
+        """Note for the status page that `step` steps are done; saved: in all, by a checkpoint."""
+        if self._engine.witness is not None:
+            self._engine.witness.note_step(step, saved)
+
+    # -- groups and lanes ------------------------------------------------------------------------
+
+    def split(self, color, key=0):
+        """Return the Communicator of the ranks with the same `color`, ordered by `key`, then rank.
+
+        Collective. color: an integer at least 0, or None to belong to no group (returns None).
+        key: an integer.
+        """
+        if color is not None and not (isinstance(color, int) and 0 <= color < 2**31):
+            raise UsageError(f"color={color!r}: give an integer from 0 to 2**31 - 1, or None for "
+                             "no group")
+        if not (isinstance(key, int) and abs(key) < 2**31):
+            raise UsageError(f"key={key!r}: give an integer, of at most 2**31 - 1")
+        colors = self.all_gather_object((color, key))  # with a deadline: after it, all have arrived
+        from mpi4py import MPI
+
+        self._splits += 1
+        group = self._engine.exclusively(
+            lambda: self.mpi.Split(MPI.UNDEFINED if color is None else color, key),
+            f"{self._name} split")
+        if color is None:
+            return None
+        self._engine.owned.append(group)
+        members = sorted((k, rank) for rank, (c, k) in enumerate(colors) if c == color)
+        nodes = [self.nodes[rank] for _, rank in members]
+        order = list(dict.fromkeys(nodes))
+        return Communicator(group, self._engine, tuple(order.index(node) for node in nodes),
+                            timeout=self.timeout, reproducible=self.reproducible,
+                            debug=self.debug, name=f"{self._name}/{self._splits}.{color}",
+                            ranks=tuple(self._ranks[rank] for _, rank in members),
+                            measured=self._measured, seat=self._seat)
+
+    def lane(self, name):
+        """Return a GroupLane, with an order of its own: a new one, or one retired. Collective."""
+        lane = self._spare.take(name, self.all_gather_object) or self._new_lane(name, window=2)
+        return GroupLane(self, lane, name)
+
+    def retire(self, lane, finish):
+        """Call `finish`, then let a GroupLane serve again. Local; on every rank, some day.
+
+        For finalizers: see `Seat.outside`.
+        """
+        def end():
+            finish()
+            self._spare.put(lane)
+        self._engine.seat.outside(end)
+
+    def _new_lane(self, name, window=1):
+        same = sum(lane.name.startswith(f"{self._name} {name}") for lane in self._lanes)
+        name = f"{self._name} {name}" + (f" {same + 1}" if same else "")
+        lane = Lane(self._engine, self._duplicate(name), name, window, self._ranks)
+        self._lanes.append(lane)
+        self._engine.lanes.append(lane)
+        if self.debug and self.size > 1:
+            lane.twin = Lane(self._engine, self._duplicate(f"{name} debug"), f"{name} debug", 1,
+                             self._ranks)
+            self._engine.lanes.append(lane.twin)
+        self._verbs = self._verbs or lane
+        self._open_slots(lane)
+        return lane
+
+    def _open_slots(self, lane):
+        """Give `lane` shared slots, if ranks share a node and can. Collective."""
+        if self._engine.slots is not None and self.node_count < self.size:
+            lane.slots = node.open_sets(self._engine.slots, self.all_gather_object, self.rank,
+                                        self.nodes, lane.window, self._engine.chunk)
+
+    def _duplicate(self, name):
+        """Return an MPI communicator for the lane `name`. Collective."""
+        if self.size == 1:
+            return self.mpi
+        comm = self._caller.duplicate(self._setup, name)
+        self._engine.owned.append(comm)
+        return comm
+
+    def chosen(self, collective, nbytes):
+        """Return what "auto" is for so many bytes; "node": the node's shared slots. Local."""
+        slots = self._verbs is not None and self._verbs.slots is not None
+        return self._choose(collective, nbytes, slots and collective in node.COLLECTIVES)
+
+    def _verb(self, collective, span, op, algorithm, async_op, value, root=0, bounds=None):
+        if async_op:
+            return self._caller.start(self._verbs, collective, span, op, algorithm, root=root,
+                                      bounds=bounds, value=value)
+        self._caller.run(self._verbs, collective, span, op, algorithm, root, bounds)
+        return value

@@ -1,0 +1,217 @@
+"""Replicas: that every rank holds the same model, at the start and when asked.
+
+`compare` finds out before anything is overwritten; `broadcast_parameters` makes equal. In every
+step gradients do that, and `buffers` for what is no parameter.
+"""
+
+import contextlib
+import hashlib
+import re
+from collections import Counter
+
+import torch
+
+from mpitrain.comm.world import current
+from mpitrain.errors import Disagreement, UsageError
+from mpitrain.executors.runners.spans import check_one
+from mpitrain.utils import flatten
+
+ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # of a function, say: another one on each rank
+
+
+def broadcast_parameters(model, comm=None, root=0):
+    """Overwrite the parameters and buffers of `model` with those of rank `root`. Collective.
+
+    `DistributedOptimizer` does it by itself.
+
+    model: a Module, or a state dict of tensors; the same names and shapes on all ranks. comm: a
+    Communicator, default that of `mpitrain.init`.
+    Cost: one broadcast per 32 MiB and dtype.
+    """
+    if isinstance(model, torch.nn.Module):
+        named = [*model.named_parameters(), *model.named_buffers()]
+    elif not hasattr(model, "items"):
+        raise UsageError(f"model={model!r:.60}: give a torch.nn.Module, or a state dict of tensors")
+    else:
+        named = model.items()
+    broadcast_named(named, comm or current(), root)
+
+
+def broadcast_named(named, comm, root):
+    """Broadcast the tensors of (name, value) pairs; those of one name match in their order."""
+    if comm.size == 1:
+        return
+    named = sorted(((repr(name), x) for name, x in named if torch.is_tensor(x)),
+                   key=lambda pair: pair[0])
+    for name, x in named:
+        if x.layout is torch.strided:
+            check_one(x, f"broadcast of {name}")
+    compare([(f"tensor {name}", f"{tuple(x.shape)} of {x.dtype}") for name, x in named], comm,
+            "; broadcast_parameters needs the same names, shapes and dtypes on all ranks")
+    _broadcast([x for _, x in named], comm, root)
+
+
+def broadcast_optimizer_state(optimizer, comm=None, root=0):
+    """Give every rank the optimizer state and hyper-parameters of rank `root`. Collective.
+
+    optimizer: any torch optimizer over the same parameters on all ranks; the state of the others is
+    replaced, be it empty or not. comm: a Communicator, default that of `mpitrain.init`.
+    """
+    comm = comm or current()
+    if comm.size == 1:
+        return
+    state = optimizer.state_dict()  # on all ranks: where it refuses, none waits for the others
+    state.pop("mpitrain", None)  # residuals and the position in a round stay each rank's own
+    # the root, too: after a load ranks may have to agree on what their next step does
+    with keeping_param_groups(optimizer):
+        optimizer.load_state_dict(broadcast_tree(state, comm, root))
+
+
+@contextlib.contextmanager
+def keeping_param_groups(optimizer):
+    """Let `load_state_dict` update the parameter groups in place; torch makes new dicts.
+
+    A scheduler may reach the old ones through another optimizer that shares them.
+    """
+    groups = list(optimizer.param_groups)
+    yield
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        if group is not loaded:
+            group.clear()
+            group.update(loaded)
+    optimizer.param_groups[:] = groups
+
+
+def broadcast_tree(tree, comm, root=0):
+    """Return the nested dicts, lists and tuples of rank `root`. Collective.
+
+    tree: on other ranks anything. Their tensors are new and lie on the CPU.
+    """
+    tensors = []
+
+    def strip(value):
+        if torch.is_tensor(value):
+            tensors.append(value.detach().cpu())  # as the others, who have no place for it yet
+            return _Place(len(tensors) - 1, value.dtype, tuple(value.shape))
+        if isinstance(value, dict):
+            return {key: strip(item) for key, item in value.items()}
+        if isinstance(value, (list, tuple)):
+            return type(value)(strip(item) for item in value)
+        return value
+
+    def fill(value):
+        if isinstance(value, _Place):
+            return tensors[value.index]
+        if isinstance(value, dict):
+            return {key: fill(item) for key, item in value.items()}
+        if isinstance(value, (list, tuple)):
+            return type(value)(fill(item) for item in value)
+        return value
+
+    bare = comm.broadcast_object(strip(tree) if comm.rank == root else None, root)
+    if comm.rank != root:
+        tensors.extend(torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in _places(bare))
+    _broadcast(tensors, comm, root)
+    return tree if comm.rank == root else fill(bare)
+
+
+class _Place:
+    """Stands for tensor number `index` in an object that travels without its tensors."""
+
+    def __init__(self, index, dtype, shape):
+        self.index, self.dtype, self.shape = index, dtype, shape
+
+
+def _places(value):
+    if isinstance(value, _Place):
+        return [value]
+    if isinstance(value, dict):
+        value = value.values()
+    elif not isinstance(value, (list, tuple)):
+        return []
+    return [place for item in value for place in _places(item)]
+
+
+@torch.no_grad()
+def _broadcast(tensors, comm, root):
+    if comm.size == 1:
+        return
+    for part in flatten.parts(tensors):
+        flat = flatten.join(part)
+        comm.broadcast(flat, root)
+        if comm.rank != root:
+            for memory, value in flatten.split(flat, part):
+                memory.copy_(value)
+
+
+def names(model, params):
+    """Return the name of each parameter in `model`, or its number where the model has it not."""
+    known = {id(param): name for name, param in model.named_parameters()}
+    return [known.get(id(param), f"number {i} of the optimizer") for i, param in enumerate(params)]
+
+
+def facts(model, optimizer, names, options):
+    """Return what all ranks must agree on, as (subject, value) pairs of strings, in one order."""
+    found = [(name, repr(value)) for name, value in options.items()]
+    found.append(("the optimizer", type(optimizer).__name__))
+    number = 0
+    for g, group in enumerate(optimizer.param_groups):
+        found += [(f"{key} of parameter group {g}", ADDRESS.sub("", str(value)))
+                  for key, value in group.items() if key != "params"]
+        for param in group["params"]:
+            name = names[number]
+            found += [(f"parameter number {number}", f"{name!r} of group {g}"),
+                      *_tensor_facts(f"parameter {name!r}", param),
+                      (f"requires_grad of parameter {name!r}", str(param.requires_grad))]
+            number += 1
+    for name, buffer in model.named_buffers():
+        found += _tensor_facts(f"buffer {name!r}", buffer)
+    return found
+
+
+def _tensor_facts(subject, tensor):
+    strides = torch.empty_like(tensor, device="meta").stride()
+    return [(subject, str(tuple(tensor.shape))),
+            (f"the device of {subject}", tensor.device.type),
+            (f"the dtype of {subject}", str(tensor.dtype).removeprefix("torch.")),
+            (f"the stride of {subject}", str(strides))]
+
+
+def bits(names, params):
+    """Return facts about the values: the SHA-1 of each parameter's bytes."""
+    return [(f"the digest of parameter {name!r}",
+             hashlib.sha1(p.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy())
+             .hexdigest()[:12]) for name, p in zip(names, params, strict=True)]
+
+
+def compare(found, comm, remedy=""):
+    """Raise Disagreement on every rank if the facts differ between ranks. Collective.
+
+    It names last the first rank that has others than most. remedy: what the message ends with.
+    Cost: one all-gather of 32 bytes; only if they differ, a broadcast of one rank's facts.
+    """
+    digests = comm.all_gather_object(hashlib.sha256(repr(found).encode()).digest())
+    if len(set(digests)) == 1:
+        return
+    usual = digests.index(Counter(digests).most_common(1)[0][0])
+    theirs = comm.broadcast_object(found, root=usual)
+    for rank, difference in enumerate(comm.all_gather_object(_difference(theirs, found))):
+        if difference is not None:
+            subject, right, wrong = difference
+            raise Disagreement(f"{subject} is {right} on rank {usual} and {wrong} on rank {rank}"
+                               f"{remedy}")
+
+
+def _difference(first, mine):
+    """Return (subject, `first`'s value, this rank's) of the first fact that differs, or None."""
+    for (subject, theirs), (other, value) in zip(first, mine, strict=False):
+        if subject != other:
+            return subject, theirs, f"missing (it has {other} instead)"
+        if theirs != value:
+            return subject, theirs, value
+    if len(first) > len(mine):
+        return *first[len(mine)], "missing"
+    if len(first) < len(mine):
+        subject, value = mine[len(first)]
+        return subject, "missing", value
+    return None

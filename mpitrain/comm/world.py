@@ -1,0 +1,379 @@
+"""Begin and end: `init` makes the Communicator of the job, `shutdown` drains and frees it."""
+
+import atexit
+import multiprocessing
+import os
+import socket
+import sys
+import uuid
+
+from mpitrain import config
+from mpitrain import trace as traces
+from mpitrain.collectives.machine import DEFAULT
+from mpitrain.comm import roll_call, table
+from mpitrain.errors import Broken, Error, Timeout, UsageError
+from mpitrain.executors.watchdog import clocks, neighbours
+from mpitrain.runtime import exit_hooks, launch, leaving, mpi_lifecycle
+from mpitrain.runtime.preemption import signals
+from mpitrain.utils import rdma
+
+_world = None  # the Communicator of this process, once initialised
+_sound = True  # whether all that were shut down were in order: then MPI can be ended
+_in_use = False  # from `connect` to `shutdown`: other ranks may be waiting for this one
+_warned_of_tcp = False
+
+
+def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
+    """Return the Communicator of all ranks, or of the mpi4py communicator `comm`. Collective.
+
+    comm: any mpi4py intracommunicator (default COMM_WORLD); it is duplicated, not used itself.
+    timeout: seconds until a wait is given up (default 600, or MPITRAIN_TIMEOUT). debug: compare the
+    ranks' calls before each one, and warn of what touches a parameter under way; slow.
+    reproducible: sum in one order whatever the message size, buckets and nodes. trace: a directory
+    for what every rank does and when, for `mpitrain trace` (default MPITRAIN_TRACE, else none).
+
+    If the program has imported torch, this rank's GPU becomes torch's current one: `comm.device`.
+    A second call returns the same Communicator; for other ranks, call `shutdown` first.
+
+    Raises UsageError for a bad argument or for ranks that do not see each other, Timeout if some
+    have not come in time. If MPI_Init itself exceeds the timeout (at least 20 s), the process ends.
+    """
+    global _world
+    if _world is not None:
+        if comm is not None:
+            _check_same_ranks(comm)
+        return _world
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        exit_hooks.refuse_worker()
+    environment = _environment()
+    timeout = environment.timeout if timeout is None else timeout
+    if not timeout > 0:
+        raise UsageError(f"timeout={timeout!r}: give a number of seconds above 0")
+    _take_device()
+    parent = connect(comm, timeout)
+    MPI = launch.load_mpi()
+    from mpitrain.comm.communicator import Communicator
+
+    mine = parent.Dup()
+    mine.Set_errhandler(MPI.ERRORS_RETURN)
+    nodes = _nodes(MPI, mine)
+    if len(set(nodes)) > 1:
+        launch.meet_at(mine.bcast(socket.gethostname()))
+    engine = _engine(MPI, mine, nodes, timeout, environment)
+    engine.neighbours = neighbours.of(MPI, mine)
+    _world = Communicator(mine, engine, nodes, timeout=timeout, reproducible=reproducible,
+                          debug=debug, run_dir=environment.run_dir,
+                          measured=table.shared(mine, environment))
+    _trace(_world, environment.trace if trace is None else trace)
+    _watch(MPI, _world, environment)
+    if "torch" in sys.modules:
+        _world.device  # noqa: B018, chosen now if it was not before
+    _register_exit()
+    signals.watch_engine(engine)
+    mpi_lifecycle.before_finalize(MPI, _before_finalize)
+    _cut(_world)
+    _check_transport(_world)
+    return _world
+
+
+def connect(comm=None, timeout=None):
+    """Start MPI and return `comm`, default COMM_WORLD, once all its ranks are here. Collective."""
+    global _in_use, _sound
+    MPI = launch.load_mpi(timeout=timeout)
+    if MPI.Is_finalized():
+        raise UsageError("MPI.Finalize() has been called, and MPI cannot start again; call it last")
+    launch.check_world(MPI)
+    parent = MPI.COMM_WORLD if comm is None else comm
+    _check_comm(MPI, parent)
+    _in_use = True
+    if _world is None:
+        _register_exit()
+    try:  # the collectives that follow have no deadline
+        roll_call.await_all(MPI, parent, timeout or config.environment().timeout)
+    except Timeout:
+        _sound = False  # MPI's own end would wait for the others without one
+        raise
+    return parent
+
+
+def init_ranks(ranks):
+    """Call `init` on these ranks of COMM_WORLD. Collective over them only."""
+    if _world is None:
+        _take_device()
+    everyone = launch.load_mpi().COMM_WORLD
+    rank, size = everyone.rank, everyone.size
+    if rank not in ranks or len(set(ranks) & set(range(size))) < len(ranks):
+        raise UsageError(f"comm={ranks!r}: give different ranks from 0 to {size - 1}, with this "
+                         f"rank, {rank}, among them")
+    comm = mpi_lifecycle.create_group(everyone, ranks)
+    try:
+        return init(comm)
+    finally:
+        comm.Free()
+
+
+def _check_comm(MPI, comm):
+    if not isinstance(comm, MPI.Comm) or comm == MPI.COMM_NULL:
+        raise UsageError(f"comm={comm!r}: give an mpi4py communicator that contains this rank")
+    if comm.Is_inter():
+        raise UsageError("comm is an intercommunicator; merge it first: comm.Merge()")
+
+
+def _check_same_ranks(comm):
+    if comm is _world:
+        return
+    MPI = launch.load_mpi()
+    _check_comm(MPI, comm)
+    if MPI.Comm.Compare(comm, _world.mpi) not in (MPI.IDENT, MPI.CONGRUENT):
+        raise UsageError(f"comm makes this process rank {comm.rank} of {comm.size}, but mpitrain "
+                         f"is already initialized on another group, as rank {_world.rank} of "
+                         f"{_world.size}; call shutdown() first, or use Communicator.split()")
+
+
+def _register_exit():
+    """Let `_at_exit` run once, before the exit handlers that are registered so far."""
+    atexit.unregister(_at_exit)
+    atexit.register(_at_exit)
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def _after_fork():
+    """Leave a forked child the rank and size to read, but no way to act as the rank."""
+    atexit.unregister(_at_exit)
+    traces.forget()
+    if _world is not None:
+        _world._engine.disown()
+
+
+def _before_finalize():
+    """Shut down while MPI still works, if the program calls MPI.Finalize() itself."""
+    if _world is None:
+        return
+    # In `finally: MPI.Finalize()`, the program's exception is why the ranks do not meet.
+    cause, failure = sys.exc_info()[1], _world._engine.broken
+    if isinstance(cause, Exception):  # another rank may end the job before it is raised
+        mpi_lifecycle.warn(launch.identity().rank, f"MPI.Finalize() while handling {cause!r}")
+    try:
+        shutdown()
+    except Error as error:
+        failure = error
+    if failure is not None:
+        exit_hooks.fail(cause if isinstance(cause, Exception) else failure, launch.identity().rank)
+
+
+def _environment():
+    """Return what the variables say; the run directory stays where it is if the program goes."""
+    run_dir = config.environment().run_dir
+    if run_dir:
+        config.prefer("RUN_DIR", os.path.abspath(run_dir))
+    return config.environment()
+
+
+def _take_device():
+    """Choose this rank's GPU before MPI begins, which may bind to the current one. Local.
+
+    Only if the program has imported torch, and its launcher says which rank of the node this is;
+    else it is chosen afterwards, at the latest at the first use of `comm.device`.
+    """
+    me = launch.identity()
+    if "torch" in sys.modules and me.source != "none":
+        from mpitrain.executors.devices import device
+
+        device.take(me.local_rank)
+
+
+def is_initialized():
+    """Say whether `init` was called, and `shutdown` was not. Local."""
+    return _world is not None
+
+
+def current():
+    """Return the Communicator that `init` made; raises UsageError if there is none."""
+    if _world is None:
+        raise UsageError("no Communicator yet: call mpitrain.init() first")
+    return _world
+
+
+def shutdown():
+    """Wait for what is pending, then free the Communicator. Collective; MPI itself stays up."""
+    global _in_use, _sound, _world
+    if _world is None:
+        return
+    world, _world, _in_use = _world, None, False
+    sound, _sound = _sound, False  # until the end is reached
+    engine = world._engine
+    if engine.broken is None:
+        leaving.leave()
+        engine.drain()
+        if engine.witness is not None:
+            engine.witness.be_patient()  # rank 0 may have results to write, say
+        world._caller.meet(world._setup, "the end of the program")  # no verb of a rank meets it
+    engine.close()
+    if engine.witness is not None:
+        engine.witness.close(well=engine.broken is None)
+    if traces.started():
+        if engine.broken is None:
+            clocks.note(world.mpi, "clock at the end")
+        traces.stop()
+    if engine.broken is None:
+        from mpitrain.executors.runners import library
+
+        engine.free()
+        world.mpi.Free()
+        library.free()
+        _sound = sound
+
+
+def renew(timeout, **options):
+    """Return the Communicator of all ranks; a new one, if that of any rank has failed. Collective.
+
+    The arguments are those of `init`. What had failed cannot be ended well, so MPI is not, at exit.
+    """
+    if _world is not None:
+        MPI, engine = launch.load_mpi(), _world._engine
+        roll_call.await_all(MPI, _world.mpi, timeout or engine.timeout)
+        if _world.mpi.allreduce(engine.broken is not None, MPI.LOR):
+            with engine._lock:  # which changes nothing where it has failed itself
+                engine._break(Broken("another rank's Communicator has failed"))
+            shutdown()
+    return init(timeout=timeout, **options)
+
+
+def _trace(world, directory):
+    """Begin this rank's trace in `directory`, if one is given. Collective."""
+    if not directory:
+        return
+    failed = ""
+    try:
+        traces.start(directory, world.rank, world.size)
+    except OSError as error:
+        failed = f"trace={directory!r}: {error.strerror} on rank {world.rank}"
+    failed = "; ".join(filter(None, world.all_gather_object(failed)))
+    if failed:
+        traces.stop()
+        raise UsageError(f"{failed}; give a directory that every rank can write to")
+    clocks.note(world.mpi, "clock at the start")
+    traces.flush()  # so that it is known of a run that is killed
+
+
+def _nodes(MPI, comm):
+    """Return the node number of every rank: ranks that can share memory are on one node."""
+    shared = comm.Split_type(MPI.COMM_TYPE_SHARED, comm.Get_rank())
+    leader = shared.bcast(comm.Get_rank())
+    shared.Free()
+    leaders = comm.allgather(leader)
+    order = sorted(set(leaders))
+    return tuple(order.index(leader) for leader in leaders)
+
+
+def _engine(MPI, comm, nodes, timeout, environment):
+    """Return the engine that suits this MPI's thread level and this node's cores."""
+    from mpitrain.executors.engine import engine
+    from mpitrain.executors.runners import node, python
+
+    crowded = _ranks_per_core(comm, nodes)
+    runner = None
+    if environment.executor != "python":
+        from mpitrain.executors.runners import native
+
+        runner = native.make_runner(environment.native,
+                                    polite=native.POLITE if crowded <= 1 else 0.0,
+                                    near=len(set(nodes)) == 1)
+        if runner is None and environment.executor == "native":
+            raise UsageError(f"MPITRAIN_EXECUTOR='native': {native.reason()}; run `make native`, "
+                             "or leave it out for the Python executor")
+    slots = runner.library if runner is not None and environment.executor == "auto" else None
+    return engine.Engine(runner or python.PythonRunner(), timeout,
+                         background=MPI.Query_thread() >= MPI.THREAD_SERIALIZED,
+                         spin=0.0002, idle_spin=0.0 if crowded > 0.5 else 0.00005, slots=slots,
+                         chunk=node.CHUNK if crowded <= 1 else node.CROWDED)
+
+
+def _watch(MPI, world, environment):
+    """Begin this rank's status page and its watch thread."""
+    run_dir = environment.run_dir
+    from mpitrain.executors.watchdog.status import page_directory, token_of
+    from mpitrain.executors.watchdog.watch import Watch
+
+    run = world.broadcast_object(uuid.uuid4().hex[:12])
+    # Pages are named by rank, and every sub-communicator has a rank 0: only one can use run_dir.
+    if MPI.COMM_WORLD.Get_group().Translate_ranks([0], world.mpi.Get_group()) == [MPI.UNDEFINED]:
+        run_dir = ""
+    token = token_of(run_dir) if run_dir else run
+    comm = None
+    if world.size > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
+        comm = world.mpi.Dup()
+        world._engine.owned.append(comm)
+    world._engine.witness = Watch(world._engine, comm, world.rank, world.size,
+                                  page_directory(token), run=run, run_dir=run_dir,
+                                  leader=world.local_rank == 0,
+                                  warn_after=environment.warn_after)
+
+
+def _cut(world):
+    """Decide after how many bytes messages are cut: by the table, else by how fast links are now.
+
+    A table of one node holds the default for links between nodes: it says nothing of them.
+    """
+    from mpitrain.executors.engine import links
+    from mpitrain.executors.runners.plan import piece_on
+
+    inter = world._measured.machine.inter if world._measured else DEFAULT.inter
+    if world.node_count == 1 or inter != DEFAULT.inter:
+        world._engine.piece = piece_on(inter.beta)
+    else:
+        world._engine.piece = links.find_piece(world._engine, world._setup, world.rank, world.nodes,
+                                               lambda values: world.all_reduce(values, "max"))
+
+
+def _check_transport(world):
+    """Warn once if data goes over TCP although every node has an active RDMA port. Collective."""
+    global _warned_of_tcp
+    import numpy
+
+    from mpitrain.executors.engine import links
+
+    ports = rdma.active_ports()
+    if world.node_count == 1 or not world.all_reduce(numpy.array([len(ports)]), "min")[0]:
+        return
+    over_tcp = links.find_transport(world._engine, world._setup, world.rank, world.nodes) == "TCP"
+    first = world.all_reduce(numpy.array([world.rank if over_tcp else world.size]), "min")[0]
+    if first == world.rank and not _warned_of_tcp:
+        _warned_of_tcp = True
+        mpi_lifecycle.warn(world.rank, "data between nodes goes over TCP although the RDMA port "
+                         f"{', '.join(ports)} is active; {rdma.TCP_REMEDY}")
+
+
+def _ranks_per_core(comm, nodes):
+    """Return how many ranks of this node share a core, counting the cores that they may use."""
+    rank = comm.Get_rank()
+    masks = comm.allgather(sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity")
+                           else list(range(os.cpu_count() or 1)))
+    cores = {core for r, mask in enumerate(masks) if nodes[r] == nodes[rank] for core in mask}
+    return nodes.count(nodes[rank]) / max(1, len(cores))
+
+
+def _at_exit():
+    """End MPI if all is well. After a failure MPI_Finalize, and `shutdown`, would wait for others.
+
+    Then the process leaves as it is, and mpiexec ends the other ranks.
+    """
+    # last_value: the exception that ends the program, if one does
+    well = _sound and not (_in_use and hasattr(sys, "last_value"))
+    if _world is not None:
+        well = well and _world._engine.broken is None
+        if not well:
+            for lane in _world._engine.lanes:
+                lane.give_up()
+    if well:
+        try:
+            shutdown()
+        except Error as error:
+            exit_hooks.fail(error, launch.identity().rank)
+        launch.finalize_at_exit(int(hasattr(sys, "last_value")))
+        return
+    exit_hooks.before_unfinalized_exit(_world._engine.broken if _world is not None else None)
+    if not (launch.finalizes() or mpi_lifecycle.aborting.is_set()):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(1)  # mpi4py, imported before `init`, would end MPI next

@@ -1,0 +1,459 @@
+"""Sampler: which samples this rank reads next, and how far the training loop has come.
+
+Not a loader: hand it to torch's own.
+
+    sampler = mpitrain.Sampler(len(dataset), batch_size=32, seed=1)
+    loader = DataLoader(dataset, batch_sampler=sampler, num_workers=2)
+    for epoch in sampler.epochs(10):
+        for index, batch in sampler.batches(loader):
+            ...
+
+**Order.** An epoch is one permutation of all samples, the same on every rank: a function of seed,
+epoch and length alone. Its next size * batch_size samples are the next global batch, of which rank
+r takes the r-th run of batch_size: n ranks with batch b read what one rank with batch n * b reads.
+
+**Exactly once.** No sample is drawn twice in an epoch, nor left out, whatever the number of ranks,
+also if that number changes in mid-epoch, save for the tail: fewer samples than a global batch at
+the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
+would make the mean over ranks differ from the mean over samples.
+
+**Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
+included, however far workers or a prefetcher have read ahead: see `resume`.
+
+**Without `epochs`** a frozen fallback serves released programs. Every loop over the loader counts
+as training, by the count of the loader's iterator, which is the caller of `Sampler.__iter__`, or by
+`advance()`. After a save at the last batch of an epoch, `epoch` is still that epoch and its loop is
+empty, if the code after the loop can run so (`loops`, `sequel`). Otherwise the next epoch begins,
+and its first batch makes up the scheduler's step if that is still missing (`pace`).
+
+**Random numbers.** A DataLoader draws a seed for its workers from torch's global generator whenever
+a loop begins. A loop that continues a saved epoch would draw once more than the run it continues,
+so the Sampler puts the generator back: dropout goes on with the same bits. Workers themselves start
+anew, with other seeds: for random augmentation that does not depend on when a run was stopped, nor
+on workers or ranks, wrap the dataset in `Seeded`.
+"""
+
+import random
+import sys
+from itertools import islice
+
+import numpy
+import torch
+
+from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.data import checks
+from mpitrain.data.loops import Pass
+from mpitrain.data.pace import Pace
+from mpitrain.data.resume import Phase, Position, draw_loader_seed
+from mpitrain.errors import Mismatch, UsageError
+
+ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
+EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "
+            "sampler.batches(loader):`")
+
+
+class Sampler(torch.utils.data.Sampler):
+    """This rank's batches of sample indices, one global permutation an epoch.
+
+    length: samples in the dataset, at least one global batch. batch_size: samples per rank and
+    step. shuffle: False reads in the order of the dataset. seed: of the permutations, the same on
+    every rank. comm: a Communicator (default: that of mpitrain.init, or a single process).
+
+    Train with `epochs` and `batches`. Until `epochs` is called, every loop over it moves the
+    position: the next loop continues where it stopped, or begins the next epoch.
+    len() is the number of batches of a whole epoch. Local: no rank communicates.
+    """
+
+    drop_last = True
+    replicated = True   # for checkpoints: ranks that step together have the same state
+
+    # Class-level defaults, since pickles of earlier versions lack these attributes.
+    _explicit = False   # whether the position is `_marked`; all below is for the fallback
+    _pending = False    # whether a loop without a batch comes first, to end an epoch
+    _numbers = False    # whether the program has asked which epoch is to come
+    _told = False       # whether the last whole loop was told of its end
+    _catches_up = True  # whether the scheduler may count epochs
+    _step_due = False   # whether the next batch makes up a missing step of the scheduler
+    _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
+    _noted = False      # whether `datasets` knows the dataset
+
+    def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None):
+        for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
+                                     ("seed", seed, 0)):
+            if type(value) is not int or not least <= value < 1 << 63:
+                raise UsageError(f"{option}={value!r}: give an integer, at least {least}")
+        comm = communicator_or_alone(comm)
+        self.length, self.batch_size = length, batch_size
+        self.shuffle, self.seed = bool(shuffle), seed
+        self.rank, self.size = comm.rank, comm.size
+        self.global_batch = batch_size * comm.size
+        if length < self.global_batch:
+            raise UsageError(f"length={length}: fewer samples than one global batch "
+                             f"({comm.size} ranks x batch_size {batch_size} = "
+                             f"{self.global_batch}); take a smaller batch_size")
+        self._epoch, self._start, self._pass = 0, 0, None
+        self._marked = Position(self.rank)  # which only `epochs` and `batches` move
+        self._begun = None      # (epoch, first sample) of the last loop over the marked position
+        self._pace = Pace()     # see `follow_scheduler`
+        self._resumed = False   # whether a saved epoch is to be continued
+        self._generator = None  # what torch's generator was before the loader drew from it
+
+    def __len__(self):
+        return self.length // self.global_batch
+
+    def __setstate__(self, state):
+        vars(self).update({"_pace": Pace(), "_begun": None, **state})
+        if "_marked" not in state:  # pickled by an earlier version
+            self._marked = Position(self.rank)
+            self._marked.seek(self._epoch, self._start)
+
+    def epochs(self, count=None):
+        """Yield the numbers of the remaining epochs: from 0, or from where a checkpoint was saved.
+
+        From this call on, only `batches` moves the position, and earlier loops over the loader do
+        not count. A resumed epoch is entered from its top; `batches` then undoes what that code did
+        to the learning rate, the random generators and the objects given to `Checkpoints.load`,
+        except the model.
+
+        count: epochs of the whole run; None for no end.
+        """
+        epochs = self._marked.epochs(count)
+        if self._exact and self._pass and self._pass.ended and self._start:
+            self._marked.warn("a loop over the loader between the load and epochs() has read only "
+                              "the rest of the saved epoch: run it before the load")
+        self._explicit, self._pass, self._generator = True, None, None
+        return epochs
+
+    def batches(self, loader, limit=None):
+        """Yield (index in the epoch, batch) for the remaining batches of the current epoch.
+
+        A save inside this loop resumes at the next batch; after the last batch the loop is then
+        empty. A save below the loop resumes at the next epoch.
+
+        loader: a DataLoader over this Sampler, or a wrapper such as a prefetcher that starts it in
+        this epoch and yields one item for each batch. limit: end the epoch after so many batches.
+        """
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise UsageError(f"limit={limit!r}: give an integer, at least 1, or None")
+        return self._marked.batches(self._remaining(loader, limit), self.global_batch)
+
+    def _remaining(self, loader, limit):
+        """Yield the items of `loader`; raise if they cannot be this epoch's remaining batches."""
+        epoch, consumed = self._marked.current()
+        wanted = whole = (self.length - consumed) // self.global_batch
+        if limit is not None:
+            wanted = min(whole, limit - consumed // self.global_batch)
+        if wanted <= 0:
+            next(iter(loader), None)  # a prefetching thread must draw its seed now, not later
+            torch.set_rng_state(self._marked.generator)
+            return
+        self._note(getattr(loader, "dataset", None))
+        items, count = iter(loader), 0
+        for count, item in enumerate(islice(items, wanted), 1):
+            if count == 1 and self._begun != (epoch, consumed):
+                raise UsageError(f"batches({loader!r:.60}): it did not start a loop over this "
+                                 "Sampler in this epoch; pass DataLoader(dataset, "
+                                 "batch_sampler=sampler), or a wrapper of it")
+            yield item
+        if count < wanted or wanted == whole and any(True for _ in items):
+            raise UsageError(f"batches({loader!r:.60}): it yielded "
+                             f"{count if count < wanted else 'more'} items for {wanted} batches; "
+                             "it must yield one for each, and a loader with persistent workers "
+                             "cannot serve two loops at once. Shorten an epoch with limit=n")
+
+    def _indices(self, epoch, start):
+        """Yield the batches of one loop while the position is `_marked`."""
+        before, self._generator = self._generator, None
+        if start:
+            torch.set_rng_state(self._marked.generator)
+        elif before is not None and torch.equal(before, torch.get_rng_state()):
+            draw_loader_seed()  # persistent workers draw it in the first epoch after a start only
+        for first in range(start, self.length - self.global_batch + 1, self.global_batch):
+            yield self._batch(epoch, first)
+
+    def _note(self, dataset):
+        if dataset is not None and not self._noted:
+            self._noted = True
+            checks.note(dataset, self.rank, self.size)
+
+    def __iter__(self):
+        if self._explicit:
+            marked = self._marked
+            resumes = marked.phase is Phase.READY and (
+                self.length - marked.consumed >= self.global_batch)
+            self._begun = marked.epoch, marked.consumed if resumes else 0
+            marked.unmarked = True
+            if self._generator is None:  # a loader with workers calls this twice
+                self._generator = torch.get_rng_state()
+            return self._indices(*self._begun)
+        new = Pass(self, sys._getframe(1))
+        self._note((new.loader or {}).get("_dataset"))
+        if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
+            self._epoch, self._start = self._epoch + 1, 0
+            self._pending = self._resumed = False
+            if not self._exact:
+                self._marked.seek(self._epoch, 0)
+                self._skip(self._catches_up)
+        if not self._pending and not (self._pass and self._pass.replaced_by(new)):
+            epoch, self._start = self._position()
+            if epoch > self._epoch and self._pass:
+                self._told = self._pass.ended
+            self._epoch = epoch
+            if self._start and not self._exact:
+                self._warn_of_short_loop()
+        new.empty, self._pending = self._pending, False
+        self._pace.begin()
+        self._pass = new.begin(self._epoch, self._start)
+        if self._resumed and self._pass.loader is not None:
+            self._resumed, self._generator = False, torch.get_rng_state()
+        return self._pass
+
+    @property
+    def epoch(self):
+        """The epoch of the next sample, from 0."""
+        if self._explicit:
+            return self._marked.current()[0]
+        self._numbers = True
+        return self._epoch if self._pending else self._position()[0]
+
+    @property
+    def consumed(self):
+        """Samples of this epoch that the loops of all ranks have been handed."""
+        if self._explicit:
+            return min(self._marked.current()[1], self.length)
+        return len(self) * self.global_batch if self._pending else self._position()[1]
+
+    def set_epoch(self, epoch):
+        """Go to the start of `epoch`; within that epoch do nothing, so that a resumed one goes on.
+
+        Never needed: epochs follow each other by themselves.
+        """
+        if type(epoch) is not int or epoch < 0:
+            raise UsageError(f"epoch={epoch!r}: give an integer, at least 0")
+        if epoch != self.epoch and not (self._explicit and epoch == self._marked.epoch):
+            self._marked.seek(epoch, 0)
+            self._epoch, self._start, self._pass = epoch, 0, None
+            self._pending = self._resumed = self._step_due = False
+
+    def advance(self, batches=1):
+        """Count `batches` more as consumed; from the first call on, only what is told counts.
+
+        For loops without `epochs` and `batches`, which count by themselves.
+        """
+        if self._explicit:
+            return
+        if self._pass is None:
+            self._pending = False  # whose batches come from elsewhere need no loop without one
+            self.__iter__()
+        self._pass.told = (self._pass.told or 0) + batches
+
+    def state_dict(self):
+        """Return the position, and the length, seed and order that it refers to."""
+        # "then" is what a resume does first. "follow": the code after the last epoch's loop.
+        # "step", "next": skip that code, with or without making up the scheduler's step.
+        if self._explicit:
+            epoch, consumed = self._marked.save()
+            more = {"then": "step" if self._step_due else "", "explicit": True}
+            if self.length - consumed < self.global_batch:
+                epoch, consumed, more["then"] = epoch + 1, 0, "follow"
+        else:
+            epoch, consumed = self._position()
+            more = {"then": self._then(epoch)}
+            if more["then"] == "follow" and not self._catches_up:
+                more["catch_up"] = False
+        return {"epoch": epoch, "consumed": consumed, "length": self.length, "seed": self.seed,
+                "shuffle": self.shuffle, "order": ORDER, **more}
+
+    def check_state_dict(self, state):
+        """Raise Mismatch if `state` is of another dataset or order; change nothing."""
+        for name, mine in (("length", self.length), ("seed", self.seed),
+                           ("shuffle", self.shuffle), ("order", ORDER)):
+            if state.get(name) != mine:
+                raise Mismatch(f"the saved position is in a permutation with {name}="
+                               f"{state.get(name)!r}, this Sampler has {name}={mine!r}")
+        for name, most in (("epoch", 1 << 63), ("consumed", self.length)):
+            if type(state.get(name)) is not int or not 0 <= state[name] <= most:
+                raise Mismatch(f"the saved position has {name}={state.get(name)!r}")
+
+    def load_state_dict(self, state):
+        """Go to the position of `state`, which may come from another number of ranks."""
+        self.check_state_dict(state)
+        self._epoch, self._start, self._pass = state["epoch"], state["consumed"], None
+        then = state.get("then", "step" if self._pace.lacks_a_step(self._epoch) else "")
+        self._pending, self._step_due, self._generator = then == "follow", False, None
+        self._catches_up = state.get("catch_up", True)
+        self._exact = state.get("explicit", False)
+        if self._pending:
+            self._epoch, self._start = self._epoch - 1, self.length
+            self._pace.resume()
+        elif then and self._start == 0:
+            self._skip(then == "step")
+        self._resumed = self._start > 0
+        self._marked.seek(self._epoch, self._start)
+
+    def follow_state(self, state):
+        """Take the other objects of a checkpoint; `Checkpoints.load` calls it. Local."""
+        self._marked.state = state
+
+    def follow_scheduler(self, scheduler):
+        """Take a scheduler that steps once an epoch as a sign of how far the program is. Local.
+
+        `Checkpoints.load` does it, with the scheduler that it is given.
+        """
+        self._pace = Pace(scheduler)
+
+    def _skip(self, step):
+        """Begin this epoch without what follows the loop over the one before."""
+        self._step_due = step
+        self._pace.resume()
+        self._marked.warn(
+            f"saved after the last batch of epoch {self._epoch - 1}: resuming at epoch "
+            f"{self._epoch}, and the code between the two loops, such as a validation, is left "
+            f"out, and with it any change of the learning rate but scheduler.step(). To resume "
+            f"exactly, {EXPLICIT}")
+
+    def _warn_of_short_loop(self):
+        if self._pass is None:
+            self._marked.warn(
+                f"resuming in the middle of epoch {self._epoch}: the top of the epoch runs again, "
+                "the loop is shorter than len(loader), enumerate() counts from 0, and batches that "
+                f"a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
+        else:
+            self._marked.warn(
+                "a loop over the Sampler starts where an unfinished one stopped, so the batches "
+                "that it read, as in next(iter(loader)), are missing from this epoch. To count "
+                f"only training batches, {EXPLICIT}")
+
+    def _then(self, epoch):
+        """Return what comes first at the beginning of `epoch`: see `state_dict`."""
+        last = self._pass
+        if self._pending or last is None or epoch == self._epoch:
+            return "follow" if self._pending else "step" if self._step_due else ""
+        verdict = last.analyze(self._pace.scheduler)
+        first, self._catches_up = verdict.steps_before, not verdict.steps_inside
+        lacks = (self._catches_up and self._pace.rests() and self._pace.lacks_a_step(epoch)
+                 and not first)
+        left = last.is_left(self._told)
+        if not lacks and (left or self._pace.is_at(epoch)):
+            return "next" if first and not left else ""
+        if verdict.can_replay:
+            return "follow"
+        return "step" if lacks else "next"
+
+    def _position(self):
+        """Return (epoch, consumed), in the next epoch if this one holds no further batch."""
+        consumed = self._start + (self._pass.handed() if self._pass else 0) * self.global_batch
+        if self.length - consumed < self.global_batch:
+            return self._epoch + 1, 0
+        return self._epoch, consumed
+
+    def _restore_generator(self):
+        if self._generator is not None:
+            torch.set_rng_state(self._generator)
+            self._generator = None
+
+    def _batch(self, epoch, first):
+        """Return this rank's part of the global batch that begins at `first`."""
+        if not self._explicit:
+            self._restore_generator()
+        if self._step_due:
+            self._step_due = False
+            if self._pace.lacks_a_step(epoch):
+                self._pace.catch_up()
+                self._pace.begin()
+        lo = first + self.rank * self.batch_size
+        indices = numpy.arange(lo, lo + self.batch_size, dtype=numpy.uint64)
+        if self.shuffle:
+            indices = permuted(indices, self.length, self.seed, epoch)
+        return [Sample(index, self.seed, epoch) for index in indices.tolist()]
+
+
+class Sample(int):
+    """A sample's index that remembers for which epoch and seed it was drawn: see `Seeded`."""
+
+    def __new__(cls, index, seed, epoch):
+        """Return the index, a plain int to everyone else."""
+        sample = super().__new__(cls, index)
+        sample.seed, sample.epoch = seed, epoch
+        return sample
+
+    def __reduce__(self):
+        return Sample, (int(self), self.seed, self.epoch)
+
+    def generator_seed(self):
+        """Return 63 bits that depend on seed, epoch and index alone."""
+        mixed = numpy.array([self.seed], numpy.uint64)
+        for number in (self.epoch, int(self)):
+            mixed = _mixed(mixed + numpy.uint64(0x9E3779B97F4A7C15)) + numpy.uint64(number)
+        return int(_mixed(mixed)[0] >> numpy.uint64(1))
+
+
+class Seeded(torch.utils.data.Dataset):
+    """A dataset whose random augmentation is a function of seed, epoch and index of the sample.
+
+    While `dataset[index]` runs, the global generators of torch (on the CPU), numpy and Python are
+    seeded by these; afterwards they are as before. So a sample looks the same whichever rank and
+    worker reads it, and after any number of restarts; in the next epoch it looks different. Give it
+    indices of a Sampler, through torch's DataLoader. Costs some 30 us a sample. Local.
+    """
+
+    def __init__(self, dataset):
+        self.dataset = dataset
+
+    def __len__(self):
+        return len(self.dataset)
+
+    def __getitem__(self, index):
+        if not isinstance(index, Sample):
+            raise UsageError(f"index={index!r} is none of a Sampler's, so that its epoch is not "
+                             "known")
+        before = torch.get_rng_state(), numpy.random.get_state(), random.getstate()
+        seed = index.generator_seed()
+        try:
+            torch.default_generator.manual_seed(seed)
+            numpy.random.seed(seed & 0xFFFFFFFF)
+            random.seed(seed)
+            return self.dataset[int(index)]
+        finally:
+            torch.set_rng_state(before[0])
+            numpy.random.set_state(before[1])
+            random.setstate(before[2])
+
+
+def permuted(indices, length, seed, epoch):
+    """Return where the permutation of range(length) given by seed and epoch takes `indices`.
+
+    indices: uint64 array below length. Costs no memory and no time for the rest of the permutation,
+    however long. A Feistel network of 8 rounds permutes the next power of two above length; what
+    lands beyond length walks on until it is inside (Black and Rogaway, Ciphers with arbitrary
+    finite domains, 2002, section 3). Its values are part of the checkpoint format: see ORDER.
+    """
+    bits = max(6, (length - 1).bit_length())
+    low = numpy.uint64(bits // 2)
+    key = _mixed(_mixed(numpy.array([seed], numpy.uint64)) + numpy.uint64(epoch))
+    keys = _mixed(key + numpy.arange(1, 9, dtype=numpy.uint64) * numpy.uint64(0x9E3779B97F4A7C15))
+    out = indices.copy()
+    outside = numpy.arange(len(out))
+    while len(outside):
+        out[outside] = _feistel(out[outside], low, numpy.uint64(bits) - low, keys)
+        outside = outside[out[outside] >= length]
+    return out
+
+
+def _feistel(x, low, high, keys):
+    """Permute the numbers of low + high bits: each half is changed by a hash of the other."""
+    one = numpy.uint64(1)
+    left, right = x >> low, x & ((one << low) - one)
+    for turn, key in enumerate(keys):
+        if turn % 2:
+            right = right ^ (_mixed(left + key) & ((one << low) - one))
+        else:
+            left = left ^ (_mixed(right + key) & ((one << high) - one))
+    return (left << low) | right
+
+
+def _mixed(x):
+    """Return 64 well mixed bits for each of `x` (the finalizer of splitmix64)."""
+    x = (x ^ (x >> numpy.uint64(30))) * numpy.uint64(0xBF58476D1CE4E5B9)
+    x = (x ^ (x >> numpy.uint64(27))) * numpy.uint64(0x94D049BB133111EB)
+    return x ^ (x >> numpy.uint64(31))

@@ -1,0 +1,128 @@
+"""Warns if the ranks divide different datasets among themselves, or all read the same batches.
+
+If each rank splits off its validation data with random numbers of its own, one rank validates on
+what another trains on. Nothing fails, and the validation looks better than it is. The ranks compare
+a digest of the indices of each Subset and of some rows of the tensors and arrays that the dataset
+holds. A dataset that holds neither is not compared.
+
+A loader over `mt.Sampler` is checked in the optimizer's first step, through the control word;
+`check_data` checks any loader. Neither raises.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+from zlib import crc32
+
+import numpy
+import torch
+from torch.utils.data import (
+    ConcatDataset,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+)
+
+from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.utils.user_code import warn
+
+ROWS = 64  # compared of each tensor or array
+_latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of what a Sampler started last
+
+
+def check_data(loader: Any, comm: Any = None) -> None:
+    """Warn if the ranks read different datasets, or the same batches. Collective.
+
+    Call it right before the training loop, for a DataLoader with DistributedSampler or with no
+    sampler. It reads no batch, and compares only Subset indices and the dataset's own tensors.
+
+    loader: a torch DataLoader. comm: a Communicator, default that of `mpitrain.init`.
+    """
+    comm = communicator_or_alone(comm)
+    data = digest(getattr(loader, "dataset", None))
+    sampler = getattr(loader, "batch_sampler", None)
+    sampler = getattr(loader if sampler is None else sampler, "sampler", sampler)
+    if type(sampler) is SequentialSampler:
+        _compare(comm, "", data and f"{data} in order")
+    elif type(sampler) is RandomSampler:
+        state = (sampler.generator or torch.default_generator).get_state()
+        _compare(comm, "", data and f"{data} {crc32(state.numpy().tobytes())}")
+    else:  # with any other sampler, each rank may hold a shard of its own
+        divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
+        _compare(comm, data if divides else "", "")
+
+
+def note(dataset: Any, rank: int, size: int) -> None:
+    """Record the dataset of a Sampler for the next optimizer that makes its first step. Local."""
+    if size > 1:
+        _latest[rank, size] = digest(dataset)
+
+
+def take_noted(comm: Any) -> tuple[int, Callable[[], None]]:
+    """Return a checksum of the dataset noted last, and a collective that reports a mismatch."""
+    data = _latest.pop((comm.rank, comm.size), "")
+    return crc32(data.encode()), partial(_compare, comm, data, "")
+
+
+def _compare(comm: Any, divided: str, whole: str) -> None:
+    """Warn if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
+    all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
+    if comm.rank == 0 and comm.size > 1 and whole and len(set(all_whole)) == 1:
+        warn(
+            f"all {comm.size} ranks train on the same batches, and do the work of one: give each "
+            "its part by DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), "
+            "batch_size))")
+    other = next((rank for rank, theirs in enumerate(all_divided)
+                  if theirs and all_divided[0] and theirs != all_divided[0]), None)
+    if other is not None and comm.rank in (0, other):
+        warn(
+            f"rank {other} does not train on the data of rank 0, of which each rank is to have a "
+            "part: if both were split at random, what one validates on the other has learnt. Split "
+            "alike: random_split(dataset, lengths, torch.Generator().manual_seed(0)), or call "
+            "torch.manual_seed(0), and numpy's and Python's own, before")
+
+
+def digest(dataset: Any) -> str:
+    """Return a digest that is the same for the same data, '' where that cannot be told. Local."""
+    seen = hashlib.sha1()
+    known = False
+    try:
+        for table in _tables(dataset):
+            rows = numpy.linspace(0, len(table) - 1, min(ROWS, len(table))).astype(int)
+            table = table.detach() if isinstance(table, torch.Tensor) else table
+            values = numpy.stack([numpy.asarray(table[row]) for row in rows.tolist()])
+            seen.update(f"{len(table)} {values.dtype} {values.shape}".encode())
+            seen.update(values.tobytes())
+            known = True
+    except Exception:  # a dataset may hold anything, and a diagnostic must not end the run
+        return ""
+    return seen.hexdigest() if known else ""
+
+
+def _tables(dataset: Any) -> Iterator[Any]:
+    """Yield the indices and the tables of numbers in memory that a dataset consists of."""
+    if isinstance(dataset, Subset):
+        yield numpy.asarray(dataset.indices)
+        yield from _tables(dataset.dataset)
+    elif isinstance(dataset, ConcatDataset):
+        for part in dataset.datasets:
+            yield from _tables(part)
+    else:
+        held = [dataset, *getattr(dataset, "__dict__", {}).values()]
+        for value in held + [item for one in held if type(one) in (tuple, list) and len(one) < 9
+                             for item in one]:
+            if _is_table(value):
+                yield value
+
+
+def _is_table(value: Any) -> bool:
+    """Say whether `value` is a tensor or an array of numbers in host memory, with rows."""
+    if isinstance(value, torch.Tensor):
+        return bool(value.dim() and len(value) and value.is_cpu and not value.is_sparse
+                    and value.dtype != torch.bfloat16)
+    return isinstance(value, numpy.ndarray) and value.dtype.kind in "biuf" and value.size > 0 \
+        and value.ndim > 0

@@ -1,0 +1,237 @@
+"""The position of a training loop that marks its epochs and batches, and `Loop` for streams.
+
+    for epoch in sampler.epochs(n):                 READY
+        ...                                         runs again on resume; its effects are undone
+        for index, batch in sampler.batches(loader):
+            ...                                     RUNNING: a save resumes at the next batch
+        ...                                         FINISHED: a save resumes at the next epoch
+
+Only these two calls move the position. Nothing here inspects the program or communicates.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.errors import Mismatch, UsageError
+
+LOG = logging.getLogger("mpitrain.data")
+Batch = TypeVar("Batch")
+
+
+class Phase(enum.Enum):
+    """Where the program is in an epoch."""
+
+    OUTSIDE = enum.auto()   # `epochs` has not yielded it yet
+    READY = enum.auto()     # before the first batch that this call of `batches` yields
+    RUNNING = enum.auto()
+    FINISHED = enum.auto()  # the loop over `batches` has run to its end
+
+
+class TrainingState(Protocol):
+    """The other objects that the program gave to `Checkpoints.load`."""
+
+    def start(self) -> None:
+        """Undo what the program has drawn from the random generators since the load."""
+
+    def snapshot(self) -> Callable[[], None]:
+        """Return a function that restores their present state."""
+
+    def schedule(self) -> Any:
+        """Return a value that changes when a scheduler steps."""
+
+
+class Position:
+    """The epoch, and how much of it was yielded. rank: only rank 0 logs."""
+
+    def __init__(self, rank: int) -> None:
+        self.epoch = self.consumed = 0
+        self.phase = Phase.OUTSIDE
+        self.unmarked = False  # whether batches were read in this epoch, but none by `batches`
+        self.state: TrainingState | None = None
+        self.generator: torch.Tensor | None = None  # torch's, as the next batch must find it
+        self._visit = 0       # changes with each epoch and each load, which end older iterators
+        self._rollback: Callable[[], None] | None = None
+        self._saved: tuple[Phase, Any] | None = None  # at the last save after the last batch
+        self._rank = rank
+        self._warned: set[str] = set()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the optimizer out of a copy, which a DataLoader worker may need."""
+        return {**vars(self), "state": None, "_rollback": None}
+
+    def current(self) -> tuple[int, int]:
+        """Return (epoch, consumed), in the next epoch if this one is finished."""
+        return (self.epoch + 1, 0) if self.phase is Phase.FINISHED else (self.epoch, self.consumed)
+
+    def seek(self, epoch: int, consumed: int) -> None:
+        """Set the position that `epochs` yields next."""
+        self.epoch, self.consumed, self.phase = epoch, consumed, Phase.OUTSIDE
+        self._visit += 1
+        self._rollback, self._saved, self.unmarked = None, None, False
+
+    def save(self) -> tuple[int, int]:
+        """Return `current()`, and note that the program saves here."""
+        if self.unmarked and self.phase is Phase.READY:
+            self.warn("the position has not moved, so a resume repeats this epoch: train with `for "
+                      "epoch in sampler.epochs(n):` and `for index, batch in "
+                      "sampler.batches(loader):`")
+        self._saved = self.phase, self.state and self.state.schedule()
+        return self.current()
+
+    def epochs(self, count: int | None) -> Iterator[int]:
+        """Check `count` now, and return an iterator over the remaining epochs."""
+        if count is not None and (type(count) is not int or count < 0):
+            raise UsageError(f"epochs({count!r}): give the number of epochs of the whole run, or "
+                             "None for no end")
+        return self._epochs(count)
+
+    def _epochs(self, count: int | None) -> Iterator[int]:
+        while True:
+            self.seek(*self.current())
+            if count is not None and self.epoch >= count:
+                return
+            if self.state is not None:
+                self.state.start()
+                self._rollback = self.state.snapshot() if self.consumed else None
+            self.phase, visit, self.generator = Phase.READY, self._visit, torch.get_rng_state()
+            yield self.epoch
+            if visit == self._visit:  # else a checkpoint was loaded in this epoch
+                self._check_last_save()
+                self.phase = Phase.FINISHED
+
+    def batches(self, source: Iterable[Batch], unit: int) -> Iterator[tuple[int, Batch]]:
+        """Yield (index, batch) for each item of `source`, which counts as `unit` consumed."""
+        if self.phase is Phase.OUTSIDE:
+            raise UsageError("batches() belongs inside `for epoch in sampler.epochs(n):`")
+        if self.phase is Phase.FINISHED:
+            raise UsageError(f"batches() has already finished epoch {self.epoch}; to read the data "
+                             "again, as for an evaluation, loop over the loader itself")
+        rollback = self._rollback or (lambda: None)
+        rollback()
+        if self.phase is Phase.RUNNING:
+            self.generator = torch.get_rng_state()
+        self.phase, self._rollback, visit = Phase.READY, None, self._visit
+        for batch in source:
+            self.consumed += unit
+            self.phase, self._saved, self.unmarked = Phase.RUNNING, None, False
+            yield self.consumed // unit - 1, batch
+            if visit != self._visit:
+                raise UsageError("a new epoch has begun or a checkpoint was loaded since this loop "
+                                 "over batches() started: leave it, and go to the next iteration "
+                                 "of epochs()")
+            self._check_schedule()
+        if self.phase is Phase.READY and self.consumed:
+            rollback()  # again: a wrapper may have loaded a batch
+            self.warn(f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
+                      "and the code after the loop runs next")
+        self.phase = Phase.FINISHED
+
+    def warn(self, text: str) -> None:
+        """Log `text` on rank 0, once."""
+        if self._rank == 0 and text not in self._warned:
+            self._warned.add(text)
+            LOG.warning("%s", text)
+
+    def _check_last_save(self) -> None:
+        """At the end of an epoch, warn if its last checkpoint would not resume exactly."""
+        phase = self._saved and self._saved[0]
+        if phase is Phase.RUNNING and self.phase is Phase.RUNNING:
+            self.warn("the loop over batches() was left early after a save, or before one, and a "
+                      "resume would enter it again: let it run to its end; batches(loader, "
+                      "limit=n) shortens an epoch")
+        elif phase is Phase.FINISHED:
+            self._check_schedule()
+
+    def _check_schedule(self) -> None:
+        if self._saved and self.state and self.state.schedule() != self._saved[1]:
+            self.warn("the scheduler stepped after the save, and a resume would miss that step: "
+                      "save after scheduler.step()")
+
+
+def draw_loader_seed() -> None:
+    """Advance torch's generator as a DataLoader does when a loop over it starts."""
+    torch.empty((), dtype=torch.int64, device="cpu").random_()
+
+
+class Loop:
+    """The epochs and batches of a training loop over data that keeps its own position. Local.
+
+    It is `Sampler.epochs` and `Sampler.batches` for a stream or torchdata's StatefulDataLoader.
+    Give it to `Checkpoints` as `data`. It resumes only on the same number of ranks.
+
+    data: an iterable of batches whose state_dict() is the position after the last batch that it
+    yielded. comm: a Communicator (default: that of mpitrain.init, or a single process).
+    """
+
+    def __init__(self, data: Any, comm: Any = None) -> None:
+        if not (hasattr(data, "state_dict") and hasattr(data, "load_state_dict")):
+            raise UsageError(f"data={type(data).__name__}: it has no state_dict and "
+                             "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler")
+        comm = communicator_or_alone(comm)
+        self._data, self._size = data, comm.size
+        self._position = Position(comm.rank)
+        self._loaded: Any = None  # given to `data` when training starts: a peek would use it up
+
+    def epochs(self, count: int | None = None) -> Iterator[int]:
+        """Yield the remaining epochs below `count`, as `Sampler.epochs` does."""
+        return self._epochs(self._position.epochs(count))
+
+    def batches(self) -> Iterator[tuple[int, Any]]:
+        """Yield (index in the epoch, batch) for the remaining batches of `data` in this epoch."""
+        return self._position.batches(self._batches(), 1)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's position and the state of `data`."""
+        epoch, batches = self._position.save()
+        state = self._data.state_dict() if self._loaded is None else self._loaded
+        return {"epoch": epoch, "batches": batches, "ranks": self._size, "data": state}
+
+    def check_state_dict(self, state: dict[str, Any]) -> None:
+        """Raise Mismatch if `state` is not that of a Loop on as many ranks."""
+        if state.keys() != {"epoch", "batches", "ranks", "data"}:
+            raise Mismatch("the saved data is not an mt.Loop")
+        if state["ranks"] != self._size:
+            raise Mismatch(f"the data was divided among {state['ranks']} ranks and there are "
+                           f"{self._size}: resume on {state['ranks']}, or leave out data=")
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take the `state` that this rank has saved; `data` gets it when training starts."""
+        self.check_state_dict(state)
+        self._position.seek(state["epoch"], state["batches"])
+        self._loaded = copy.deepcopy(state["data"])
+
+    def follow_state(self, state: TrainingState) -> None:
+        """Take the other objects of a checkpoint; `Checkpoints.load` calls it."""
+        self._position.state = state
+
+    def _epochs(self, epochs: Iterator[int]) -> Iterator[int]:
+        for epoch in epochs:
+            if not self._position.consumed:  # the top of a new epoch may change it: set_epoch
+                self._load_data()
+            yield epoch
+
+    def _batches(self) -> Iterator[Any]:
+        self._load_data()
+        before, position = torch.get_rng_state(), self._position
+        # After loading the end of an epoch, some samplers first yield its empty rest.
+        for _ in range(2):
+            iterator = iter(self._data)
+            torch.set_rng_state(before)  # a loader that has loaded a state draws more seeds
+            if not position.consumed:
+                draw_loader_seed()
+            yield from iterator
+            if position.consumed:
+                return
+
+    def _load_data(self) -> None:
+        if self._loaded is not None:
+            self._data.load_state_dict(self._loaded)
+            self._loaded = None

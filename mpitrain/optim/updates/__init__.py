@@ -1,0 +1,39 @@
+"""Updates: what `step()` does with the mean gradients. One file each; a row says which schedule.
+
+    Whole      every rank updates everything, at step()                      at_end, wait_free
+    Sharded    every rank updates its part; parameters are gathered meanwhile             dear
+    Deferred   every rank updates everything, bucket by bucket as the means arrive    priority
+
+The last two only for optimizers that have shown that it leaves what plain torch does: `proven`.
+"""
+
+from mpitrain.gradients.schedule import priority_order
+from mpitrain.optim.updates.checked import Proven
+from mpitrain.optim.updates.deferred import Deferred
+from mpitrain.optim.updates.sharded import Sharded
+from mpitrain.optim.updates.whole import Whole
+
+PART_BYTES = 4 << 20  # of what can be overtaken in priority
+
+
+def make(schedule, optimizer, gradients, model, comm, shard_state):
+    """Return the update of a schedule; shard_state: None for the schedule's own choice."""
+    if comm.size == 1 or schedule in ("at_end", "wait_free"):
+        return Whole(optimizer, gradients)
+    if schedule == "dear" and shard_state is not False:
+        parts = Sharded(optimizer, gradients, model, comm)
+    else:
+        parts = Deferred(optimizer, gradients, model, comm, scatter=schedule == "dear")
+    return Proven(parts, schedule, comm)
+
+
+def layout(schedule, size, on_device):
+    """Return how the arena is cut for a schedule: the flags, the parts and their order.
+
+    on_device: whether there are gradients that the host does not wait for, as it does for flags.
+    """
+    if size == 1 or schedule in ("at_end", "wait_free"):
+        return {"apart": True} if on_device and size > 1 else {}
+    if schedule == "dear":
+        return {"apart": True}
+    return {"apart": True, "part": PART_BYTES, "reorder": priority_order}

@@ -1,0 +1,190 @@
+"""The deferred update: each bucket is updated when its mean has arrived, if need be in the forward.
+
+    priority              the means of low layers arrive first, and the next forward starts on them
+    dear, not sharded     after the reduce-scatter in backward the means are gathered at step(), and
+                          every rank updates everything
+
+An update that is deferred uses the hyper-parameters as they were at step(), and what a step changes
+in the param groups (a counter) is there when step() returns: an optimizer of no parameters leaves
+the same there as one of all (`proof`). Whatever touches a parameter of a bucket that has not been
+updated waits for the mean, updates, and goes on.
+"""
+
+from collections import defaultdict
+
+import torch
+
+from mpitrain.gradients.awaited import Waiter
+from mpitrain.gradients.pending import Pending
+from mpitrain.optim.updates import heap, shards, twin
+from mpitrain.optim.updates.keepers import Arriving, Pieces, given
+from mpitrain.optim.updates.lasting import Lasting
+from mpitrain.optim.updates.state import State
+
+
+class _Batch:
+    """The update of one bucket."""
+
+    def __init__(self, bucket):
+        self.bucket = bucket
+        self.params = []       # a list for each param group
+        self.pending = False
+        self.used = {}         # the slots with a gradient to apply, and what the program gave
+        self.optimizer = None  # the wrapped one, as it was at step()
+        self.options = []      # of each param group at step()
+        self.state = None      # the State at step()
+        self.waiter = None
+
+
+class Deferred(Lasting):
+    """Update bucket by bucket as the means arrive; see the module."""
+
+    sharded = False
+
+    def __init__(self, inner, gradients, model, comm, scatter=False):
+        super().__init__(inner, gradients, model, comm)
+        self._scatter = scatter
+        self._batches = []   # by bucket
+        self._loose = []     # parameters in no bucket, by group: sparse gradients, frozen ones
+
+    @property
+    def state(self):
+        """The optimizer's state by parameter, with every update done."""
+        self._finish()
+        return self.inner.state
+
+    @state.setter
+    def state(self, state):
+        self._finish()
+        self.inner.state = state
+
+    def _states(self, indices):
+        params = self.gradients.params
+        return {i: self.inner.state[params[i]] for i in indices if params[i] in self.inner.state}
+
+    def _update(self):
+        """Update what has arrived and leave the rest to arrive."""
+        if type(self.inner.state) is not State:  # the first step, or it was replaced
+            self.inner.state = State(self._finish, self.inner.state)
+        options, now = twin.options_of(self.inner), twin.clone(self.inner, [], [], {})
+        before = twin.fresh(options)
+        twin.take_over(_step(now, self.inner.state, options, self._loose), self.inner)
+        for batch in reversed(self._batches):
+            batch.optimizer, batch.options, batch.state = now, before, self.inner.state
+            self._schedule(batch)
+
+    def _schedule(self, batch):
+        """Note what the update of a bucket is, and do it if its mean is there."""
+        batch.used = {slot: given(slot) for slot in batch.bucket.slots
+                      if slot.param.grad is not None}
+        if any(type(slot.param.grad) is Pending for slot in batch.used) and self._scatter:
+            self._gather(batch)
+        batch.pending = True
+        if batch.bucket.arrived():
+            self._bring(batch)
+        else:
+            batch.waiter.send()
+
+    def _gather(self, batch):
+        """Submit the gathering of the means; until they are there p.grad only stands for them."""
+        for part in batch.bucket.parts:
+            part.work = self.gradients.synchronizer.gather(part)
+        for slot, own in batch.used.items():
+            if own is None:
+                slot.param.grad = self.gradients.keeper.stand_in(slot)
+
+    def _bring(self, batch):
+        """Return when the bucket's mean is there and its update, if it is due, is done."""
+        if self._scatter and not batch.pending:
+            return  # in pieces, which only step() gathers
+        batch.bucket.wait()
+        if batch.pending:
+            batch.pending = False
+            kind = batch.bucket.span.device.type
+            kind = kind if torch.amp.is_autocast_available(kind) else "cpu"
+            with (torch.inference_mode(False), torch.no_grad(),
+                  torch.autocast(kind, enabled=False)):
+                self._apply(batch)
+        for slot in batch.bucket.slots:
+            grad = slot.param.grad
+            if type(grad) is Pending and grad.slot is slot:
+                slot.lend()
+
+    def _apply(self, batch):
+        before = [(slot.param, slot.param.grad) for slot in batch.bucket.slots]
+        for param, _ in before:
+            param.grad = None
+        for slot, own in batch.used.items():
+            if own is None:
+                slot.lend()
+            else:
+                slot.param.grad = own
+        known = batch.state.count
+        _step(batch.optimizer, batch.state, twin.fresh(batch.options), batch.params)
+        if batch.state.count > known:
+            heap.trim()  # what was used in between lies scattered among the new state
+        for param, grad in before:
+            param.grad = grad
+        batch.used = {}
+
+    def _cut(self):
+        """Find out what is updated with each bucket of the layout."""
+        layout = self.gradients.arena
+        self._batches = [_Batch(bucket) for bucket in layout.buckets if bucket.slots]
+        by_bucket = {batch.bucket.index: batch for batch in self._batches}
+        for batch in self._batches:
+            batch.waiter = Waiter([slot.param for slot in batch.bucket.slots],
+                                  lambda batch=batch: self._bring(batch))
+        self._await([batch.waiter for batch in self._batches])
+        if self._scatter:
+            shards.cut_evenly(layout, self._comm)
+        def bring(bucket):
+            self._bring(by_bucket[bucket.index])
+        self.gradients.standing.hold(Pieces(self.gradients, bring, self._comm.rank)
+                                     if self._scatter else Arriving(self.gradients, bring))
+
+    def _regroup(self, groups):
+        def part(indices):
+            """Return these parameters by param group."""
+            return [[self.gradients.params[i] for i in sorted(indices) if groups[i] == g]
+                    for g in range(len(self.inner.param_groups))]
+
+        for batch in self._batches:
+            batch.params = part([slot.index for slot in batch.bucket.slots])
+        self._loose = part([i for i, slot in enumerate(self.gradients.slots) if slot is None])
+
+    def _finish(self):
+        for batch in self._batches:
+            if batch.pending:
+                batch.waiter.wait()
+                if batch.pending:
+                    self._bring(batch)
+
+    def state_dict(self):
+        """Return the plain torch state dict, with every update done. Local."""
+        self._finish()
+        return self.inner.state_dict()
+
+    full_state_dict = state_dict
+
+    def load_state_dict(self, state_dict):
+        """Load a plain torch state dict, once every update is done. Local."""
+        self._finish()
+        self.inner.load_state_dict(state_dict)
+
+    def dissolve(self):
+        """Leave parameters, gradients and state whole on every rank."""
+        super().dissolve()
+        if type(self.inner.state) is State:
+            self.inner.state = defaultdict(dict, self.inner.state)
+
+
+def _step(optimizer, state, options, params):
+    """Let a twin update `params`; return what it leaves in the param groups."""
+    held = {param: state.raw(param) for group in params for param in group}
+    one = twin.clone(optimizer, options, params, {p: has for p, has in held.items() if has})
+    twin.step(one)
+    for param, has in one.state.items():
+        if has and held[param] is not has:
+            state.put(param, has)
+    return twin.options_of(one)

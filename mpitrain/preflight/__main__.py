@@ -1,7 +1,0 @@
-"""`mpitrain launch -n 8 -m mpitrain.preflight ...`: the command `mpitrain preflight`, in ranks."""
-
-import sys
-
-from mpitrain.preflight.main import run
-
-sys.exit(run(sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""Preemption: save and stop on a signal, a request or the time limit, and report the outcome."""

@@ -1,0 +1,175 @@
+"""When a run must stop, and when it saves: signals, the time limit, requests; never in mid-step.
+
+    ending = Ending(comm, first=step)          # catches SIGINT, SIGTERM, SIGUSR1, SIGUSR2
+    for step in ...:
+        ending.look()                          # the clock: may ask for a stop, or for a save
+        ... backward, opt.step() ...
+        if opt.save_requested or opt.stop_requested:
+            with ending.saving(step):
+                checkpoints.save(step, ...)
+        if opt.stop_requested:
+            sys.exit(ending.stopped(step))     # 75: run me again; 76: do not
+    ending.done()
+
+A signal only sets this rank's flag in the control word; all ranks see it at the same step. What
+becomes of the run is left for the batch script, see `outcome`. Standard library only.
+"""
+
+import contextlib
+import math
+import os
+import signal
+import time
+
+from mpitrain import config
+from mpitrain.runtime import launch
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.outcome import REQUEUE, STOP, Outcome
+from mpitrain.runtime.preemption.signals import polling
+
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+LEAST_MARGIN = 20.0     # seconds: the launcher's end, the batch script, the scheduler
+UNKNOWN_SAVE = 30.0     # seconds that a save is taken to last before one was measured
+NODE_DAYS = 200.0       # of one node between two failures, until better is known
+MOST, LEAST = 1800.0, 60.0  # seconds between two saves, if nobody says
+SHARE = 0.05            # of the time at most is spent in saving
+
+# Why to stop, the strongest first: a person's wish, the time, a signal that says no more.
+REASONS = {
+    "asked": Outcome(STOP, "asked to stop"),
+    "limit": Outcome(REQUEUE, "the time limit is near"),
+    "warned": Outcome(REQUEUE, "warned by a signal"),
+    "terminated": Outcome(STOP, "ended by SIGTERM"),
+}
+OF_SIGNAL = {signal.SIGINT: "asked", signal.SIGTERM: "terminated",
+             signal.SIGUSR1: "warned", signal.SIGUSR2: "warned"}
+
+
+def margin(slowest_save, step_seconds, least=LEAST_MARGIN):
+    """Return the seconds before the time limit at which a run stops. Pure.
+
+    Twice the slowest save that was measured, since file systems have bad hours, and two steps: the
+    flag that is set in one may be read in the next.
+    """
+    return least + 2 * (slowest_save or UNKNOWN_SAVE) + 2 * step_seconds
+
+
+def interval(save_seconds, between_failures):
+    """Return the seconds between the starts of two saves that lose the least time. Pure.
+
+    save_seconds: what a save costs; between_failures: the mean time between failures, seconds.
+    Source: J. T. Daly, A higher order estimate of the optimum checkpoint interval for restart
+    dumps, Future Generation Computer Systems 22 (2006), equation 37; its first term is Young's.
+    """
+    if save_seconds >= 2 * between_failures:
+        return between_failures + save_seconds
+    part = save_seconds / (2 * between_failures)
+    return math.sqrt(2 * save_seconds * between_failures) * (1 + math.sqrt(part) / 3 + part / 9)
+
+
+def save_interval(save_seconds, nodes):
+    """Return the seconds between two saves of a run on so many nodes, if nobody says. Pure.
+
+    Half an hour at most, since a person's patience counts too; and saving stays a small share.
+    """
+    best = interval(save_seconds, NODE_DAYS * 86400 / nodes)
+    return max(LEAST, save_seconds / SHARE, min(best, MOST))
+
+
+class Ending:
+    """Ends one run well: on a signal, on request, and before the time limit of a batch job.
+
+    Every rank makes one, in its main thread: `mpitrain.Ending`.
+
+    comm: the Communicator. first: the step the run begins after. time_limit: seconds from now, or
+    None for the batch job's own. save_every: True to ask for saves by the clock, which
+    `optimizer.save_requested` tells.
+    """
+
+    def __init__(self, comm, first=0, time_limit=None, save_every=False, clock=time.time):
+        self.comm = comm
+        self._clock = clock
+        self._run_dir = config.environment().run_dir
+        self._reasons = set()
+        self._by_clock = save_every
+        self._slowest, self._step_seconds, self._looked = 0.0, 0.0, None
+        self._saved_at = clock()
+        self._end = launch.job_end() if time_limit is None else clock() + time_limit
+        if comm.rank == 0 and self._run_dir:
+            _, self._slowest = outcome.read_saved(self._run_dir)
+            outcome.write_saved(self._run_dir, first, self._slowest)
+        polling.active = True
+        self._catch()
+
+    def look(self):
+        """Look at the clock; call it before each step. Local: only rank 0's clock counts."""
+        now = self._clock()
+        if self._looked is not None:
+            self._step_seconds = max(now - self._looked, 0.9 * self._step_seconds)
+        self._looked = now
+        if self.comm.rank:
+            return
+        if self._end and now > self._end - margin(self._slowest, self._step_seconds):
+            self._ask("limit")
+        if self._by_clock and now - self._saved_at > self.interval:
+            self.comm.control.save = True
+
+    @property
+    def interval(self):
+        """Seconds between two saves by the clock, from what saving has cost so far."""
+        return save_interval(self._slowest, self.comm.node_count) if self._slowest else LEAST
+
+    @contextlib.contextmanager
+    def saving(self, step):
+        """Return a context for the save after `step`: it is timed, and noted if it succeeds."""
+        began = self._clock()
+        yield
+        self._saved_at = self._clock()
+        self._looked = None  # the next step's duration must not count the save
+        self._slowest = max(self._slowest, self._saved_at - began)
+        if self.comm.rank == 0 and self._run_dir:
+            outcome.write_saved(self._run_dir, step, self._slowest)
+
+    def stopped(self, step):
+        """Leave the outcome of a run that stops after `step`; return its exit code. Collective."""
+        reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
+        asked, said = self._file() if self.comm.rank == 0 else (None, "")
+        asked, said = self.comm.broadcast_object((asked, said))
+        reasons |= {asked} if asked else set()
+        why = next((name for name in REASONS if name in reasons), "asked")
+        told = REASONS[why]
+        text = said if why == asked and said else told.why
+        return self._leave(Outcome(told.verdict, f"{text}; saved after step {step}"))
+
+    def done(self):
+        """Leave the outcome of a run that has done all its steps; return exit code 0. Local."""
+        return self._leave(Outcome(outcome.DONE, "all steps are done"))
+
+    def _leave(self, result):
+        if self.comm.rank == 0 and self._run_dir:
+            outcome.write(self._run_dir, result)
+        return result.code
+
+    def _file(self):
+        """Return (why, in which words) the file `stop` asks; (None, "") if there is none."""
+        asked = outcome.asked(self._run_dir) if self._run_dir else None
+        if asked is None:
+            return None, ""
+        return "limit" if asked.verdict == REQUEUE else "asked", asked.why
+
+    def _ask(self, reason):
+        self._reasons.add(reason)
+        self.comm.control.stop = True
+
+    def _catch(self):
+        """Let the first signal ask for a stop; a second of its kind does what it did before."""
+        def ask(number, frame):
+            self._ask(OF_SIGNAL[number])
+            signal.signal(number, before[number])
+
+        def restore_in_child():  # multiprocessing ends its workers with SIGTERM
+            if signal.getsignal(signal.SIGTERM) is ask:
+                signal.signal(signal.SIGTERM, before[signal.SIGTERM])
+
+        before = {number: signal.signal(number, ask) for number in SIGNALS}
+        os.register_at_fork(after_in_child=restore_in_child)

@@ -1,0 +1,193 @@
+"""What became of a run: files in the run directory, for the batch script and for restarts.
+
+    outcome   first line the verdict, second line why, in words; see VERDICTS
+    saved     the newest step that is saved, and the seconds that saving took
+    starts    a line for each start: the step that was saved then, and whether it was loaded, or
+              `requeued` on request with nothing known of its progress
+    signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
+    heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
+    left      a rank has ended its program and communicates no more: why
+    exit-code   75 or 76, if the program exited with that
+    finalize-timeout   all ranks have finished, and one has given up MPI_Finalize; may say why
+
+    verdict   exit code   a batch script then
+    done      0           ends: every step is done
+    requeue   75          runs the job again: the state is saved, or a rank or node was lost
+    stop      76          ends: somebody asked for it, or running it again would not help
+    failed    1           ends: the program has a defect, or its input; its own code may replace 1
+
+The file decides, the exit codes stand beside it: an mpiexec mixes the codes of its ranks, and a
+batch system those of its steps. Every file appears by rename: no reader sees half of one. When a
+run stops is decided in `ending`. Standard library only.
+"""
+
+import os
+from typing import NamedTuple
+
+from mpitrain.utils import filesystem
+from mpitrain.utils.lookups import Lookups
+
+DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
+CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
+WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
+OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
+FINALIZE_TIMEOUT = "finalize-timeout"
+SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
+POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
+RESTARTS = 2  # so many restarts without a new step: the next would not help either
+
+
+class Outcome(NamedTuple):
+    """A verdict and its reason, in one line."""
+
+    verdict: str
+    why: str = ""
+
+    @property
+    def code(self):
+        """The exit code that goes with it."""
+        return CODES[self.verdict]
+
+
+def write(run_dir, outcome):
+    """Leave the outcome in `run_dir`. A disk that refuses is no reason to fail: the codes stand."""
+    _write(run_dir, OUTCOME, f"{outcome.verdict}\n{' '.join(outcome.why.split())}\n")
+
+
+def read(run_dir):
+    """Return the Outcome that was left, or None."""
+    lines = _read(run_dir, OUTCOME).splitlines()
+    if not lines or lines[0] not in CODES:
+        return None
+    return Outcome(lines[0], lines[1] if len(lines) > 1 else "")
+
+
+def ask(run_dir, verdict, why):
+    """Ask the ranks to save and stop, and say what their outcome will be: the file `stop`."""
+    _write(run_dir, "stop", f"{verdict}\n{why}\n")
+
+
+def asked(run_dir):
+    """Return what `ask` asked for, as the Outcome of a run that heeds it; None if nobody did.
+
+    An empty file, as `touch` makes it, asks to stop.
+    """
+    Lookups(run_dir).refresh()
+    if not os.path.exists(os.path.join(run_dir, "stop")):
+        return None
+    verdict, _, why = _read(run_dir, "stop").strip().partition("\n")
+    return Outcome(REQUEUE if verdict == REQUEUE else STOP, why.strip())
+
+
+def note_signal(run_dir, number):
+    """Note that the launcher has got a signal."""
+    _write(run_dir, SIGNALS, _read(run_dir, SIGNALS) + f"{number:d}\n")
+
+
+def signals(run_dir):
+    """Return the numbers of the signals that the launcher has got, in order."""
+    return [int(word) for word in _read(run_dir, SIGNALS).split() if word.isdigit()]
+
+
+def clear(run_dir):
+    """Remove an earlier run's outcome; what was saved and started stays known."""
+    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE):
+        try:
+            os.unlink(os.path.join(run_dir, name))
+        except OSError:
+            pass
+
+
+def note_finalize_timeout(run_dir, why=""):
+    """Note that the ranks have finished, whatever mpiexec makes of a missing MPI_Finalize."""
+    _write(run_dir, FINALIZE_TIMEOUT, why)
+
+
+def note(run_dir, name, text):
+    """Write the file HEEDED, LEFT or EXIT_CODE, unless another rank has."""
+    if not _read(run_dir, name):
+        _write(run_dir, name, f"{text}\n")
+
+
+def noted(run_dir, name):
+    """Return the text of one of these files, '' if it is missing."""
+    return _read(run_dir, name).strip()
+
+
+def write_saved(run_dir, step, seconds=0.0):
+    """Note that `step` is saved, and that saving took so many seconds."""
+    _write(run_dir, SAVED, f"{step} {seconds:.3f}\n")
+
+
+def read_saved(run_dir):
+    """Return (step, seconds) of the newest save that was noted, (0, 0.0) if none was."""
+    words = _read(run_dir, SAVED).split()
+    try:
+        return int(words[0]), float(words[1])
+    except (IndexError, ValueError):
+        return 0, 0.0
+
+
+def note_start(run_dir):
+    """Note that the run starts now, from the step that is saved."""
+    step, _ = read_saved(run_dir)
+    _write(run_dir, STARTS, _read(run_dir, STARTS) + f"{step}\n")
+
+
+def correct_start(run_dir, step):
+    """Note that this start has loaded `step`, perhaps of a run with another run directory."""
+    before = _read(run_dir, STARTS).splitlines(keepends=True)[:-1]
+    _write(run_dir, STARTS, "".join([*before, f"{step} loaded\n"]))
+    if step > read_saved(run_dir)[0]:
+        write_saved(run_dir, step, read_saved(run_dir)[1])
+
+
+def note_requeued(run_dir):
+    """Note that this start was requeued on request, with nothing known of its progress."""
+    _write(run_dir, STARTS, _read(run_dir, STARTS).rstrip("\n") + " requeued\n")
+
+
+def was_idle(run_dir):
+    """Return the step that the last start has loaded if none was saved after it, else 0."""
+    last = _read(run_dir, STARTS).splitlines()[-1:]
+    saved = read_saved(run_dir)[0]
+    return saved if last == [f"{saved} loaded"] else 0
+
+
+def starts(run_dir):
+    """Return the step from which each start of the run began, the first first."""
+    return [int(word) for word in _read(run_dir, STARTS).split() if word.isdigit()]
+
+
+def counted_starts(run_dir):
+    """Return the `starts` after the last one that was requeued with unknown progress."""
+    later = _read(run_dir, STARTS).rpartition("requeued")[2]
+    return [int(word) for word in later.split() if word.isdigit()]
+
+
+def worth_another(outcome, began, step):
+    """Return `outcome`, but `stop` for a `requeue` that has not brought the run further. Pure.
+
+    began: the step from which each start began, this one last; step: the step that is saved now.
+    """
+    recent = began[-(RESTARTS + 1):]
+    if outcome.verdict != REQUEUE or len(recent) <= RESTARTS or any(b != step for b in recent):
+        return outcome
+    return Outcome(STOP, f"no step after {step} was saved in {RESTARTS} restarts; the last time: "
+                   f"{outcome.why or 'no reason known'}; when it is mended, remove the file "
+                   f"{STARTS!r} from the run directory")
+
+
+def _write(run_dir, name, text):
+    try:
+        filesystem.replace_file(os.path.join(run_dir, name), text.encode(), durable=True)
+    except OSError:
+        pass
+
+
+def _read(run_dir, name):
+    Lookups(run_dir).refresh()  # rank 0 may be on another node than whoever asks
+    try:
+        return filesystem.read_file(os.path.join(run_dir, name)).decode()
+    except OSError:
+        return ""

@@ -1,0 +1,157 @@
+"""Deliver a request to stop as a signal to programs that do not poll for it.
+
+The launcher and the batch scripts only write files into the run directory. A thread in each rank
+turns them into signals, which works on any node and with any mpiexec. The mpiexecs' own forwarding
+does not serve: it also hits DataLoader workers, and a SIGTERM is followed by SIGKILL in seconds.
+"""
+
+import contextlib
+import os
+import signal
+import threading
+import time
+import weakref
+from typing import Any
+
+from mpitrain.errors import PeerFailed
+from mpitrain.runtime import launch
+from mpitrain.runtime.preemption import outcome
+
+WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # a batch system's, before the time limit
+DEFER_SECONDS = 1.0  # that a signal waits for the main thread to return from a collective
+RELEASE_SECONDS = 3.0  # that collectives may go on after another rank has stopped
+_engines: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+class Polling:
+    """Whether this process reads the request to stop. If it does, it gets no signals."""
+
+    def __init__(self) -> None:
+        self.possible = False  # it has a DistributedOptimizer, and may poll only once an epoch
+        self.active = False    # it has read `stop_requested`, or made an Ending
+        self._heeded = False
+
+    def read(self, stop: bool) -> bool:
+        """Record that the program reads the flag `stop`, and return it."""
+        self.active = True
+        if stop and not self._heeded and launch.launched():
+            self._heeded = True
+            outcome.note(launch.launched(), outcome.HEEDED, outcome.POLLED)
+        return stop
+
+
+polling = Polling()
+
+
+def watch_engine(engine: Any) -> None:
+    """Tell the Forwarder of a progress engine, in whose calls the program may be waiting."""
+    _engines.add(engine)
+
+
+def period(size: int) -> float:
+    """Return the seconds between a rank's checks of the run directory, which all ranks share."""
+    return min(2.0, max(0.25, size / 1000))
+
+
+def choose(number: int) -> int | None:
+    """Return the signal to send for a request by signal `number`, None if it has no handler."""
+    for candidate in (number, signal.SIGTERM) if number in WARNINGS else (number,):
+        handler = signal.getsignal(candidate)
+        if callable(handler) and not (handler is signal.default_int_handler and polling.possible):
+            return None if polling.active else candidate  # read last: Ending sets it first
+    return None
+
+
+class Forwarder:
+    """The thread that sends this process the signals recorded in `run_dir`. size: of the job."""
+
+    def __init__(self, run_dir: str, size: int) -> None:
+        self.sent = False  # whether the program has got a signal
+        self._run_dir = run_dir
+        self._period = period(size)
+        self._done: set[tuple[int | None, int]] = set()  # the arguments of `_deliver`, once sent
+        self._waited = 0.0  # seconds in collectives, without a break, after a rank has stopped
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        """Start the thread."""
+        threading.Thread(target=self._watch, name="mpitrain signals", daemon=True).start()
+
+    def close(self) -> None:
+        """Send no more signals."""
+        self._closed.set()
+
+    def _watch(self) -> None:
+        while not self._closed.wait(self._period) and not polling.active:
+            request = outcome.asked(self._run_dir)
+            if request is None:
+                continue
+            received = outcome.signals(self._run_dir)
+            implied = signal.SIGUSR1 if request.verdict == outcome.REQUEUE else signal.SIGTERM
+            for position, number in enumerate(received) if received else [(None, implied)]:
+                if (position, number) not in self._done:
+                    self._deliver(position, number)
+            self._release_waits()
+
+    def _release_waits(self) -> None:
+        """Fail collectives that wait for a rank that has stopped, as gloo's closed sockets do.
+
+        Until then no handler can run in a rank whose backward waits in DDP's C++ code.
+        """
+        busy = [engine for engine in list(_engines) if engine.seat.busy()]
+        left = outcome.noted(self._run_dir, outcome.LEFT) if busy else ""
+        self._waited = self._waited + self._period if left else 0.0
+        if self._waited > RELEASE_SECONDS:
+            for engine in busy:
+                engine.verdict = engine.verdict or PeerFailed(left)
+
+    def _deliver(self, position: int | None, number: int) -> None:
+        """Send one request. Without a handler it stays pending: the program may install one.
+
+        Args:
+            position: among the signals that the launcher has got; None for a request by file.
+        """
+        if choose(number) is not None:
+            outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
+            if self._wait_for_others() and (chosen := choose(number)) is not None:
+                self._done.add((position, number))
+                self._send(chosen)
+        elif (position is not None and number not in WARNINGS
+              and signal.getsignal(number) == signal.SIG_DFL
+              and self._wait_for_others() and not (polling.possible or polling.active)):
+            # The launcher ends the job, unless another rank has recorded that it has a handler.
+            outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
+
+    def _send(self, number: int) -> None:
+        """Send the signal between two collectives, where a handler runs with gloo.
+
+        Inside one, a handler that communicates would wait for its own thread. A wait that lasts is
+        interrupted nevertheless: the rank that it waits for may have stopped.
+        """
+        seats = [engine.seat for engine in list(_engines)]
+        main, once = threading.main_thread().ident, threading.Lock()
+        interrupts = signal.getsignal(number) is signal.default_int_handler
+        deadline = time.monotonic() + (0.0 if interrupts else DEFER_SECONDS)
+
+        def attempt() -> None:
+            inside = time.monotonic() < deadline and any(seat.is_inside(main) for seat in seats)
+            if not inside and not self._closed.is_set() and once.acquire(blocking=False):
+                os.kill(os.getpid(), number)
+
+        self.sent = True
+        attempt()
+        for seat in seats:
+            seat.put_off.append(attempt)  # which the next collective calls before it begins
+        while not once.locked() and not self._closed.wait(0.001):
+            attempt()
+
+    def _wait_for_others(self) -> bool:
+        """Wait until all ranks have seen the request; return False if the program has ended.
+
+        Handlers call collectives (Lightning's do), so all ranks must get the signal at one moment.
+        """
+        delay = 0.0
+        with contextlib.suppress(OSError):
+            age = time.time() - os.stat(os.path.join(self._run_dir, "stop")).st_mtime
+            delay = 2 * self._period - max(age, 0.0)  # the file server's clock may be ahead
+        return not self._closed.wait(max(delay, 0.0))

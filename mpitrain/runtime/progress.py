@@ -1,0 +1,166 @@
+"""What a run says while it goes: rank 0's progress line, and metrics.jsonl. Not a log of ranks.
+
+    progress = Progress(total=600, path="runs/a/metrics.jsonl", rank=comm.rank)
+    progress.line(step, loss, count=tokens, exposed=opt.exposed_seconds)
+    progress.say("step 200: held out 2.31 bits per byte")
+    progress.record("validation", step=200, bits_per_byte=2.31)
+
+On a terminal the line is rewritten in place; elsewhere, in a log, a new one is printed when
+`interval` seconds have passed since the last. metrics.jsonl gets every line of either, one JSON
+object a line. On other ranks than 0 every call does nothing, so a program needs no `if`.
+A program without such a line writes metrics.jsonl by `mpitrain.record(directory, step, loss=...)`.
+Standard library only; local: nothing here communicates.
+"""
+
+import json
+import math
+import os
+import shutil
+import sys
+import time
+
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+
+__all__ = ["Progress", "duration", "metric", "record"]
+
+CLEAR = "\r\x1b[K"  # go to the beginning of the line and empty it
+
+
+def record(directory, step, **values):
+    """Append what a step has shown to metrics.jsonl in `directory`, for `mpitrain report`. Local.
+
+    directory: the run's, made if it is not there. step: how many steps are done. values: numbers or
+    tensors of one element, by name, such as loss=loss; and traffic=optimizer.traffic. Rank 0 writes
+    its own; the others do nothing. Cost: a line appended to a file.
+    Raises UsageError if the file cannot be written.
+    """
+    if launch.identity().rank == 0:
+        numbers = {name: _plain(value) for name, value in values.items()}
+        with Progress(0, os.path.join(directory, "metrics.jsonl"), live=False) as progress:
+            progress.record("step", step=_plain(step), **numbers)
+
+
+class Progress:
+    """Rank 0's line on `stream` and the records in the file `path`; a context manager.
+
+    total: the step at which the run ends; first: the step it begins after (of a resumed run).
+    unit: what is counted, for the rate. interval: seconds between two lines of a log.
+    live: rewrite one line; None asks the stream whether it is a terminal.
+    Raises UsageError if `path` cannot be written.
+    """
+
+    def __init__(self, total, path=None, *, rank=0, first=0, unit="tokens", interval=5.0,
+                 live=None, stream=None, clock=time.perf_counter):
+        self.total = total
+        self.first = first
+        self.unit = unit
+        self.interval = interval
+        self._stream = sys.stdout if stream is None else stream
+        self._live = self._stream.isatty() if live is None else live
+        self._silent = rank != 0
+        self._clock = clock
+        self._began = self._shown = clock()
+        self._last = (first, 0, 0.0, self._began)     # step, count, exposed seconds, time
+        self._pending = False                         # a live line stands without its newline
+        self._file = None if self._silent or path is None else _append(path)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exception):
+        self.close()
+
+    def line(self, step, loss, count, exposed, **more):
+        """Show where the run is. Call it every few steps.
+
+        loss: of the steps since the last call. count, exposed: units done by all ranks, and
+        seconds in which this rank only waited for communication, both since the run began.
+        more: what metrics.jsonl gets besides, such as traffic=optimizer.traffic.
+        """
+        if self._silent:
+            return
+        now = self._clock()
+        steps, seconds = step - self._last[0], max(now - self._last[3], 1e-9)
+        rate = (count - self._last[1]) / seconds
+        waited = exposed - self._last[2]
+        eta = (now - self._began) / max(step - self.first, 1) * (self.total - step)
+        self._last = (step, count, exposed, now)
+        self.record("step", step=step, loss=loss, seconds_per_step=seconds / max(steps, 1),
+                    exposed_per_step=waited / max(steps, 1), **{f"{self.unit}_per_second": rate},
+                    **{name: _plain(value) for name, value in more.items()})
+        if self._live or step == self.total or now - self._shown >= self.interval:
+            self._shown = now
+            self._show(f"step {step:{len(str(self.total))}}/{self.total}  loss {loss:.3f}  "
+                       f"{metric(rate)} {self.unit}/s  exposed {1e3 * waited / max(steps, 1):.1f} "
+                       f"ms ({waited / seconds:.0%})  eta {duration(eta)}")
+
+    def say(self, text):
+        """Print a line that stays, in place of a live one."""
+        if not self._silent:
+            print(CLEAR * self._pending + text, file=self._stream, flush=True)
+            self._pending = False
+
+    def record(self, kind, **values):
+        """Append one object to metrics.jsonl: its kind, the time of day, the values."""
+        if self._file is not None:
+            finite = {name: None if isinstance(value, float) and not math.isfinite(value) else value
+                      for name, value in values.items()}
+            row = {"kind": kind, "time": round(time.time(), 3), **finite}
+            self._file.write(json.dumps(row) + "\n")
+
+    @property
+    def seconds(self):
+        """Seconds since the run, or what was resumed of it, began."""
+        return self._clock() - self._began
+
+    def close(self):
+        """End the live line and close the file; the second call does nothing."""
+        if self._pending:
+            print(file=self._stream, flush=True)
+            self._pending = False
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def _show(self, text):
+        if not self._live:
+            print(text, file=self._stream, flush=True)
+            return
+        width = shutil.get_terminal_size((0, 0)).columns - 1  # a longer line would wrap and pile up
+        text = text[:width] if width > 0 else text            # unknown here: the launcher cuts it
+        print(CLEAR + text, end="", file=self._stream, flush=True)
+        self._pending = True
+
+
+def _plain(value):
+    """Return a number, a tensor of one, or a tuple with names as JSON has it."""
+    if hasattr(value, "_asdict"):
+        return {name: _plain(each) for name, each in value._asdict().items()}
+    value = getattr(value, "item", lambda: value)()
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def metric(number):
+    """Return `number` with three digits and k, M or G: 24100 is 24.1k."""
+    for scale, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if number >= 0.9995 * scale:
+            return f"{number / scale:.3g}{letter}"
+    return f"{number:.3g}"
+
+
+def duration(seconds):
+    """Return seconds as h:mm:ss, without hours if there are none: 75 is 1:15."""
+    minutes, rest = divmod(max(round(seconds), 0), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
+
+
+def _append(path):
+    """Open `path` for appending lines, its folder made if need be."""
+    try:
+        os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
+        return open(path, "a", buffering=1, encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot write {path!r} ({error.strerror}); "
+                         "choose a directory that can be written") from None

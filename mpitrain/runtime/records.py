@@ -1,0 +1,186 @@
+"""What each rank leaves in the run directory, for the launcher to read.
+
+    rank.R     at its start: its host and process id
+    failed.R   at an uncaught exception: what, where, when
+    ended.R    at its regular end
+    made.R     files that only its regular end removes: see `leftovers`
+    alive.R    a FIFO of the launcher's that the rank holds open: it shows the moment of a death
+    stop       not by a rank: asks the job to save and to end (any step's boundary)
+
+A record is written under another name and renamed: a reader never sees half of one, and one that it
+has read does not change. A record that cannot be written is left out: it must not hide the failure
+that it would have described.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import filesystem
+
+STOP = "stop"
+LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
+_NAME = re.compile(r"(rank|failed|ended)\.(\d+)")
+
+
+@dataclass(frozen=True)
+class Process:
+    """A rank that has started."""
+
+    rank: int
+    host: str
+    pid: int
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A rank that has failed: an exception nobody caught, or an exit code other than 0."""
+
+    rank: int
+    host: str
+    time: float       # seconds since the epoch, this rank's clock
+    kind: str         # the exception's name
+    message: str
+    trace: str        # its traceback, '' where the message says it all
+    code: int         # the exit code
+
+
+def claim(run_dir):
+    """Return a file that keeps other launches out until it is closed, None if one is there."""
+    file = open(Path(run_dir, ".launch"), "w")  # noqa: SIM115, the caller's
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        return None
+    except OSError:
+        pass  # a file system without locks
+    return file
+
+
+def started(run_dir, rank):
+    """Leave rank.R."""
+    _write(run_dir, f"rank.{rank}", asdict(Process(rank, os.uname().nodename, os.getpid())))
+
+
+def failed(run_dir, rank, kind, message, trace, code):
+    """Leave failed.R."""
+    failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, code)
+    _write(run_dir, f"failed.{rank}", asdict(failure))
+
+
+def ended(run_dir, rank):
+    """Leave ended.R."""
+    _write(run_dir, f"ended.{rank}", {"time": time.time()})
+
+
+def watch(run_dir, size):
+    """Make alive.R for each rank of this host; return {file descriptor to read: rank}."""
+    watched = {}
+    for rank in range(size):
+        path = Path(run_dir, f"alive.{rank}")
+        try:
+            os.mkfifo(path)
+            watched[os.open(path, os.O_RDONLY | os.O_NONBLOCK)] = rank
+        except OSError:
+            break  # a file system without FIFOs: mpiexec's word must do
+    return watched
+
+
+def hold(run_dir, rank):
+    """Hold alive.R open until this process dies.
+
+    Linux closes the files of a dying process from the highest number down. This one has a high
+    number and so closes before the MPI's own socket, at which mpiexec begins to end the others:
+    that is how the launcher sees which rank was first.
+    """
+    try:
+        fd = os.open(Path(run_dir, f"alive.{rank}"), os.O_WRONLY | os.O_NONBLOCK)
+        held = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250)]
+        os.close(fd)
+        # A worker may outlive its rank. A file object would also close as Python shuts down.
+        os.register_at_fork(after_in_child=lambda: held and os.close(held.pop()))
+    except OSError:
+        pass  # not on the launcher's host
+
+
+def _write(run_dir, name, record):
+    try:
+        filesystem.replace_file(Path(run_dir, name), json.dumps(record).encode())
+    except OSError:
+        pass
+
+
+class Reader:
+    """Reads the records of a directory while ranks leave them: each once, and the new ones only.
+
+    processes, failures: {rank: Process or Failure}; ended: the ranks that ended regularly; all as
+    of the last `look`, which costs one stat where nothing has changed.
+    """
+
+    def __init__(self, run_dir):
+        self.run_dir = run_dir
+        self.processes, self.failures, self.ended = {}, {}, set()
+        self.finalize_timed_out = False  # see `outcome`
+        self._inodes = {}                # name: the inode that was read; a new file has another
+        self._changed = None             # when the directory had changed, as it was listed
+        self._listed = -LIST_SECONDS     # when that was, by the monotonic clock
+
+    def look(self, surely=False):
+        """Read what is new; return this Reader. surely: list the directory in any case."""
+        now = time.monotonic()
+        try:
+            changed = os.stat(self.run_dir).st_mtime_ns
+            if surely or changed != self._changed or now - self._listed >= LIST_SECONDS:
+                self._changed, self._listed = changed, now
+                self._read_new()
+        except OSError:
+            pass  # a file system that hangs or is gone: another look may see more
+        return self
+
+    def _read_new(self):
+        with os.scandir(self.run_dir) as entries:
+            for entry in entries:
+                self.finalize_timed_out |= entry.name == outcome.FINALIZE_TIMEOUT
+                match = _NAME.fullmatch(entry.name)
+                if not match or self._inodes.get(entry.name) == entry.inode():
+                    continue
+                with contextlib.suppress(OSError, ValueError, TypeError):  # a node was lost: torn
+                    self._read(entry, match[1], int(match[2]))
+                    self._inodes[entry.name] = entry.inode()
+
+    def _read(self, entry, kind, rank):
+        if kind == "ended":
+            self.ended.add(rank)  # its name says all
+            return
+        with open(entry.path, encoding="utf-8") as file:
+            record = json.load(file)
+        if kind == "rank":
+            self.processes[rank] = Process(**record)
+        else:
+            self.failures[rank] = Failure(**record)
+
+
+def processes(run_dir):
+    """Return {rank: Process} of the ranks that have started."""
+    return Reader(run_dir).look().processes
+
+
+def failures(run_dir):
+    """Return {rank: Failure} of the ranks that said so."""
+    return Reader(run_dir).look().failures
+
+
+def clear(run_dir, keep_stop=False):
+    """Remove what an earlier launch left, and nothing else; keep_stop: keep a request to stop."""
+    for pattern in ("rank.*", "failed.*", "ended.*", "alive.*", "made.*",
+                    *([] if keep_stop else [STOP])):
+        for path in Path(run_dir).glob(pattern):
+            if pattern == STOP or path.suffix[1:].isdigit():
+                path.unlink(missing_ok=True)

@@ -1,0 +1,1 @@
+"""Helpers for files, flat tensors and torch's private names."""

@@ -1,0 +1,75 @@
+"""Access to files that several nodes share, assuming no more than close-to-open consistency.
+
+NFS promises only that a file closed on one node is up to date when another node opens it
+afterwards. So a file has one writer and is replaced by rename, readers open it for every read,
+and a name that another node may have created is looked up past the cache (see `lookups`).
+"""
+
+import contextlib
+import errno
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from mpitrain.utils.lookups import Lookups
+
+# Types on which concurrent writes to different bytes of one page all survive: local ones have one
+# page cache, and the parallel ones keep their clients' caches coherent with locks.
+COHERENT = frozenset({"btrfs", "ext2", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs",
+                      "gpfs", "lustre"})
+STALE_REOPENS = 3
+
+
+def mount_type(path: str | Path) -> str:
+    """Return the type of the file system that holds `path`, such as "nfs4", or "unknown"."""
+    with contextlib.suppress(OSError, IndexError):
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            info = Path(f"/proc/self/fdinfo/{descriptor}").read_bytes()
+        finally:
+            os.close(descriptor)
+        mount_id = info.partition(b"mnt_id:")[2].split()[0]
+        for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+            if line.split()[0] == mount_id:
+                return os.fsdecode(line.partition(b" - ")[2].split()[0])
+    return "unknown"
+
+
+def is_coherent(mount_types: Iterable[str], node_count: int) -> bool:
+    """Return whether ranks that have mounted these types may write one file concurrently."""
+    return node_count == 1 or COHERENT.issuperset(mount_types)
+
+
+def revalidate(path: str | Path) -> None:
+    """Make `path` visible if this node has cached that it, or a directory above it, is missing."""
+    if not os.path.exists(path):
+        for parent in reversed(Path(path).absolute().parents):
+            Lookups(str(parent)).refresh()
+
+
+def replace_file(path: str | Path, data: bytes, durable: bool = False) -> None:
+    """Write a small file atomically; with `durable`, fsync it first."""
+    path = Path(path)
+    temporary = path.with_name(f".{path.name}.{os.urandom(6).hex()}")  # pids repeat across nodes
+    try:
+        with open(temporary, "xb") as file:
+            file.write(data)
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
+        os.replace(temporary, path)
+    except OSError:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def read_file(path: str | Path) -> bytes:
+    """Read a small file. On NFS the handle goes stale if another node replaces the file."""
+    for _ in range(STALE_REOPENS):
+        try:
+            return Path(path).read_bytes()
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+    return Path(path).read_bytes()

@@ -1,0 +1,77 @@
+"""Import paths and top-level names of the releases 2da3fb4 and f9b6353 still work."""
+
+import importlib
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpitrain
+from mpitrain import _compat
+
+# One line for each released module: its name, then the names that it defined.
+LINES = (Path(__file__).parent / "released" / "names.txt").read_text().splitlines()
+RELEASED = {module: names for module, *names in map(str.split, LINES)}
+
+
+def python(*arguments):
+    done = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_every_released_module_imports_with_its_names():
+    missing = [
+        f"{module}.{name}"
+        for module, names in RELEASED.items()
+        for name in names
+        if not hasattr(importlib.import_module(f"mpitrain.{module}"), name)
+    ]
+    assert not missing
+
+
+def test_from_package_import_module_gives_the_same_names():
+    for module, names in RELEASED.items():
+        parent, _, child = f"mpitrain.{module}".rpartition(".")
+        found = getattr(__import__(parent, fromlist=[child]), child)
+        assert [name for name in names if not hasattr(found, name)] == [], module
+
+
+def test_no_module_runs_twice_under_two_names():
+    for module in RELEASED:
+        importlib.import_module(f"mpitrain.{module}")
+    loaded = {id(each): each for name, each in sys.modules.items() if name.startswith("mpitrain.")}
+    files = [vars(each)["__file__"] for each in loaded.values() if "__file__" in vars(each)]
+    assert len(files) == len(set(files)) > 300
+
+
+def test_a_moved_module_is_the_same_object_and_keeps_its_own_name():
+    module = importlib.import_module("mpitrain.executors.lane")
+    assert module is importlib.import_module("mpitrain.executors.engine.lane")
+    assert module.__spec__.name == module.__name__ == "mpitrain.executors.engine.lane"
+    assert mpitrain.optimizer.DistributedOptimizer is mpitrain.DistributedOptimizer
+
+
+def test_every_row_of_the_tables_leads_somewhere():
+    for old in _compat.MOVED:
+        importlib.import_module(f"mpitrain.{old}")
+    for old, pairs in _compat.RENAMED.items():
+        for pair in pairs.split():
+            getattr(importlib.import_module(f"mpitrain.{old}"), pair.partition("=")[0])
+
+
+@pytest.mark.parametrize("name", ["nothing", "bench.nothing", "optimizer.nothing"])
+def test_an_unknown_module_is_not_found(name):
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(f"mpitrain.{name}")
+
+
+def test_an_unknown_name_of_a_renamed_module_is_not_found():
+    for module in _compat.RENAMED:
+        assert not hasattr(importlib.import_module(f"mpitrain.{module}"), "nothing")
+
+
+@pytest.mark.parametrize("module", ["bench", "preflight", "tuning"])
+def test_python_dash_m_runs_a_moved_command(module):
+    assert "usage: mpitrain" in python("-m", f"mpitrain.{module}", "--help")
