@@ -26,7 +26,7 @@ class Suite(NamedTuple):
     note: str = ""            # which part it is, for people
     mpi: str = ""             # mpich or openmpi: that environment; else the caller's
     variables: tuple = ()     # ("NAME", "value") of the environment
-    files: str = ""           # of pure: with which letters its files begin
+    part: int = 0             # of pure: 1 for the folders of FIRST, 2 for the others, 0 for all
 
     @property
     def title(self):
@@ -45,12 +45,13 @@ ENDS = f"test_launch or test_exits or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
 FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning"
+FIRST = {"checkpoint", "cli", "collectives", "compressors"}  # half of the time of tests/pure
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
 
 TEST = [
-    [Suite("pure", marks="not long", files="[a-d]", note="(a to d)"),
-     Suite("pure", marks="not long", files="[e-z]", note="(e to z)"),
+    [Suite("pure", marks="not long", part=1, note="(part 1)"),
+     Suite("pure", marks="not long", part=2, note="(part 2)"),
      Suite("system", f"not ({ENDS})", "not long", note="(the commands)"),
      Suite("system", "test_launch or test_exits", "not long", note="(how jobs start and end)"),
      Suite("system", FAILURES, "not long", note="(how jobs fail)")],
@@ -75,7 +76,7 @@ REST = [  # of a landing; what finds most comes first
            variables=PYTHON)],
 ]
 ALL = [
-    [Suite("pure", files="[a-d]", note="(a to d)"), Suite("pure", files="[e-z]", note="(e to z)")],
+    [Suite("pure", part=1, note="(part 1)"), Suite("pure", part=2, note="(part 2)")],
     [Suite("system", mpi="mpich"), Suite("slurm", mpi="mpich")],
     [Suite("system", mpi="openmpi"), Suite("slurm", mpi="openmpi")],
     *([Suite(ranks, mpi=mpi)] for mpi in ENVIRONMENTS for ranks in "2345"),

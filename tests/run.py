@@ -148,9 +148,9 @@ def command(suite, options, report):
         return [python, "-m", "mpitrain", "launch", "-n", ranks, "--no-tag-output",
                 *pytest, "--with-mpi", *naming(suite.only, folder)]
     if suite.name == "pure":
-        files = ROOT.glob(f"tests/pure/test_{suite.files}*.py")
-        rules = ["tests/test_architecture.py"] if not suite.files or "a" in suite.files else []
-        return [python, *pytest, *sorted(str(path.relative_to(ROOT)) for path in files), *rules]
+        files = [*sorted(ROOT.glob("tests/pure/**/test_*.py")), ROOT / "tests/test_architecture.py"]
+        return [python, *pytest, *(str(path.relative_to(ROOT)) for path in files if suite.part
+                                   in (0, 1 if path.parent.name in plans.FIRST else 2))]
     if suite.name == "system":
         return [python, *pytest, *naming(suite.only, "tests/system")]
     if suite.name in ("cluster", "slurm", "rdma"):

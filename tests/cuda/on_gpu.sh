@@ -20,7 +20,7 @@ pip=(.venv-gpu/bin/python -m pip --disable-pip-version-check --quiet)
 "${pip[@]}" install --no-index --find-links "$wheels" --no-deps "$wheels"/*.whl
 .venv-gpu/bin/python native/build.py
 export PYTHONPATH=$PWD OMP_NUM_THREADS=1
-.venv-gpu/bin/python -m pytest -q tests/pure/test_device_folds.py
+.venv-gpu/bin/python -m pytest -q tests/pure/executors/test_device_folds.py
 export MPITRAIN_TABLE=$PWD/.venv-gpu/table.json   # which ways the trials have found right
 .venv-gpu/bin/python -m mpitrain tune --output "$MPITRAIN_TABLE" --pairs 6 --sizes 4K,1M \
     --collectives all_reduce

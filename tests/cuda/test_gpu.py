@@ -8,11 +8,11 @@ for shared in ("device_verbs", "device_training"):
     pytest.register_assert_rewrite(shared)
 from device_training import *  # noqa: E402, F403
 from device_verbs import *  # noqa: E402, F403
-from test_folds import PAIRS, bits, samples  # noqa: E402
 
 from mpitrain.executors.devices import device_folds, staging  # noqa: E402
 from mpitrain.executors.runners import folds as reference  # noqa: E402
 from mpitrain.executors.runners.dtypes import DTYPES  # noqa: E402
+from tests.pure.executors.test_folds import PAIRS, bits, samples  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 COUNT = 1_000_003

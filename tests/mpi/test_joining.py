@@ -85,7 +85,7 @@ def test_ranks_with_other_numbers_of_batches_train_as_one_process(comm, schedule
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_a_scaler_that_skips_two_backwards_clipping_and_sync_batch_norm_are_followed(
         comm, schedule):
-    """More of it, one by one, on ranks that are threads: tests/pure/test_joining_followers.py."""
+    """More cases, on threaded ranks: tests/pure/optim/test_joining_followers.py."""
     def build():
         torch.manual_seed(0)
         return torch.nn.Sequential(torch.nn.Linear(4, 6, bias=False), torch.nn.BatchNorm1d(6),

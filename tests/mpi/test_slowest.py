@@ -1,6 +1,6 @@
 """A rank that is late in every step is named; where they are late in turn, nobody.
 
-Other cases of the rule: tests/pure/test_arrivals.py.
+Other cases of the rule: tests/pure/executors/test_arrivals.py.
 """
 
 import time

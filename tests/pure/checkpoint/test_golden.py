@@ -1,0 +1,92 @@
+"""Files of every version of the format that was ever written must stay readable.
+
+golden/version-1 was saved by version 1 of the format from `run()` on one rank; version-2 has what
+the rank keeps back of its gradients, too. To add a version: run this file, which saves `run()` anew
+under golden/, and leave the old ones as they are.
+"""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from checkpoint_ranks import together
+
+from mpitrain.checkpoint import Checkpoints, layout
+from mpitrain.data import Sampler
+
+GOLDEN = sorted((Path(__file__).parents[1] / "golden").iterdir())
+KEPT = {"plan": {"schedule": "dear", "buckets": []},
+        "rows": {"bucket 0": torch.arange(6, dtype=torch.bfloat16) / 8}}
+
+
+def run(filled=True):
+    """Return a run whose every number is known."""
+    model = torch.nn.ModuleDict({"wte": torch.nn.Embedding(5, 3),
+                                 "norm": torch.nn.BatchNorm1d(3),
+                                 "head": torch.nn.Linear(3, 5, dtype=torch.bfloat16)})
+    optimizer = torch.optim.AdamW([{"params": model["wte"].parameters(), "lr": 0.5},
+                                   {"params": model["head"].parameters()}], lr=0.25)
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4])
+    optimizer.communication_state = lambda: KEPT
+    optimizer.load_communication_state = lambda state: setattr(optimizer, "taken", state)
+    optimizer.taken = None
+
+    class One:
+        rank, size = 0, 1
+    data = Sampler(100, 4, seed=5, comm=One)
+    extra = {}
+    if filled:
+        for k, tensor in enumerate(model.state_dict().values()):
+            tensor.copy_((torch.arange(tensor.numel()) + k).reshape(tensor.shape))
+        for parameter in model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        optimizer.step()
+        scheduler.step()
+        passes = iter(data)
+        next(passes), next(passes)
+        extra = {"note": "golden", "pair": (1, 2.5), "t": torch.arange(4, dtype=torch.int16)}
+    return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "data": data,
+            "extra": extra}
+
+
+def flat(value):
+    """Return nested state as text, tensors with all their digits."""
+    if isinstance(value, torch.Tensor):
+        return f"{value.dtype} {tuple(value.shape)} {value.detach().double().reshape(-1).tolist()}"
+    if isinstance(value, dict):
+        return {key: flat(item) for key, item in value.items()}
+    return value
+
+
+def test_there_is_a_golden_file_of_every_version():
+    assert [path.name for path in GOLDEN] == [f"version-{k + 1}" for k in range(layout.VERSION)]
+
+
+@pytest.mark.parametrize("golden", GOLDEN, ids=lambda path: path.name)
+def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
+    shutil.copytree(golden, tmp_path, dirs_exist_ok=True)
+    expected, found = run(), run(filled=False)
+    state = torch.get_rng_state()
+    try:
+        assert together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(**found)) == [3]
+        drawn = torch.rand(3).tolist()
+    finally:
+        torch.set_rng_state(state)
+    for part in ("model", "optimizer", "scheduler", "data"):
+        assert flat(found[part].state_dict()) == flat(expected[part].state_dict())
+    assert flat(found["extra"]) == flat(expected["extra"])
+    taken = found["optimizer"].taken
+    assert flat(taken) == (flat(KEPT) if golden.name != "version-1" else None)
+    torch.manual_seed(2024)
+    assert drawn == torch.rand(3).tolist()
+
+
+if __name__ == "__main__":
+    state = run()
+    torch.manual_seed(2024)
+    folder = Path(__file__).parents[1] / "golden" / f"version-{layout.VERSION}"
+    path = together(1, lambda comm: Checkpoints(folder, comm=comm).save(3, **state))[0]
+    for other in folder.iterdir():
+        if str(other) != path:
+            other.unlink()

@@ -1,0 +1,129 @@
+"""`data` and `state` come back as each rank saved them."""
+
+import shutil
+from collections import defaultdict
+from pathlib import Path
+
+import h5py
+import numpy
+import pytest
+import torch
+from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
+from checkpoint_ranks import together
+
+from mpitrain.checkpoint import Checkpoints, convert
+from mpitrain.checkpoint.verify import verify_file
+from mpitrain.errors import Disagreement, Mismatch, UsageError
+
+GOLDEN = Path(__file__).parents[1] / "released" / "per-rank"
+
+
+class Stream:
+    def __init__(self, state=None):
+        self.state = state
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+def state_of(rank):
+    """Return a state whose length depends on the rank."""
+    return {"shard": rank, "buffer": torch.arange(3 * rank, dtype=torch.bfloat16),
+            "order": numpy.arange(rank + 1), 7: (None, b"x" * rank, torch.tensor(rank == 1))}
+
+
+def save(directory, size, blocking=True, **options):
+    def program(comm):
+        with Checkpoints(directory, comm=comm, **options) as checkpoints:
+            return checkpoints.save(1, data=Stream(state_of(comm.rank)), blocking=blocking, state={
+                "a/meter": {"total": 0.5 * comm.rank}, "ema": Stream(torch.ones(4))})
+    return together(size, program)[0]
+
+
+def load(directory, size, data=True):
+    def program(comm):
+        stream, meter, ema = Stream(), {}, Stream()
+        Checkpoints(directory, comm=comm).load(data=stream if data else None,
+                                               state={"a/meter": meter, "ema": ema})
+        return repr(stream.state), meter, ema.state.tolist()
+    with torch.random.fork_rng():
+        return together(size, program)
+
+
+EXPECTED = [(repr(state_of(rank)), {"total": 0.5 * rank}, [1.0] * 4) for rank in range(3)]
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "sharded"}, {"coherent": False},
+                                     pytest.param({"blocking": False}, marks=pytest.mark.long)])
+def test_each_rank_gets_its_own_state(tmp_path, options):
+    save(tmp_path, 3, **options)
+    assert load(tmp_path, 3) == EXPECTED
+
+
+def test_the_golden_file_loads(tmp_path):
+    """It was written by save(GOLDEN, 3). Never write it anew."""
+    shutil.copytree(GOLDEN, tmp_path, dirs_exist_ok=True)
+    assert load(tmp_path, 3) == EXPECTED
+
+
+def test_equal_state_is_stored_once(tmp_path):
+    with h5py.File(save(tmp_path, 2)) as file:
+        assert list(file["per_rank/state"]) == ["a%2Fmeter"]
+
+
+def test_tensors_that_print_alike_are_told_apart(tmp_path):
+    def program(comm):
+        values, loaded = torch.zeros(5000), Stream()
+        values[2500] = comm.rank
+        checkpoints = Checkpoints(tmp_path, comm=comm)
+        checkpoints.save(1, data=Stream(values))
+        checkpoints.load(data=loaded)
+        return loaded.state.sum().item()
+    assert together(2, program) == [0, 1]
+
+
+def test_another_number_of_ranks_refuses_data_and_warns_of_state(tmp_path, caplog):
+    save(tmp_path, 3)
+    with pytest.raises(Mismatch, match="a position for each of 3 ranks and there are 2"):
+        load(tmp_path, 2)
+    assert [meter for _, meter, _ in load(tmp_path, 2, data=False)] == [{"total": 0.0}] * 2
+    assert "state/a%2Fmeter differed between the 3 ranks" in caplog.text
+
+
+def test_convert_keeps_it_or_refuses(tmp_path):
+    index = verify_file(save(tmp_path / "old", 3))
+    convert.rewrite(index, str(tmp_path / "new"), 3, "sharded")
+    assert load(tmp_path / "new", 3) == EXPECTED
+    with pytest.raises(UsageError, match="cannot be divided among 2"):
+        convert.rewrite(index, str(tmp_path / "other"), 2, "shared")
+
+
+def test_a_dict_is_loaded_in_place(tmp_path):
+    Checkpoints(tmp_path).save(1, state={"sums": {
+        "losses": [1, 2], "by epoch": {0: [3]}, "a": torch.ones(2), "b": torch.full((2,), 2.0)}})
+    losses, tensor = [], torch.zeros(2)
+    sums = {"losses": losses, "by epoch": defaultdict(list), "a": tensor, "b": tensor, "stale": 0}
+    Checkpoints(tmp_path).load(state={"sums": sums})
+    assert (losses, tensor.tolist(), sums["b"].tolist()) == ([1, 2], [1, 1], [2, 2])
+    assert (sums["by epoch"][0], sums["by epoch"][1]) == ([3], []) and "stale" not in sums
+
+
+def test_an_object_without_state_is_reported(tmp_path):
+    with pytest.warns(UserWarning, match=r"state\['metric'\] has an empty state_dict"):
+        Checkpoints(tmp_path).save(1, state={"metric": Stream({})})
+
+
+def test_mistakes_are_named(tmp_path):
+    with pytest.raises(Disagreement, match="per-rank state is .*/0.* on rank 0"):
+        together(2, lambda comm: Checkpoints(tmp_path, comm=comm).save(
+            1, state={str(comm.rank): {}}))
+    save(tmp_path, 1)
+    with pytest.raises(Mismatch, match=r"saved without state\['other'\]"):
+        Checkpoints(tmp_path).load(state={"other": {}})
+    with pytest.raises(UsageError, match=r"state\['best'\] is a float"):
+        Checkpoints(tmp_path).save(2, state={"best": 0.5})
+    with pytest.raises(UsageError, match="give a dict of objects by name"):
+        Checkpoints(tmp_path).load(state=[Stream()])
