@@ -1,6 +1,6 @@
 """Private: every private name of torch that mpitrain uses. Who needs one takes it from here.
 
-tests/pure/utils/test_torch_compat.py says which of them a torch lacks. Those of objects are looked up
+test_torch_compat.py says which of them a torch lacks. Those of objects are looked up
 where they are used, since a call in between would take time: `ATTRIBUTES` lists them. Importing
 this loads nothing of torch that `import torch` does not. Registering the backend must not depend
 on these names: what it needs is in `backend/c10d`.
