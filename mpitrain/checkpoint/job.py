@@ -9,14 +9,7 @@ from array import array
 from typing import NamedTuple
 
 from mpitrain.checkpoint import files
-from mpitrain.checkpoint.layout import (
-    ALIGN_FROM,
-    ALIGNMENT,
-    Entry,
-    block_of,
-    first_blocks,
-    spans,
-)
+from mpitrain.checkpoint.layout import ALIGN_FROM, ALIGNMENT, Entry, block_of, first_blocks, spans
 from mpitrain.checkpoint.output import write_runs
 
 

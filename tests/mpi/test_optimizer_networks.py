@@ -2,18 +2,7 @@
 
 import pytest
 import torch
-from training import (
-    BATCH,
-    MLP,
-    SCHEDULES,
-    STEPS,
-    adamw,
-    assert_close,
-    batch,
-    loss_of,
-    part,
-    sgd,
-)
+from training import BATCH, MLP, SCHEDULES, STEPS, adamw, assert_close, batch, loss_of, part, sgd
 
 from mpitrain.optim.optimizer import DistributedOptimizer
 

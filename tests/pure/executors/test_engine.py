@@ -7,15 +7,7 @@ import threading
 import time
 
 import pytest
-from gates import (
-    Plan,
-    Prepared,
-    interrupt_release,
-    make_engine,
-    opened,
-    submit,
-    submit_resting,
-)
+from gates import Plan, Prepared, interrupt_release, make_engine, opened, submit, submit_resting
 from patience import PATIENCE, until
 
 from mpitrain.executors.engine import seat

@@ -7,19 +7,7 @@ import copy
 
 import pytest
 import torch
-from deferred import (
-    BATCH,
-    MODES,
-    SIZE,
-    STEPS,
-    Net,
-    adamw,
-    batch,
-    check,
-    on_the_way,
-    trained,
-    usual,
-)
+from deferred import BATCH, MODES, SIZE, STEPS, Net, adamw, batch, check, on_the_way, trained, usual
 
 from mpitrain.comm.threaded import run
 from mpitrain.optim.optimizer import DistributedOptimizer
