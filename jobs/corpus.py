@@ -37,8 +37,9 @@ def read_text(path: str, encoding: str = "") -> Corpus:
     for file in _files(path, odd) if folder else [path]:
         why = _no_file(file)
         if why and not folder:
-            raise UsageError(f"--data {path!r}: {why}; give a file or folder that every rank can "
-                             "read")
+            raise UsageError(
+                f"--data {path!r}: {why}; give a file or folder that every rank can read"
+            )
         data = b"" if why else Path(file).read_bytes()
         text = _text(data, file, encoding, odd)
         if text is None and not folder:
@@ -84,7 +85,8 @@ class Odd:
         kinds = [f"{len(names)} {why} ({_listed(names)})" for why, names in self._left_out.items()]
         count = sum(map(len, self._left_out.values()))
         return (f", {count} left out: {', '.join(kinds)}" if count else "") + "".join(
-            f"; {_listed(names)}: {what}" for what, names in self._notes.items())
+            f"; {_listed(names)}: {what}" for what, names in self._notes.items()
+        )
 
 
 def _listed(names: list[str]) -> str:
@@ -93,13 +95,17 @@ def _listed(names: list[str]) -> str:
 
 def _check(path: str, encoding: str) -> None:
     if not os.path.lexists(path):
-        raise UsageError(f"--data {path!r}: no such file or folder; leave it out to train on "
-                         "Python's language reference")
+        raise UsageError(
+            f"--data {path!r}: no such file or folder; leave it out to train on "
+            "Python's language reference"
+        )
     try:
         codecs.lookup(encoding or "utf-8")
     except LookupError:
-        raise UsageError(f"--encoding={encoding!r}: no such encoding; that of older files from "
-                         "Western Europe is cp1252") from None
+        raise UsageError(
+            f"--encoding={encoding!r}: no such encoding; that of older files from "
+            "Western Europe is cp1252"
+        ) from None
 
 
 def _files(path: str, odd: Odd) -> list[str]:
@@ -164,5 +170,7 @@ def _text(data: bytes, path: str, encoding: str, odd: Odd) -> bytes | None:
     try:
         return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n").encode()
     except UnicodeDecodeError as error:
-        raise UsageError(f"--encoding={encoding!r}: {path!r} is in another one, for it has no byte "
-                         f"{data[error.start]:#x}, which is at {error.start}") from None
+        raise UsageError(
+            f"--encoding={encoding!r}: {path!r} is in another one, for it has no byte "
+            f"{data[error.start]:#x}, which is at {error.start}"
+        ) from None

@@ -23,4 +23,7 @@ def register() -> None:
     except Exception as error:  # it would fail `import torch`, as would a warning under -W error
         logging.getLogger(__name__).warning(
             "mpitrain: could not register the torch.distributed backend (%s: %s); set "
-            "MPITRAIN_BACKEND=0 if you do not need it", type(error).__name__, error)
+            "MPITRAIN_BACKEND=0 if you do not need it",
+            type(error).__name__,
+            error,
+        )

@@ -13,7 +13,7 @@ from mpitrain.backend.context import Way
 from mpitrain.backend.work import DONE
 
 PAUSE = 0.0005  # seconds between two looks
-TAG = 30001     # of the messages of monitored barriers, in a lane that only groups use
+TAG = 30001  # of the messages of monitored barriers, in a lane that only groups use
 
 
 def barrier(way: Way, opts: Any) -> Any:
@@ -42,7 +42,8 @@ def monitored_barrier(way: Way, timeout: Any, wait_all_ranks: bool) -> None:
     if answer is None or not answer[1]:
         raise DistBackendError(
             f"Rank {way.rank} successfully reached monitoredBarrier, but received errors while "
-            "waiting for send/recv from rank 0: another rank has not come, which rank 0 names")
+            "waiting for send/recv from rank 0: another rank has not come, which rank 0 names"
+        )
 
 
 def _call_the_roll(way: Way, end: float, seconds: float, wait_all_ranks: bool) -> None:
@@ -59,7 +60,8 @@ def _call_the_roll(way: Way, end: float, seconds: float, wait_all_ranks: bool) -
     if missing:
         raise DistBackendError(
             f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} failed to pass "
-            f"monitoredBarrier in {seconds * 1000:g} ms")
+            f"monitoredBarrier in {seconds * 1000:g} ms"
+        )
 
 
 def _heard(way: Way, rank: int, end: float) -> Any:

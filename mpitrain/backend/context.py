@@ -57,8 +57,15 @@ class Way:
         """Do `collective` to `x` and return when it has ended: the shortest way."""
         self.caller.run(self.lane, collective, span_of(x, collective), op, "auto")
 
-    def start(self, opts: Any, collective: str, x: Any, op: str | None = None, root: int = 0,
-              bounds: tuple[int, ...] | None = None) -> Work:
+    def start(
+        self,
+        opts: Any,
+        collective: str,
+        x: Any,
+        op: str | None = None,
+        root: int = 0,
+        bounds: tuple[int, ...] | None = None,
+    ) -> Work:
         """Begin `collective` on `x`, a tensor or a list of them, in place; return a Work.
 
         It has ended if the program waits for it in any case: to do it here is shorter.
@@ -67,8 +74,9 @@ class Way:
         call = self.caller.call_of(lane, collective, span, op, "auto", root, bounds)
         return self.caller.launch(lane, call, span, None, blocking=self._waits(opts))
 
-    def act(self, opts: Any, work: Work, tensors: list[Any],
-            finish: Callable[[], Any] | None = None) -> Act:
+    def act(
+        self, opts: Any, work: Work, tensors: list[Any], finish: Callable[[], Any] | None = None
+    ) -> Act:
         """Return what the program gets for `work`; see Act. If it has ended here, there is nothing
         to wait for: an Act would take longer than all the rest of a short operation.
         """
@@ -103,8 +111,9 @@ class Way:
 
         what: the same on all ranks. keep: what must live as long as it is under way.
         """
-        return self.submit(opts, what, lambda work: Operation(
-            work, call=lambda: begin(work.lane.comm), keep=keep))
+        return self.submit(
+            opts, what, lambda work: Operation(work, call=lambda: begin(work.lane.comm), keep=keep)
+        )
 
     def submit(self, opts: Any, what: str, operation: Callable[[Work], Operation]) -> Work:
         """Begin operation(its Work); return that. what: the same on all ranks."""

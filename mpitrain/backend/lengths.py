@@ -52,8 +52,10 @@ def rows(way: Way, x: torch.Tensor, splits: Sequence[int], what: str) -> tuple[i
     rows = x.shape[0] if x.dim() else 1
     parts = splits or [rows // way.size] * way.size
     if len(parts) != way.size or min(parts) < 0 or sum(parts) != rows:
-        raise UsageError(f"all_to_all: the {what} has {rows} rows, to be divided as "
-                         f"{list(splits) or 'equal parts'} among {way.size} ranks")
+        raise UsageError(
+            f"all_to_all: the {what} has {rows} rows, to be divided as "
+            f"{list(splits) or 'equal parts'} among {way.size} ranks"
+        )
     width = x.numel() // rows if rows else 0
     return (0, *accumulate(count * width for count in parts))
 

@@ -93,10 +93,12 @@ def circle_of(everyone: Circle, ranks: list[int], seconds: float | None) -> Circ
             circle = _circle(everyone.comm, ranks, len(made))
         except (PeerFailed, MPI.Exception) as error:
             count = sum(map(len, everyone.parts.values()))
-            raise as_torch(PeerFailed(
-                f"MPI could not create a process group beside the {count} that this rank has. Each "
-                "takes 5 communicators, and MPICH has about 2048: reuse groups, or release one of "
-                f"the same ranks with destroy_process_group(group). MPI reported: {error}")
+            raise as_torch(
+                PeerFailed(
+                    f"MPI could not create a process group beside the {count} that this rank has. Each "
+                    "takes 5 communicators, and MPICH has about 2048: reuse groups, or release one of "
+                    f"the same ranks with destroy_process_group(group). MPI reported: {error}"
+                )
             ) from error
         made.append(circle)
     circle.used = True
@@ -112,10 +114,18 @@ def _circle(comm: Any, ranks: list[int], number: int) -> Circle:
     engine.owned.append(own)
     nodes = [comm.nodes[rank] for rank in ranks]
     order = list(dict.fromkeys(nodes))
-    part = Communicator(own, engine, tuple(order.index(node) for node in nodes),
-                        timeout=comm.timeout, reproducible=comm.reproducible, debug=comm.debug,
-                        name=name, ranks=tuple(comm._ranks[rank] for rank in ranks),
-                        measured=comm._measured, seat=comm._seat)
+    part = Communicator(
+        own,
+        engine,
+        tuple(order.index(node) for node in nodes),
+        timeout=comm.timeout,
+        reproducible=comm.reproducible,
+        debug=comm.debug,
+        name=name,
+        ranks=tuple(comm._ranks[rank] for rank in ranks),
+        measured=comm._measured,
+        seat=comm._seat,
+    )
     return Circle(part, part._verbs, part.control._lane.lane)  # nobody steps here: that is free
 
 
@@ -129,8 +139,7 @@ def _meet(everyone: Circle, ranks: list[int], free: int, seconds: float | None) 
         post.recv(told, first, 0, about).wait(seconds)
         return int(told[0])
     heard = {rank: numpy.zeros(1, numpy.int64) for rank in ranks if rank != me}
-    for rank, work in [(rank, post.recv(word, rank, 0, about))
-                       for rank, word in heard.items()]:
+    for rank, work in [(rank, post.recv(word, rank, 0, about)) for rank, word in heard.items()]:
         work.wait(seconds)
         told &= heard[rank]
     for rank in heard:

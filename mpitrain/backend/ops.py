@@ -46,19 +46,23 @@ def broadcast(way: Way, tensors: Tensors, opts: Any) -> Act:
 def all_gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: Any) -> Act:
     """Fill `output` with the tensors of all ranks, one after the other."""
     if output.numel() != source.numel() * way.size or source.dtype != output.dtype:
-        raise UsageError(f"all_gather: the output has {output.numel()} elements of {output.dtype}; "
-                         f"for an input of {source.numel()} of {source.dtype} on each of "
-                         f"{way.size} ranks it must have {source.numel() * way.size}")
+        raise UsageError(
+            f"all_gather: the output has {output.numel()} elements of {output.dtype}; "
+            f"for an input of {source.numel()} of {source.dtype} on each of "
+            f"{way.size} ranks it must have {source.numel() * way.size}"
+        )
     check_storage("all_gather", output)
     source = readable("all_gather", source)
-    whole = output if output.is_contiguous() else torch.empty_like(
-        output, memory_format=torch.contiguous_format)
+    whole = (
+        output
+        if output.is_contiguous()
+        else torch.empty_like(output, memory_format=torch.contiguous_format)
+    )
     mine = whole.view(way.size, -1)[way.rank] if source.numel() else source
     if mine.data_ptr() != source.data_ptr():
         mine.copy_(source)
     work = way.start(opts, "all_gather", movable(whole))
-    return way.act(opts, work, [output],
-                   None if whole is output else lambda: output.copy_(whole))
+    return way.act(opts, work, [output], None if whole is output else lambda: output.copy_(whole))
 
 
 def all_gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
@@ -66,27 +70,42 @@ def all_gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any
     parts, source = one(outputs), one(sources)
     check_list(way, parts, "output")
     if parts[way.rank].numel() != source.numel() or parts[way.rank].dtype != source.dtype:
-        raise UsageError(f"all_gather: this rank's input has {source.numel()} elements of "
-                         f"{source.dtype}, and its place in the output {parts[way.rank].numel()} "
-                         f"of {parts[way.rank].dtype}")
+        raise UsageError(
+            f"all_gather: this rank's input has {source.numel()} elements of "
+            f"{source.dtype}, and its place in the output {parts[way.rank].numel()} "
+            f"of {parts[way.rank].dtype}"
+        )
     bounds = bounds_of(parts)
     whole = source.new_empty(bounds[-1])
-    whole[bounds[way.rank]:bounds[way.rank + 1]] = readable("all_gather", source)
-    return way.act(opts, way.start(opts, "all_gather", movable(whole), bounds=bounds), list(parts),
-                   lambda: divide(whole, bounds, parts))
+    whole[bounds[way.rank] : bounds[way.rank + 1]] = readable("all_gather", source)
+    return way.act(
+        opts,
+        way.start(opts, "all_gather", movable(whole), bounds=bounds),
+        list(parts),
+        lambda: divide(whole, bounds, parts),
+    )
 
 
 def all_gather_single_coalesced(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
     """Do all_gather_single to several pairs of tensors."""
-    return together([all_gather_single(way, output, source, opts)
-                     for output, source in zip(outputs, sources, strict=True)], list(outputs))
+    return together(
+        [
+            all_gather_single(way, output, source, opts)
+            for output, source in zip(outputs, sources, strict=True)
+        ],
+        list(outputs),
+    )
 
 
-def all_gather_coalesced(way: Way, outputs: Sequence[Tensors], sources: Tensors,
-                         opts: Any) -> Act:
+def all_gather_coalesced(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
     """Gather several tensors: outputs[r][i] is rank r's sources[i]."""
-    return together([all_gather(way, [[row[i] for row in outputs]], [source], opts)
-                          for i, source in enumerate(sources)], list(outputs))
+    return together(
+        [
+            all_gather(way, [[row[i] for row in outputs]], [source], opts)
+            for i, source in enumerate(sources)
+        ],
+        list(outputs),
+    )
 
 
 def gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
@@ -95,15 +114,35 @@ def gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) ->
     what = f"gather {short(source)} x {source.numel()} to rank {root}"
     kind = KINDS[source.element_size()]
     if way.rank != root:
-        return way.act(opts, way.library(opts, what, lambda comm: Call(comm.Igatherv(
-            [memory(source), kind], None, root)), source), [])
+        return way.act(
+            opts,
+            way.library(
+                opts,
+                what,
+                lambda comm: Call(comm.Igatherv([memory(source), kind], None, root)),
+                source,
+            ),
+            [],
+        )
     parts = one(outputs)
     check_list(way, parts, "output")
     bounds = bounds_of(parts)
     whole = source.new_empty(bounds[-1])
-    return way.act(opts, way.library(opts, what, lambda comm: Call(comm.Igatherv(
-        [memory(source), kind], [memory(whole), counts(bounds), bounds[:-1], kind], root)),
-        (source, whole)), list(parts), lambda: divide(whole, bounds, parts))
+    return way.act(
+        opts,
+        way.library(
+            opts,
+            what,
+            lambda comm: Call(
+                comm.Igatherv(
+                    [memory(source), kind], [memory(whole), counts(bounds), bounds[:-1], kind], root
+                )
+            ),
+            (source, whole),
+        ),
+        list(parts),
+        lambda: divide(whole, bounds, parts),
+    )
 
 
 def gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: Any) -> Act:
@@ -111,9 +150,11 @@ def gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: An
     if way.rank != root_of(way, opts):
         return gather(way, [], [source], opts)
     if output.numel() != source.numel() * way.size:
-        raise UsageError(f"gather: the output has {output.numel()} elements; for an input of "
-                         f"{source.numel()} on each of {way.size} ranks it must have "
-                         f"{source.numel() * way.size}")
+        raise UsageError(
+            f"gather: the output has {output.numel()} elements; for an input of "
+            f"{source.numel()} on each of {way.size} ranks it must have "
+            f"{source.numel() * way.size}"
+        )
     return gather(way, [list(output.view(way.size, source.numel()))], [source], opts)
 
 
@@ -121,8 +162,11 @@ def scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -
     """Give each rank its tensor of the root's list."""
     output, root = one(outputs), root_of(way, opts)
     check_storage("scatter", output)
-    mine = output if output.is_contiguous() else torch.empty_like(
-        output, memory_format=torch.contiguous_format)
+    mine = (
+        output
+        if output.is_contiguous()
+        else torch.empty_like(output, memory_format=torch.contiguous_format)
+    )
     what = f"scatter {short(output)} x {output.numel()} from rank {root}"
     kind = KINDS[output.element_size()]
     given, whole = None, None
@@ -133,18 +177,35 @@ def scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -
         whole = torch.cat([readable("scatter", part) for part in parts])
         given = [memory(whole), counts(bounds), bounds[:-1], kind]
     finish = None if mine is output else lambda: output.copy_(mine)
-    return way.act(opts, way.library(opts, what, lambda comm: Call(comm.Iscatterv(
-        given, [memory(mine), kind], root)), (mine, whole)), [output], finish)
+    return way.act(
+        opts,
+        way.library(
+            opts,
+            what,
+            lambda comm: Call(comm.Iscatterv(given, [memory(mine), kind], root)),
+            (mine, whole),
+        ),
+        [output],
+        finish,
+    )
 
 
-def all_to_all_single(way: Way, output: torch.Tensor, source: torch.Tensor,
-                      output_splits: Sequence[int], input_splits: Sequence[int],
-                      opts: Any) -> Act:
+def all_to_all_single(
+    way: Way,
+    output: torch.Tensor,
+    source: torch.Tensor,
+    output_splits: Sequence[int],
+    input_splits: Sequence[int],
+    opts: Any,
+) -> Act:
     """Send rows of `source` to each rank, and fill `output` with what they send; splits: rows."""
     sent = rows(way, source, input_splits, "input")
     received = rows(way, output, output_splits, "output")
-    mine = output if output.is_contiguous() else torch.empty_like(
-        output, memory_format=torch.contiguous_format)
+    mine = (
+        output
+        if output.is_contiguous()
+        else torch.empty_like(output, memory_format=torch.contiguous_format)
+    )
     flat = readable("all_to_all", source).contiguous()
     work = _all_to_all(way, mine, flat, received, sent, opts)
     return way.act(opts, work, [output], None if mine is output else lambda: output.copy_(mine))
@@ -161,22 +222,41 @@ def all_to_all(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
     return way.act(opts, work, list(outputs), lambda: divide(whole, bounds, outputs))
 
 
-def _all_to_all(way: Way, output: torch.Tensor, flat: torch.Tensor, received: Sequence[int],
-                sent: Sequence[int], opts: Any) -> Work:
+def _all_to_all(
+    way: Way,
+    output: torch.Tensor,
+    flat: torch.Tensor,
+    received: Sequence[int],
+    sent: Sequence[int],
+    opts: Any,
+) -> Work:
     check_storage("all_to_all", output)
     what = f"all_to_all {short(flat)}"
     mine, room = counts(sent)[way.rank], counts(received)[way.rank]
     if mine != room or flat.element_size() != output.element_size():
-        raise UsageError(f"all_to_all: rank {way.rank} sends itself {mine} of {short(flat)} and "
-                         f"expects {room} of {short(output)}; let input and output agree")
+        raise UsageError(
+            f"all_to_all: rank {way.rank} sends itself {mine} of {short(flat)} and "
+            f"expects {room} of {short(output)}; let input and output agree"
+        )
     if flat.data_ptr() == output.data_ptr():  # what arrives would overwrite what has yet to leave
         flat = flat.clone()
     if pays(way.caller.nodes) and flat.is_cpu and output.is_cpu:
-        source, target = (Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
-                          for x, bounds in ((flat, sent), (output, received)))
-        return way.submit(opts, what, lambda work: Direct(way.caller, work, source, target,
-                                                          (flat, output)))
+        source, target = (
+            Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
+            for x, bounds in ((flat, sent), (output, received))
+        )
+        return way.submit(
+            opts, what, lambda work: Direct(way.caller, work, source, target, (flat, output))
+        )
     kind = KINDS[flat.element_size()]
-    return way.library(opts, what, lambda comm: Call(comm.Ialltoallv(
-        [memory(flat), counts(sent), sent[:-1], kind],
-        [memory(output), counts(received), received[:-1], kind])), (flat, output))
+    return way.library(
+        opts,
+        what,
+        lambda comm: Call(
+            comm.Ialltoallv(
+                [memory(flat), counts(sent), sent[:-1], kind],
+                [memory(output), counts(received), received[:-1], kind],
+            )
+        ),
+        (flat, output),
+    )

@@ -18,8 +18,8 @@ from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.runners import library
 from mpitrain.executors.runners.spans import Span, span_of
 
-PIECE = 1 << 30   # bytes: longer messages travel in several, for some MPIs count in a C int
-PATIENCE = 2.0    # seconds for what was sent and not received when the program ends
+PIECE = 1 << 30  # bytes: longer messages travel in several, for some MPIs count in a C int
+PATIENCE = 2.0  # seconds for what was sent and not received when the program ends
 PAUSE = 50e-6, 2e-3  # seconds between two looks for a message from anybody: from, to
 
 
@@ -65,8 +65,9 @@ class Messages:
 
     def __init__(self, comm: Any, name: str) -> None:
         self._engine = comm._engine
-        self._lane = Post(self._engine, comm._duplicate(name), f"{comm._name} {name}", sys.maxsize,
-                          comm._ranks)
+        self._lane = Post(
+            self._engine, comm._duplicate(name), f"{comm._name} {name}", sys.maxsize, comm._ranks
+        )
         self._engine.lanes.append(self._lane)
         self._size, self._last_tag = comm.size, comm.mpi.Get_attr(MPI.TAG_UB)
 
@@ -83,7 +84,8 @@ class Messages:
         self._check_tag(tag)
         status = MPI.Status()
         found = self._engine.exclusively(
-            lambda: self._lane.comm.Iprobe(MPI.ANY_SOURCE, tag, status), "looking for a message")
+            lambda: self._lane.comm.Iprobe(MPI.ANY_SOURCE, tag, status), "looking for a message"
+        )
         return status.Get_source() if found else None
 
     def _check_tag(self, tag: int) -> None:
@@ -96,20 +98,24 @@ class Messages:
             raise UsageError(f"{what}: give a rank from 0 to {self._size - 1}")
         span = span_of(x, "send" if sends else "recv", writable=not sends)
         nbytes = span.count * span.dtype.itemsize
-        works = [self._piece(span, offset, min(PIECE, nbytes - offset), sends, peer, tag, what)
-                 for offset in range(0, max(nbytes, 1), PIECE)]
+        works = [
+            self._piece(span, offset, min(PIECE, nbytes - offset), sends, peer, tag, what)
+            for offset in range(0, max(nbytes, 1), PIECE)
+        ]
         if not sends:
             works[-1]._settle = span.settle
         return works[0] if len(works) == 1 else Pieces(works)
 
-    def _piece(self, span: Span, offset: int, nbytes: int, sends: bool, peer: int, tag: int,
-               what: str) -> Work:
+    def _piece(
+        self, span: Span, offset: int, nbytes: int, sends: bool, peer: int, tag: int, what: str
+    ) -> Work:
         lane = self._lane
         memory = MPI.memory.fromaddress(span.address + offset, nbytes)
 
         def begin() -> Any:
             post = lane.comm.Isend if sends else lane.comm.Irecv
             return library.Call(post([memory, MPI.BYTE], peer, tag))
+
         work = Work(self._engine, lane, what)
         work.awaited_until = math.inf  # it may lie there for hours: only who waits has a deadline
         self._engine.submit(lane, Operation(work, call=begin, keep=(span.owner, sends)))
@@ -119,16 +125,20 @@ class Messages:
 class Received(Act):
     """Messages from any rank, whom to look for begins when somebody waits for them."""
 
-    def __init__(self, messages: Messages, tensors: Sequence[Any], tag: int,
-                 seconds: float | None) -> None:
+    def __init__(
+        self, messages: Messages, tensors: Sequence[Any], tag: int, seconds: float | None
+    ) -> None:
         super().__init__([], list(tensors), None, seconds)
         self._messages, self._tag = messages, tag
         self._sender: int | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Return when they are there."""
-        seconds = (timeout.total_seconds() if timeout else 0) or self._seconds or (
-            self._messages._engine.timeout)
+        seconds = (
+            (timeout.total_seconds() if timeout else 0)
+            or self._seconds
+            or (self._messages._engine.timeout)
+        )
         end, pause = time.monotonic() + seconds, PAUSE[0]
         while not self._look():
             if time.monotonic() > end:
@@ -154,6 +164,7 @@ class Received(Act):
             if self._sender is None:
                 self._sender = self._messages.sender(self._tag)
                 if self._sender is not None:
-                    self.works = [self._messages.recv(x, self._sender, self._tag)
-                                  for x in self._tensors]
+                    self.works = [
+                        self._messages.recv(x, self._sender, self._tag) for x in self._tensors
+                    ]
             return self._sender is not None

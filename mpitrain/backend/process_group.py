@@ -26,30 +26,47 @@ from mpitrain.utils import torch_compat
 
 # What needs no look at the operand
 PLAIN = {code: word for code, word in WORDS.items() if word in ("sum", "min", "max", "prod")}
-QUICK = {torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32,
-         torch.int16, torch.int8, torch.uint8, torch.bool}
+QUICK = {
+    torch.float32,
+    torch.float64,
+    torch.bfloat16,
+    torch.float16,
+    torch.int64,
+    torch.int32,
+    torch.int16,
+    torch.int8,
+    torch.uint8,
+    torch.bool,
+}
 # torch's names of an operation: what does it, how many arguments come before the options, and these
 TABLE: dict[tuple[str, ...], tuple[Callable[..., Any], int, type]] = {
     ("allreduce_coalesced",): (summed.all_reduce, 1, c10d.AllreduceCoalescedOptions),
     ("reduce",): (summed.reduce, 1, c10d.ReduceOptions),
     ("reduce_scatter",): (summed.reduce_scatter, 2, c10d.ReduceScatterOptions),
     ("reduce_scatter_single", "_reduce_scatter_base"): (
-        summed.reduce_scatter_single, 2, c10d.ReduceScatterOptions),
+        summed.reduce_scatter_single,
+        2,
+        c10d.ReduceScatterOptions,
+    ),
     ("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced"): (
-        summed.reduce_scatter_coalesced, 2, c10d.ReduceScatterOptions),
+        summed.reduce_scatter_coalesced,
+        2,
+        c10d.ReduceScatterOptions,
+    ),
     ("broadcast",): (ops.broadcast, 1, c10d.BroadcastOptions),
     ("allgather",): (ops.all_gather, 2, c10d.AllgatherOptions),
     ("allgather_coalesced",): (ops.all_gather_coalesced, 2, c10d.AllgatherOptions),
-    ("all_gather_single", "_allgather_base"): (
-        ops.all_gather_single, 2, c10d.AllgatherOptions),
+    ("all_gather_single", "_allgather_base"): (ops.all_gather_single, 2, c10d.AllgatherOptions),
     ("all_gather_single_coalesced", "allgather_into_tensor_coalesced"): (
-        ops.all_gather_single_coalesced, 2, c10d.AllgatherOptions),
+        ops.all_gather_single_coalesced,
+        2,
+        c10d.AllgatherOptions,
+    ),
     ("gather",): (ops.gather, 2, c10d.GatherOptions),
     ("gather_single", "gather_into_tensor"): (ops.gather_single, 2, c10d.GatherOptions),
     ("scatter",): (ops.scatter, 2, c10d.ScatterOptions),
     ("alltoall",): (ops.all_to_all, 2, c10d.AllToAllOptions),
-    ("all_to_all_single", "alltoall_base"): (
-        ops.all_to_all_single, 4, c10d.AllToAllOptions),
+    ("all_to_all_single", "alltoall_base"): (ops.all_to_all_single, 4, c10d.AllToAllOptions),
     ("barrier",): (barrier, 0, c10d.BarrierOptions),
 }
 
@@ -73,8 +90,15 @@ class Group(torch_compat.ProcessGroup):
         if not isinstance(tensors, (list, tuple)):
             tensors = [tensors]
         way, word = self._way, PLAIN.get(hash(opts.reduceOp))
-        if (word is None or opts.asyncOp or len(tensors) > 1 or tensors[0].dtype not in QUICK
-                or tensors[0].is_sparse or way.seconds is not None or torch_compat.profiling()):
+        if (
+            word is None
+            or opts.asyncOp
+            or len(tensors) > 1
+            or tensors[0].dtype not in QUICK
+            or tensors[0].is_sparse
+            or way.seconds is not None
+            or torch_compat.profiling()
+        ):
             return self._do("all_reduce", tensors, lambda: summed.all_reduce(way, tensors, opts))
         try:
             way.now("all_reduce", tensors[0], word)
@@ -88,20 +112,37 @@ class Group(torch_compat.ProcessGroup):
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Act:
         """Send tensors to rank `peer`."""
-        return self._do("send", tensors, lambda: Act(
-            [self._way.messages.send(x, peer, tag) for x in tensors], tensors, None,
-            self._way.seconds))
+        return self._do(
+            "send",
+            tensors,
+            lambda: Act(
+                [self._way.messages.send(x, peer, tag) for x in tensors],
+                tensors,
+                None,
+                self._way.seconds,
+            ),
+        )
 
     def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Act:
         """Fill tensors with what rank `peer` sends."""
-        return self._do("recv", tensors, lambda: Act(
-            [self._way.messages.recv(x, peer, tag) for x in tensors], tensors, None,
-            self._way.seconds))
+        return self._do(
+            "recv",
+            tensors,
+            lambda: Act(
+                [self._way.messages.recv(x, peer, tag) for x in tensors],
+                tensors,
+                None,
+                self._way.seconds,
+            ),
+        )
 
     def recv_anysource(self, tensors: list[torch.Tensor], tag: int) -> Act:
         """Fill tensors with what any rank sends."""
-        return self._do("recvAnySource", tensors, lambda: Received(
-            self._way.messages, tensors, tag, self._way.seconds))
+        return self._do(
+            "recvAnySource",
+            tensors,
+            lambda: Received(self._way.messages, tensors, tag, self._way.seconds),
+        )
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """Return when every rank has called it; rank 0 names those that do not come in time."""
@@ -110,8 +151,11 @@ class Group(torch_compat.ProcessGroup):
     def _do(self, what: str, given: Any, begin: Callable[[], Act]) -> Act:
         """Return begin(), an operation on what this rank has `given`, told to whom it concerns."""
         try:
-            act = (recorded(f"{self._name}:{what}", given, begin) if torch_compat.profiling()
-                   else begin())
+            act = (
+                recorded(f"{self._name}:{what}", given, begin)
+                if torch_compat.profiling()
+                else begin()
+            )
         except UsageError:
             raise
         except Error as error:
@@ -199,12 +243,15 @@ def _options(kind: Any, given: Any, more: dict[str, Any]) -> Any:
 
 def _method(name: str, function: Callable[..., Any], count: int, kind: type) -> Any:
     """Return the method `name`: function(way, ... `count` tensors or lists ..., options)."""
+
     def call(self: Group, *arguments: Any, **more: Any) -> Act:
         rest = arguments[count:]
         opts = _options(kind, rest[0] if rest else None, more)
         given = arguments[min(count, 2) - 1] if count else []  # the second, if the first is filled
-        return self._do(function.__name__, given,
-                        lambda: function(self._way, *arguments[:count], opts))
+        return self._do(
+            function.__name__, given, lambda: function(self._way, *arguments[:count], opts)
+        )
+
     call.__name__, call.__doc__ = name, function.__doc__
     return call
 

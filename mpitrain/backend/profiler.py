@@ -29,6 +29,7 @@ def recorded(name: str, given: Any, begin: Callable[[], Act]) -> Act:
             act.wait()
         over.set_result(None)
         ended.set()
+
     follow(end)
     return Shown(act, ended)
 

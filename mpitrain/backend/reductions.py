@@ -15,28 +15,46 @@ from torch.distributed import ReduceOp
 
 from mpitrain.errors import UsageError
 
-WORDS = {hash(op): word for op, word in (
-    (ReduceOp.SUM, "sum"), (ReduceOp.AVG, "mean"),
-    (ReduceOp.PRODUCT, "prod"), (ReduceOp.MIN, "min"),
-    (ReduceOp.MAX, "max"), (ReduceOp.BAND, "and"),
-    (ReduceOp.BOR, "or"), (ReduceOp.BXOR, "xor"),
-    (ReduceOp.PREMUL_SUM, "premul"))}
+WORDS = {
+    hash(op): word
+    for op, word in (
+        (ReduceOp.SUM, "sum"),
+        (ReduceOp.AVG, "mean"),
+        (ReduceOp.PRODUCT, "prod"),
+        (ReduceOp.MIN, "min"),
+        (ReduceOp.MAX, "max"),
+        (ReduceOp.BAND, "and"),
+        (ReduceOp.BOR, "or"),
+        (ReduceOp.BXOR, "xor"),
+        (ReduceOp.PREMUL_SUM, "premul"),
+    )
+}
 BITS = {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
 # dtypes that the engine lacks: what has as many bytes, for what is only moved
-SAME_SIZE = {torch.uint16: torch.int16, torch.uint32: torch.int32, torch.uint64: torch.int64,
-             torch.float8_e4m3fn: torch.uint8, torch.float8_e4m3fnuz: torch.uint8,
-             torch.float8_e5m2: torch.uint8, torch.float8_e5m2fnuz: torch.uint8}
+SAME_SIZE = {
+    torch.uint16: torch.int16,
+    torch.uint32: torch.int32,
+    torch.uint64: torch.int64,
+    torch.float8_e4m3fn: torch.uint8,
+    torch.float8_e4m3fnuz: torch.uint8,
+    torch.float8_e5m2: torch.uint8,
+    torch.float8_e5m2fnuz: torch.uint8,
+}
 # the same: what holds their values, for sums
-WIDER = {torch.uint16: torch.int32, torch.uint32: torch.int64, torch.uint64: torch.int64,
-         **{kind: torch.float32 for kind in SAME_SIZE if kind.is_floating_point}}
+WIDER = {
+    torch.uint16: torch.int32,
+    torch.uint32: torch.int64,
+    torch.uint64: torch.int64,
+    **{kind: torch.float32 for kind in SAME_SIZE if kind.is_floating_point},
+}
 
 
 class Reduction(NamedTuple):
     """How the engine reduces something."""
 
-    word: str                                              # its op
+    word: str  # its op
     before: Callable[[torch.Tensor], torch.Tensor] | None = None  # makes what it is to reduce
-    after: Callable[[torch.Tensor], Any] | None = None     # changes its result in place
+    after: Callable[[torch.Tensor], Any] | None = None  # changes its result in place
 
     @property
     def plain(self) -> bool:
@@ -62,8 +80,9 @@ def reduction(op: Any, dtype: torch.dtype, size: int) -> Reduction:
     if dtype is torch.uint64 and word in ("min", "max"):
         raise UsageError(f"{op} of {dtype}: convert to int64 first, if the values fit")
     if word == "mean" and integral:
-        return Reduction("sum", _wide if dtype in WIDER else None,
-                         lambda x: x.div_(size, rounding_mode="trunc"))
+        return Reduction(
+            "sum", _wide if dtype in WIDER else None, lambda x: x.div_(size, rounding_mode="trunc")
+        )
     return Reduction(word, _wide if dtype in WIDER else None)
 
 

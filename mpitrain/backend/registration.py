@@ -78,8 +78,11 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
 
     me = launch.identity()
     mpi_size = world.current().size if world.is_initialized() else me.size
-    if ours or (backend == dist.Backend.UNDEFINED and size in (None, mpi_size)
-                and not torch.accelerator.is_available()):
+    if ours or (
+        backend == dist.Backend.UNDEFINED
+        and size in (None, mpi_size)
+        and not torch.accelerator.is_available()
+    ):
         comm = _begin(timeout)
         rank = comm.rank if rank is None else rank
         ranks = comm.all_gather_object(rank)  # so that all ranks decide alike
@@ -93,10 +96,14 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
                 _replace_default(device)
         yield rendezvous.store_of(comm), rank, comm.size
     elif size in (None, me.size) and (
-            not complete or launch.address_is_ours() and me.size > me.local_size):
+        not complete or launch.address_is_ours() and me.size > me.local_size
+    ):
         mpi = world.connect(timeout=_chosen(timeout))  # no engine: the program uses gloo or NCCL
-        yield (rendezvous.tcp_store(mpi.rank, mpi.bcast), mpi.rank if rank is None else rank,
-               size or mpi.size)
+        yield (
+            rendezvous.tcp_store(mpi.rank, mpi.bcast),
+            mpi.rank if rank is None else rank,
+            size or mpi.size,
+        )
     else:
         yield from original(url, **options)
 
@@ -117,7 +124,8 @@ def _check_request(rank: int | None, size: int | None, mpi_rank: int, mpi_size: 
         raise UsageError(
             f"init_process_group got rank={rank}, world_size={size} (as arguments, or from RANK "
             f"and WORLD_SIZE) on MPI rank {mpi_rank} of {mpi_size}; start one process per rank "
-            "with `mpitrain launch` and leave both out, or pass backend='gloo'")
+            "with `mpitrain launch` and leave both out, or pass backend='gloo'"
+        )
 
 
 def _check_child(rank: int | None, size: int | None) -> None:
@@ -172,21 +180,30 @@ def _group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
     _wrap_gloo_only_functions()
     devices = c10d.arguments_of("_new_process_group_helper").get("backend_config")
     if devices is not None and len(set(devices.get_device_backend_map().values())) > 1:
-        raise UsageError(f"backend={str(devices)!r}: torch would give tensors of every device to "
-                         f"{name}; make two groups, init_process_group(\"nccl\") and "
-                         f"new_group(backend={name!r}), say")
+        raise UsageError(
+            f"backend={str(devices)!r}: torch would give tensors of every device to "
+            f'{name}; make two groups, init_process_group("nccl") and '
+            f"new_group(backend={name!r}), say"
+        )
     seconds = None if timeout is None else timeout.total_seconds()
     if not ranks:
-        return group.Group(members.begin(seconds), name,
-                           None if timeout == default_pg_timeout else _chosen(timeout))
+        return group.Group(
+            members.begin(seconds),
+            name,
+            None if timeout == default_pg_timeout else _chosen(timeout),
+        )
     everyone = members.whole(seconds)
     if dist.is_initialized():  # `ranks` are those of the default group, which may be gloo's
-        _check_request(dist.get_rank(), dist.get_world_size(), everyone.comm.rank,
-                       everyone.comm.size)
+        _check_request(
+            dist.get_rank(), dist.get_world_size(), everyone.comm.rank, everyone.comm.size
+        )
     if everyone.comm.rank not in ranks:
         return None
-    return group.Group(members.circle_of(everyone, ranks, seconds), name,
-                       _chosen(c10d.arguments_of("new_group").get("timeout")))
+    return group.Group(
+        members.circle_of(everyone, ranks, seconds),
+        name,
+        _chosen(c10d.arguments_of("new_group").get("timeout")),
+    )
 
 
 def _chosen(timeout: timedelta | None) -> float | None:
@@ -200,8 +217,9 @@ def _wrap_gloo_only_functions() -> None:
     c10d.wrap_function("_register_builtin_comm_hook", _built_in)
 
 
-def _monitored(before: Any, group: Any = None, timeout: Any = None,
-               wait_all_ranks: bool = False) -> Any:
+def _monitored(
+    before: Any, group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
+) -> Any:
     """Do torch's monitored_barrier, which it offers to gloo alone, for our groups, too."""
     import torch.distributed as dist
 
@@ -223,6 +241,11 @@ def _built_in(before: Any, reducer: Any, kind: Any) -> None:
     if getattr(group, "circle", None) is None:
         before(reducer, kind)
         return
-    torch_compat.register_hook(reducer, group, {
-        dist.BuiltinCommHookType.ALLREDUCE: default_hooks.allreduce_hook,
-        dist.BuiltinCommHookType.FP16_COMPRESS: default_hooks.fp16_compress_hook}[kind])
+    torch_compat.register_hook(
+        reducer,
+        group,
+        {
+            dist.BuiltinCommHookType.ALLREDUCE: default_hooks.allreduce_hook,
+            dist.BuiltinCommHookType.FP16_COMPRESS: default_hooks.fp16_compress_hook,
+        }[kind],
+    )

@@ -31,8 +31,7 @@ def all_reduce(way: Way, tensors: Tensors, opts: Any) -> Act:
         return _sparse(way, x, how, opts)
     if how.word in BITS:
         everyone, work = _gathered(way, x, opts)
-        return way.act(opts, work, [x],
-                       lambda: x.copy_(_folded(everyone, how.word).view_as(x)))
+        return way.act(opts, work, [x], lambda: x.copy_(_folded(everyone, how.word).view_as(x)))
     operand = how.operand(x)
 
     def finish() -> None:
@@ -40,6 +39,7 @@ def all_reduce(way: Way, tensors: Tensors, opts: Any) -> Act:
             how.after(operand)
         if operand is not x:
             x.copy_(operand)
+
     work = way.start(opts, "all_reduce", operand, how.word)
     return way.act(opts, work, [x], None if how.plain else finish)
 
@@ -59,17 +59,19 @@ def reduce(way: Way, tensors: Tensors, opts: Any) -> Act:
                 how.after(operand)
             if operand is not x:
                 x.copy_(operand)
+
     work = way.start(opts, "reduce", operand, how.word, root)
     return way.act(opts, work, [x], finish)
 
 
-def reduce_scatter_single(way: Way, output: torch.Tensor, source: torch.Tensor,
-                          opts: Any) -> Act:
+def reduce_scatter_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: Any) -> Act:
     """Combine `source` over the ranks; leave this rank's part of it in `output`."""
     if source.numel() != output.numel() * way.size or source.dtype != output.dtype:
-        raise UsageError(f"reduce_scatter: the input has {source.numel()} elements of "
-                         f"{source.dtype}; for an output of {output.numel()} of {output.dtype} on "
-                         f"each of {way.size} ranks it must have {output.numel() * way.size}")
+        raise UsageError(
+            f"reduce_scatter: the input has {source.numel()} elements of "
+            f"{source.dtype}; for an output of {output.numel()} of {output.dtype} on "
+            f"each of {way.size} ranks it must have {output.numel() * way.size}"
+        )
     flat = readable("reduce_scatter", source)
     return _scattered(way, output, flat, way.rank * output.numel(), None, opts)
 
@@ -79,8 +81,10 @@ def reduce_scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts:
     output, parts = one(outputs), one(sources)
     check_list(way, parts, "input")
     if parts[way.rank].numel() != output.numel():
-        raise UsageError(f"reduce_scatter: the output has {output.numel()} elements, and this "
-                         f"rank's input {parts[way.rank].numel()}")
+        raise UsageError(
+            f"reduce_scatter: the output has {output.numel()} elements, and this "
+            f"rank's input {parts[way.rank].numel()}"
+        )
     flat = torch.cat([readable("reduce_scatter", part) for part in parts])
     bounds = bounds_of(parts)
     return _scattered(way, output, flat, bounds[way.rank], bounds, opts, own=True)
@@ -88,18 +92,34 @@ def reduce_scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts:
 
 def reduce_scatter_coalesced(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
     """Do reduce_scatter_single to several pairs of tensors."""
-    return together([reduce_scatter_single(way, output, source, opts)
-                     for output, source in zip(outputs, sources, strict=True)], list(outputs))
+    return together(
+        [
+            reduce_scatter_single(way, output, source, opts)
+            for output, source in zip(outputs, sources, strict=True)
+        ],
+        list(outputs),
+    )
 
 
-def _scattered(way: Way, output: torch.Tensor, flat: torch.Tensor, begin: int,
-               bounds: tuple[int, ...] | None, opts: Any, own: bool = False) -> Act:
+def _scattered(
+    way: Way,
+    output: torch.Tensor,
+    flat: torch.Tensor,
+    begin: int,
+    bounds: tuple[int, ...] | None,
+    opts: Any,
+    own: bool = False,
+) -> Act:
     how = reduction(opts.reduceOp, flat.dtype, way.size)
     mine = slice(begin, begin + output.numel())
     if how.word in BITS:
         everyone, work = _gathered(way, flat, opts)
-        return way.act(opts, work, [output], lambda: output.copy_(
-            _folded(everyone[:, mine], how.word).view_as(output)))
+        return way.act(
+            opts,
+            work,
+            [output],
+            lambda: output.copy_(_folded(everyone[:, mine], how.word).view_as(output)),
+        )
     operand = how.operand(flat)
     if operand is flat and not own:  # torch leaves the input as it is
         operand = flat.clone()
@@ -109,6 +129,7 @@ def _scattered(way: Way, output: torch.Tensor, flat: torch.Tensor, begin: int,
         if how.after is not None:
             how.after(part)
         output.copy_(part.view_as(output))
+
     work = way.start(opts, "reduce_scatter", operand, how.word, bounds=bounds)
     return way.act(opts, work, [output], finish)
 
@@ -142,11 +163,13 @@ def _sparse(way: Way, x: torch.Tensor, how: Reduction, opts: Any) -> Act:
     for part in (indices, values):
         width = part[0].numel() if len(part) else part.new_empty(part.shape[1:]).numel()
         whole = part.new_empty((ends[-1], *part.shape[1:]))
-        whole[ends[way.rank]:ends[way.rank + 1]] = part
+        whole[ends[way.rank] : ends[way.rank + 1]] = part
         way.start(opts, "all_gather", whole, bounds=tuple(end * width for end in ends)).wait(
-            way.deadline(opts))
+            way.deadline(opts)
+        )
         parts.append(whole)
-    total = torch.sparse_coo_tensor(parts[0].t(), parts[1], x.shape,
-                                    check_invariants=False).coalesce()
+    total = torch.sparse_coo_tensor(
+        parts[0].t(), parts[1], x.shape, check_invariants=False
+    ).coalesce()
     x.copy_(total / way.size if how.word == "mean" else total)
     return Act([], [x])

@@ -34,9 +34,14 @@ def as_torch(error: Error) -> Error:
 
 def _backend_error(kind: type[Error], message: str) -> Error:
     if kind not in _kinds:
-        _kinds[kind] = type(kind.__name__, (kind, DistBackendError), {
-            "__module__": __name__,  # where pickle would not find the class by its name
-            "__reduce__": lambda error: (_backend_error, (kind, str(error)))})
+        _kinds[kind] = type(
+            kind.__name__,
+            (kind, DistBackendError),
+            {
+                "__module__": __name__,  # where pickle would not find the class by its name
+                "__reduce__": lambda error: (_backend_error, (kind, str(error))),
+            },
+        )
     return _kinds[kind](message)
 
 
@@ -47,8 +52,13 @@ class Act(torch_compat.Work):
     result. seconds: the deadline of each wait, None for the engine's.
     """
 
-    def __init__(self, works: Sequence[Any], tensors: list[Any],
-                 finish: Callable[[], Any] | None = None, seconds: float | None = None) -> None:
+    def __init__(
+        self,
+        works: Sequence[Any],
+        tensors: list[Any],
+        finish: Callable[[], Any] | None = None,
+        seconds: float | None = None,
+    ) -> None:
         super().__init__()
         self.works, self._tensors, self._finish = works, tensors, finish
         self._seconds = seconds
@@ -109,9 +119,11 @@ class Act(torch_compat.Work):
 
 def together(acts: Sequence[Act], tensors: list[Any]) -> Act:
     """Return one Act for several."""
+
     def finish() -> None:
         for act in acts:
             act.wait()
+
     return Act([], tensors, finish)
 
 
@@ -167,13 +179,16 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
                 made.fail(error)
             else:
                 made.set_result(value)
+
         follow(call)
         return made
 
     def fail(self, error: Exception) -> None:
         """End it with `error`, which is raised by whoever asks for the value, C++ included."""
+
         def unwrap(_: Any) -> None:
             raise error
+
         self._set_unwrap_func(unwrap)
         self.set_result(Failed(error))
 
@@ -194,10 +209,16 @@ class Failed(torch.Tensor):
         return failed
 
     @classmethod
-    def __torch_dispatch__(cls, _: Any, types: Any, args: Any = (),  # type: ignore[override]
-                           kwargs: Any = None) -> Any:
-        error = next(x.error for x in torch_compat.tree_leaves((args, kwargs))
-                     if isinstance(x, cls))
+    def __torch_dispatch__(
+        cls,
+        _: Any,
+        types: Any,
+        args: Any = (),  # type: ignore[override]
+        kwargs: Any = None,
+    ) -> Any:
+        error = next(
+            x.error for x in torch_compat.tree_leaves((args, kwargs)) if isinstance(x, cls)
+        )
         if isinstance(error, RuntimeError):
             raise error
         raise RuntimeError(f"{type(error).__name__}: {error}") from error  # the class gloo raises

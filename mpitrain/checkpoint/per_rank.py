@@ -36,14 +36,18 @@ def check_objects(objects: Any) -> None:
     if objects is None:
         return
     if not isinstance(objects, Mapping) or not all(isinstance(name, str) for name in objects):
-        raise UsageError(f"state={objects!r:.60}: give a dict of objects by name, such as "
-                         "{'meter': meter}")
+        raise UsageError(
+            f"state={objects!r:.60}: give a dict of objects by name, such as {{'meter': meter}}"
+        )
     for name, item in objects.items():
-        if not isinstance(item, dict) and not (hasattr(item, "state_dict")
-                                               and hasattr(item, "load_state_dict")):
-            raise UsageError(f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded "
-                             "in place: put it into a dict, or give it state_dict() and "
-                             "load_state_dict()")
+        if not isinstance(item, dict) and not (
+            hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
+        ):
+            raise UsageError(
+                f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded "
+                "in place: put it into a dict, or give it state_dict() and "
+                "load_state_dict()"
+            )
 
 
 def get_state(item: Any) -> Any:
@@ -73,10 +77,16 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
         for key, value in items.items():  # update() of a Counter would add
             old[key] = value
     elif isinstance(old, list) and isinstance(new, list):
-        old[:] = [_assign(old[i], value, seen) if i < len(old) else value
-                  for i, value in enumerate(new)]
-    elif (torch.is_tensor(old) and torch.is_tensor(new) and not old.requires_grad
-          and old.is_contiguous() and (old.shape, old.dtype) == (new.shape, new.dtype)):
+        old[:] = [
+            _assign(old[i], value, seen) if i < len(old) else value for i, value in enumerate(new)
+        ]
+    elif (
+        torch.is_tensor(old)
+        and torch.is_tensor(new)
+        and not old.requires_grad
+        and old.is_contiguous()
+        and (old.shape, old.dtype) == (new.shape, new.dtype)
+    ):
         old.copy_(new)
     else:
         return new
@@ -118,7 +128,7 @@ def read(reader: Reader, path: str, rank: int) -> Any:
         if min(shape, default=0) < 0 or start + nbytes > len(row):
             raise ValueError(f"{name} does not fit into row {rank} of {path}")
         tensors[name] = empty(dtype, shape)
-        fill(tensors[name], lambda buffer, data=row[start:start + nbytes]: _copy(buffer, data))
+        fill(tensors[name], lambda buffer, data=row[start : start + nbytes]: _copy(buffer, data))
         start += nbytes
     return decode(header["tree"], tensors.__getitem__)
 

@@ -14,8 +14,12 @@ from mpitrain.errors import Damaged, Error, Unreadable
 # A part of the checkpoint is missing, or it holds an offset that no file can have.
 DAMAGE = {errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EOVERFLOW}
 MEMORY_REMEDY = "raise `ulimit -d`, `ulimit -v` or the job's memory"
-REMEDIES = {errno.EMFILE: "raise `ulimit -n`", errno.ENOMEM: MEMORY_REMEDY,
-            errno.EAGAIN: "raise `ulimit -u`", errno.EACCES: "check its permissions"}
+REMEDIES = {
+    errno.EMFILE: "raise `ulimit -n`",
+    errno.ENOMEM: MEMORY_REMEDY,
+    errno.EAGAIN: "raise `ulimit -u`",
+    errno.EACCES: "check its permissions",
+}
 
 
 def error_number(error: Exception) -> int | None:
@@ -30,8 +34,10 @@ def error_number(error: Exception) -> int | None:
 
 def unreadable(name: str, cause: str, remedy: str) -> Unreadable:
     """Return the error for a checkpoint that the environment keeps from being read."""
-    return Unreadable(f"{name} cannot be read, but may be sound: {cause}; {remedy}, or move it "
-                      "away to resume from an older checkpoint")
+    return Unreadable(
+        f"{name} cannot be read, but may be sound: {cause}; {remedy}, or move it "
+        "away to resume from an older checkpoint"
+    )
 
 
 @contextlib.contextmanager
@@ -52,5 +58,6 @@ def reading(name: str, listed: bool = True) -> Iterator[None]:
             raise
         if number in DAMAGE and not listed:
             raise Damaged(f"{name}: {os.strerror(number)}") from error
-        raise unreadable(name, os.strerror(number).lower(),
-                         REMEDIES.get(number, "check the file system")) from error
+        raise unreadable(
+            name, os.strerror(number).lower(), REMEDIES.get(number, "check the file system")
+        ) from error

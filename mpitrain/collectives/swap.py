@@ -23,9 +23,13 @@ def algorithm(to: int, source: int) -> Algorithm:
 
     Itself means nobody. Cost: alpha + beta M, if no two ranks send to the same one.
     """
+
     def program(rank: int, size: int) -> Iterator[tuple[Any, ...]]:
-        yield (*(Send(peer, 0, 1) for peer in (to,) if peer != rank),
-               *(Recv(peer, 1, 2) for peer in (source,) if peer != rank))
+        yield (
+            *(Send(peer, 0, 1) for peer in (to,) if peer != rank),
+            *(Recv(peer, 1, 2) for peer in (source,) if peer != rank),
+        )
+
     return Algorithm("swap", "swap", program, lambda size: 2, cost)
 
 

@@ -12,8 +12,9 @@ class Chooser:
     nodes: the node of every rank. measured: what `mpitrain tune` found here, or None.
     """
 
-    def __init__(self, nodes: tuple[int, ...], reproducible: bool,
-                 measured: Measured | None) -> None:
+    def __init__(
+        self, nodes: tuple[int, ...], reproducible: bool, measured: Measured | None
+    ) -> None:
         self._nodes = nodes
         self._count = len(set(nodes))
         self._reproducible = reproducible
@@ -29,5 +30,12 @@ class Chooser:
         known = self._measured and self._measured.find(collective, size, self._count, nbytes)
         if slots and self._count == 1 and (self._reproducible or known is None):
             return "node"
-        return choose(collective, size, nbytes, nodes=self._nodes,
-                      reproducible=self._reproducible, measured=self._measured, slots=slots)
+        return choose(
+            collective,
+            size,
+            nbytes,
+            nodes=self._nodes,
+            reproducible=self._reproducible,
+            measured=self._measured,
+            slots=slots,
+        )

@@ -21,9 +21,11 @@ from mpitrain.collectives.step import chunk_bounds
 from mpitrain.errors import UsageError
 
 Tensors = Sequence[torch.Tensor]
-REMEDY = {"broadcast": "comm.all_gather(x)[root] is the same, and it passes there",
-          "reduce": "comm.all_reduce(x) is the same on every rank, and it passes there",
-          "prod": "add logarithms instead"}
+REMEDY = {
+    "broadcast": "comm.all_gather(x)[root] is the same, and it passes there",
+    "reduce": "comm.all_reduce(x) is the same on every rank, and it passes there",
+    "prod": "add logarithms instead",
+}
 
 
 def follows(x: Any, in_place: bool) -> bool:
@@ -39,6 +41,7 @@ def follows(x: Any, in_place: bool) -> bool:
 
 def all_reduce(comm: Any, x: Any, op: str, algorithm: str, async_op: bool) -> Any:
     """Do comm.all_reduce, and let gradients pass."""
+
     def back(gradients: Tensors, before: Tensors, after: Tensors) -> Tensors:
         gradients = [gradient.clone() for gradient in gradients]
         if op in ("sum", "mean"):
@@ -48,19 +51,25 @@ def all_reduce(comm: Any, x: Any, op: str, algorithm: str, async_op: bool) -> An
         hits = [(old == new).to(new) for old, new in zip(before, after, strict=True)]
         shares = [hit.clone() for hit in hits]  # several ranks may have the largest value
         comm.all_reduce([*gradients, *shares])
-        return [gradient * hit / share for gradient, hit, share
-                in zip(gradients, hits, shares, strict=True)]
-    return _in_place(lambda: comm.all_reduce(x, op, algorithm, async_op), back, x,
-                     op in ("max", "min"))
+        return [
+            gradient * hit / share
+            for gradient, hit, share in zip(gradients, hits, shares, strict=True)
+        ]
+
+    return _in_place(
+        lambda: comm.all_reduce(x, op, algorithm, async_op), back, x, op in ("max", "min")
+    )
 
 
 def reduce_scatter(comm: Any, x: torch.Tensor, op: str, algorithm: str, async_op: bool) -> Any:
     """Do comm.reduce_scatter, and let gradients pass."""
+
     def back(gradients: Tensors, before: Tensors, after: Tensors) -> Tensors:
         if op not in ("sum", "mean"):
             raise _barred(f"reduce_scatter(x, {op!r})", "prod")
         whole = comm.all_gather_v(gradients[0][lo:hi])
         return [whole / comm.size if op == "mean" else whole]
+
     result = _in_place(lambda: comm.reduce_scatter(x, op, algorithm, async_op), back, x)
     bounds = chunk_bounds(len(x), comm.size)
     lo, hi = bounds[comm.rank], bounds[comm.rank + 1]
@@ -69,18 +78,23 @@ def reduce_scatter(comm: Any, x: torch.Tensor, op: str, algorithm: str, async_op
 
 def barred(comm: Any, verb: str, x: Any, *arguments: Any) -> Any:
     """Do a verb through which no gradient passes; backward raises."""
+
     def back(gradients: Tensors, before: Tensors, after: Tensors) -> Tensors:
         raise _barred(f"{verb}(x)", verb)
+
     return _in_place(lambda: getattr(comm, verb)(x, *arguments), back, x)
 
 
 def _barred(call: str, what: str) -> UsageError:
-    return UsageError(f"no gradient passes through comm.{call}: {REMEDY[what]}; for what is only "
-                      "to be read give x.detach().clone()")
+    return UsageError(
+        f"no gradient passes through comm.{call}: {REMEDY[what]}; for what is only "
+        "to be read give x.detach().clone()"
+    )
 
 
-def _in_place(verb: Callable[[], Any], back: Callable[..., Tensors], x: Any,
-              values: bool = False) -> Any:
+def _in_place(
+    verb: Callable[[], Any], back: Callable[..., Tensors], x: Any, values: bool = False
+) -> Any:
     """Return verb(), which changes `x`; values: whether `back` needs those before and after."""
     parts = [part for part in (x if isinstance(x, (list, tuple)) else [x]) if follows(part, True)]
     made: list[Any] = []
@@ -110,31 +124,43 @@ class _InPlace(Function):
 
 def all_gather(comm: Any, x: torch.Tensor, algorithm: str, async_op: bool) -> Any:
     """Do comm.all_gather, and let gradients pass."""
+
     def back(gradient: torch.Tensor) -> torch.Tensor:
         return comm.reduce_scatter(_copy(gradient).view(-1)).view(x.shape)
+
     return _anew(lambda: comm.all_gather(x, algorithm, async_op), back, x, async_op)
 
 
 def all_gather_v(comm: Any, x: torch.Tensor, algorithm: str, async_op: bool) -> Any:
     """Do comm.all_gather_v, and let gradients pass."""
+
     def back(gradient: torch.Tensor) -> torch.Tensor:
-        return comm.all_reduce(_copy(gradient))[first:first + len(x)]
-    first = sum(comm.all_gather_object(len(x) if x.dim() else 0)[:comm.rank])
+        return comm.all_reduce(_copy(gradient))[first : first + len(x)]
+
+    first = sum(comm.all_gather_object(len(x) if x.dim() else 0)[: comm.rank])
     return _anew(lambda: comm.all_gather_v(x, algorithm, async_op), back, x, async_op)
 
 
 def all_to_all(comm: Any, x: torch.Tensor, async_op: bool) -> Any:
     """Do comm.all_to_all, and let gradients pass."""
-    return _anew(lambda: comm.all_to_all(x, async_op), lambda gradient: comm.all_to_all(
-        gradient.contiguous()), x, async_op)
+    return _anew(
+        lambda: comm.all_to_all(x, async_op),
+        lambda gradient: comm.all_to_all(gradient.contiguous()),
+        x,
+        async_op,
+    )
 
 
 def _copy(gradient: torch.Tensor) -> torch.Tensor:
     return gradient.clone(memory_format=torch.contiguous_format)
 
 
-def _anew(verb: Callable[[], Any], back: Callable[[torch.Tensor], torch.Tensor], x: torch.Tensor,
-          async_op: bool) -> Any:
+def _anew(
+    verb: Callable[[], Any],
+    back: Callable[[torch.Tensor], torch.Tensor],
+    x: torch.Tensor,
+    async_op: bool,
+) -> Any:
     """Return verb(), whose result is a new tensor."""
     made: list[Any] = []
     tensor = _Anew.apply(verb, back, async_op, made, x)

@@ -23,8 +23,12 @@ def check_bound(collective: str, x: Any, span: Span) -> None:
     """Raise UsageError for what `bind` cannot use where it lies, call after call."""
     what = f"a {type(x).__name__} of shape {tuple(getattr(x, 'shape', ()))}"
     if span.settle is not None or span.device is not None:
-        raise UsageError(f"bind takes a contiguous host tensor or array; {what} would have to be "
-                         "copied each time")
+        raise UsageError(
+            f"bind takes a contiguous host tensor or array; {what} would have to be "
+            "copied each time"
+        )
     if through(x):
-        raise UsageError(f"no gradient passes through a bound call, and {what} is part of a loss: "
-                         f"call comm.{collective}(x), or bind x.detach()")
+        raise UsageError(
+            f"no gradient passes through a bound call, and {what} is part of a loss: "
+            f"call comm.{collective}(x), or bind x.detach()"
+        )

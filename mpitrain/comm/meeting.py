@@ -35,8 +35,14 @@ class Meeting:
         with self.lock:
             return self.groups.setdefault(key, Meeting(size, self.lazy, self.seconds, self.turns))
 
-    def submit(self, key: Hashable, rank: int, call: Any, value: Any,
-               combine: Callable[[Sequence[Any]], None]) -> Work:
+    def submit(
+        self,
+        key: Hashable,
+        rank: int,
+        call: Any,
+        value: Any,
+        combine: Callable[[Sequence[Any]], None],
+    ) -> Work:
         """Bring this rank's `value`; combine(values) is called once, with those of all ranks."""
         with self.lock:
             entry = self.calls.setdefault(key, Entry(call, combine, self.turns))
@@ -74,8 +80,9 @@ class Meeting:
 class Entry:
     """One call of all ranks."""
 
-    def __init__(self, call: Any, combine: Callable[[Sequence[Any]], None],
-                 turns: Turns | None) -> None:
+    def __init__(
+        self, call: Any, combine: Callable[[Sequence[Any]], None], turns: Turns | None
+    ) -> None:
         self.call, self.combine = call, combine
         self.values: dict[int, Any] = {}
         self.kept: dict[int, torch.Tensor] = {}
@@ -120,8 +127,10 @@ class Work:
         with self.meeting.lock:
             if len(self.entry.values) < self.meeting.size:
                 ended = sorted(self.meeting.gone - self.entry.values.keys())
-                raise Timeout(f"{self.key}: only ranks {sorted(self.entry.values)} came" + (
-                    f"; the programs of ranks {ended} have ended" if ended else ""))
+                raise Timeout(
+                    f"{self.key}: only ranks {sorted(self.entry.values)} came"
+                    + (f"; the programs of ranks {ended} have ended" if ended else "")
+                )
             if not self.entry.done:
                 self.entry.end()
 

@@ -38,13 +38,23 @@ class Lane:
         self.log: list[str | None] = []
         self.waited, self.lane = 0.0, self
 
-    def _submit(self, verb: str, flat: torch.Tensor, combine: Callable[[Sequence[Any]], None],
-                what: str | None) -> Work:
+    def _submit(
+        self,
+        verb: str,
+        flat: torch.Tensor,
+        combine: Callable[[Sequence[Any]], None],
+        what: str | None,
+    ) -> Work:
         self.log.append(what)
         self.comm.sent.append((what, flat.nbytes))
         self.place += 1
-        work = self.comm.meeting.submit((self.name, self.place), self.comm.rank,
-                                        (verb, flat.numel(), flat.dtype, what), flat, combine)
+        work = self.comm.meeting.submit(
+            (self.name, self.place),
+            self.comm.rank,
+            (verb, flat.numel(), flat.dtype, what),
+            flat,
+            combine,
+        )
         work.value = flat
         return work
 
@@ -52,19 +62,31 @@ class Lane:
         """Return what has `start`, which makes the same call again and again."""
         return SimpleNamespace(start=lambda: getattr(self, collective)(flat, **options))
 
-    def all_reduce(self, flat: torch.Tensor, op: str = "mean", algorithm: str = "auto",
-                   what: str | None = None) -> Work:
+    def all_reduce(
+        self, flat: torch.Tensor, op: str = "mean", algorithm: str = "auto", what: str | None = None
+    ) -> Work:
         """Combine `flat` over the ranks, in place."""
+
         def combine(spans: Sequence[torch.Tensor]) -> None:
             stack = torch.stack(list(spans))
-            result = {"mean": lambda: stack.sum(0) / len(spans), "sum": lambda: stack.sum(0),
-                      "max": lambda: stack.abs().amax(0)}[op]()
+            result = {
+                "mean": lambda: stack.sum(0) / len(spans),
+                "sum": lambda: stack.sum(0),
+                "max": lambda: stack.abs().amax(0),
+            }[op]()
             for span in spans:
                 span.copy_(result)
+
         return self._submit(f"all_reduce {op}", flat, combine, what)
 
-    def reduce_scatter(self, flat: torch.Tensor, op: str = "mean", algorithm: str = "auto",
-                       what: str | None = None, bounds: Any = None) -> Work:
+    def reduce_scatter(
+        self,
+        flat: torch.Tensor,
+        op: str = "mean",
+        algorithm: str = "auto",
+        what: str | None = None,
+        bounds: Any = None,
+    ) -> Work:
         """Leave the mean of this rank's chunk in `flat`, and nothing of use elsewhere."""
         cuts = bounds or chunk_bounds(flat.numel(), self.comm.size)
 
@@ -73,18 +95,26 @@ class Lane:
             for span, lo, hi in zip(spans, cuts, cuts[1:], strict=False):
                 span.fill_(float("nan"))
                 span[lo:hi] = mean[lo:hi]
+
         return self._submit(f"reduce_scatter {cuts}", flat, combine, what)
 
-    def all_gather(self, flat: torch.Tensor, algorithm: str = "auto", what: str | None = None,
-                   bounds: Any = None) -> Work:
+    def all_gather(
+        self,
+        flat: torch.Tensor,
+        algorithm: str = "auto",
+        what: str | None = None,
+        bounds: Any = None,
+    ) -> Work:
         """Fill `flat` from every rank's chunk of it."""
         cuts = bounds or chunk_bounds(flat.numel(), self.comm.size)
 
         def combine(spans: Sequence[torch.Tensor]) -> None:
-            whole = torch.cat([span[lo:hi] for span, lo, hi in
-                               zip(spans, cuts, cuts[1:], strict=False)])
+            whole = torch.cat(
+                [span[lo:hi] for span, lo, hi in zip(spans, cuts, cuts[1:], strict=False)]
+            )
             for span in spans:
                 span.copy_(whole)
+
         return self._submit(f"all_gather {cuts}", flat, combine, what)
 
     def all_to_all(self, flat: torch.Tensor, what: str | None = None) -> Work:
@@ -95,53 +125,72 @@ class Lane:
             size = len(pairs)
             for rank, (_, target) in enumerate(pairs):
                 torch.cat([source.view(size, -1)[rank] for source, _ in pairs], out=target)
+
         self.log.append(what)
         self.comm.sent.append((what, flat.nbytes))
         self.place += 1
-        work = self.comm.meeting.submit((self.name, self.place), self.comm.rank,
-                                        ("all_to_all", flat.numel(), flat.dtype, what),
-                                        (flat, out), combine)
+        work = self.comm.meeting.submit(
+            (self.name, self.place),
+            self.comm.rank,
+            ("all_to_all", flat.numel(), flat.dtype, what),
+            (flat, out),
+            combine,
+        )
         work.value = out
         return work
 
-    def swap(self, flat: torch.Tensor, to: int, source: int | None = None,
-             what: str | None = None) -> Work:
+    def swap(
+        self, flat: torch.Tensor, to: int, source: int | None = None, what: str | None = None
+    ) -> Work:
         """Send the first half of `flat` to rank `to`, and fill the second from rank `source`."""
+
         def combine(calls: Sequence[Any]) -> None:
             halves = [flat.view(2, -1) for flat, _, _ in calls]
             for rank, (_, _, source) in enumerate(calls):
                 assert calls[source][1] == rank or source == rank, (
-                    f"{what}: {source} sends to {calls[source][1]}")
+                    f"{what}: {source} sends to {calls[source][1]}"
+                )
                 if calls[source][1] == rank:
                     halves[rank][1] = halves[source][0]
+
         self.log.append(what)
         self.comm.sent.append((what, flat.nbytes // 2))
         self.place += 1
         work = self.comm.meeting.submit(
-            (self.name, self.place), self.comm.rank, ("swap", flat.numel(), flat.dtype, what),
-            (flat, to, to if source is None else source), combine)
-        work.value = flat[flat.numel() // 2:]
+            (self.name, self.place),
+            self.comm.rank,
+            ("swap", flat.numel(), flat.dtype, what),
+            (flat, to, to if source is None else source),
+            combine,
+        )
+        work.value = flat[flat.numel() // 2 :]
         return work
 
-    def broadcast(self, flat: torch.Tensor, root: int = 0, algorithm: str = "auto",
-                  what: str | None = None) -> Work:
+    def broadcast(
+        self, flat: torch.Tensor, root: int = 0, algorithm: str = "auto", what: str | None = None
+    ) -> Work:
         """Overwrite `flat` with that of rank `root`."""
+
         def combine(spans: Sequence[torch.Tensor]) -> None:
             for span in spans:
                 span.copy_(spans[root])
+
         return self._submit(f"broadcast from {root}", flat, combine, what)
 
 
 class Words(Lane):
     """The lane of the control word, an array of integers."""
 
-    def all_reduce(self, flat: Any, op: str = "max", algorithm: str = "auto",
-                   what: str | None = None) -> Work:
+    def all_reduce(
+        self, flat: Any, op: str = "max", algorithm: str = "auto", what: str | None = None
+    ) -> Work:
         """Take the largest of each."""
+
         def combine(words: Sequence[torch.Tensor]) -> None:
             largest = torch.stack(list(words)).amax(0)
             for word in words:
                 word.copy_(largest)
+
         return self._submit("all_reduce max", torch.from_numpy(flat), combine, what)
 
 
@@ -196,8 +245,13 @@ class Comm:
         colors = self.all_gather_object(color)
         members = [rank for rank, other in enumerate(colors) if other == color]
         self.splits += 1
-        self.parts.append(Comm(self.meeting.group((self.splits, color), len(members)),
-                               members.index(self.rank), [self.nodes[rank] for rank in members]))
+        self.parts.append(
+            Comm(
+                self.meeting.group((self.splits, color), len(members)),
+                members.index(self.rank),
+                [self.nodes[rank] for rank in members],
+            )
+        )
         return self.parts[-1]
 
     def leave(self) -> None:
@@ -227,8 +281,10 @@ class Comm:
         def combine(pairs: Sequence[Any]) -> None:
             for _, box in pairs:
                 box.extend(copy.deepcopy([one for one, _ in pairs]))
-        self.meeting.submit(("objects", self.objects.place), self.rank, "object", (o, boxes),
-                            combine).wait()
+
+        self.meeting.submit(
+            ("objects", self.objects.place), self.rank, "object", (o, boxes), combine
+        ).wait()
         return boxes
 
     def broadcast_object(self, o: Any, root: int = 0) -> Any:
@@ -236,8 +292,14 @@ class Comm:
         return self.all_gather_object(o)[root]
 
 
-def run(size: int, program: Callable[[Comm], Any], lazy: bool = False,
-        nodes: Sequence[int] = (), seconds: int = SECONDS, turns: bool = False) -> list[Any]:
+def run(
+    size: int,
+    program: Callable[[Comm], Any],
+    lazy: bool = False,
+    nodes: Sequence[int] = (),
+    seconds: int = SECONDS,
+    turns: bool = False,
+) -> list[Any]:
     """Return [program(comm) of every rank]; raise what the first rank has raised, if any.
 
     nodes: the node of each rank; all on one if left out. seconds: until a wait is given up.

@@ -24,16 +24,16 @@ class Rule(IntEnum):
     """What the scale of a block is, as in native/blocks.c."""
 
     LARGEST = 0  # the largest number gets the largest integer
-    LENGTH = 1   # a number as long as the block as a vector does
+    LENGTH = 1  # a number as long as the block as a vector does
     AVERAGE = 2  # the mean magnitude of what is not zero; the integers are signs
-    ONE = 3      # 1; the integers are signs
+    ONE = 3  # 1; the integers are signs
 
 
 class Grid(NamedTuple):
     """Which integers stand for numbers."""
 
-    bits: int            # of an integer
-    levels: int          # the largest integer
+    bits: int  # of an integer
+    levels: int  # the largest integer
     rule: Rule = Rule.LARGEST
     draws: bool = False  # rounded up or down so that the mean of many roundings is the number
 
@@ -62,14 +62,23 @@ class Blocks(ABC):
         blocks = -(-count // BLOCK)
         return -(-blocks * (4 + BLOCK // 8 * self.grid.bits) // 8) * 8
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write `values`, rounded to steps of their block's scale, into `message`."""
         grid, seed = self.grid, getattr(self, "seed", 0)
         if library := native.fitting(values):
-            library.mt_pack_blocks(values.data_ptr(), values.numel(), grid.bits, grid.levels,
-                                   grid.rule, grid.draws, seed, message.data_ptr(),
-                                   native.place(left))
+            library.mt_pack_blocks(
+                values.data_ptr(),
+                values.numel(),
+                grid.bits,
+                grid.levels,
+                grid.rule,
+                grid.draws,
+                seed,
+                message.data_ptr(),
+                native.place(left),
+            )
             return
         blocks = in_blocks(values)
         scales = _scales(blocks, grid)
@@ -81,11 +90,11 @@ class Blocks(ABC):
                 integers.clamp_(-grid.levels, grid.levels).add_(_noise(integers, seed))
             integers.round_()
         lengths = 4 * len(scales), BLOCK // 8 * grid.bits * len(scales)
-        message[:lengths[0]].view(torch.float32).copy_(scales)
-        message[lengths[0]:sum(lengths)].copy_(_packed(integers, grid.bits).view(-1))
+        message[: lengths[0]].view(torch.float32).copy_(scales)
+        message[lengths[0] : sum(lengths)].copy_(_packed(integers, grid.bits).view(-1))
         if left is not None:
             left.copy_(values)
-            left.sub_((integers * scales[:, None]).view(-1)[:values.numel()])
+            left.sub_((integers * scales[:, None]).view(-1)[: values.numel()])
 
     def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:
         """Let `total` be the sum of the numbers that the rows of `messages` stand for."""
@@ -95,7 +104,7 @@ class Blocks(ABC):
             return
         end = 4 * -(-count // BLOCK)
         for number, message in enumerate(messages):
-            integers = _unpacked(message[end:end + 8 * bits * end], bits)
+            integers = _unpacked(message[end : end + 8 * bits * end], bits)
             decoded = (integers * message[:end].view(torch.float32)[:, None]).view(-1)[:count]
             (total.add_ if number else total.copy_)(decoded)
 
@@ -135,8 +144,12 @@ def _scales(blocks: torch.Tensor, grid: Grid) -> torch.Tensor:
 def _noise(blocks: torch.Tensor, seed: int) -> torch.Tensor:
     """Return even steps between -1/2 and 1/2 for each number; both halves of a word serve."""
     words = native.drawn(seed, blocks.numel() // 2, blocks.device).view(-1, BLOCK // 2)
-    return torch.cat([words & 0xFFFF, words >> 16], 1).to(torch.float32).mul_(2 ** -16).sub_(
-        0.5 - 2 ** -17)
+    return (
+        torch.cat([words & 0xFFFF, words >> 16], 1)
+        .to(torch.float32)
+        .mul_(2**-16)
+        .sub_(0.5 - 2**-17)
+    )
 
 
 def _packed(integers: torch.Tensor, bits: int) -> torch.Tensor:

@@ -25,10 +25,11 @@ class Cast(ABC):
         """Return the bytes of the message for `count` values."""
         return -(-count // 4) * 8
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write `values`, rounded, into `message`."""
-        short = message[:2 * values.numel()].view(self._dtype)
+        short = message[: 2 * values.numel()].view(self._dtype)
         library = native.fitting(values) if self._dtype == torch.bfloat16 else None
         if library:
             library.mt_pack_bf16(values.data_ptr(), values.numel(), short.data_ptr())
@@ -42,7 +43,7 @@ class Cast(ABC):
         if library := native.fitting(total):
             native.summed(getattr(library, f"mt_sum_{self._native}"), messages, total)
             return
-        first, *others = messages[:, :2 * total.numel()].view(self._dtype)
+        first, *others = messages[:, : 2 * total.numel()].view(self._dtype)
         total.copy_(first)
         for other in others:
             total.add_(other)

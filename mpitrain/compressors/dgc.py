@@ -43,11 +43,16 @@ class DGC:
 
     def __post_init__(self) -> None:
         check_share(self, self.share)
-        for name, right in (("momentum", 0 <= self.momentum < 1), ("warmup", self.warmup >= 0),
-                            ("clip", self.clip is None or self.clip > 0)):
+        for name, right in (
+            ("momentum", 0 <= self.momentum < 1),
+            ("warmup", self.warmup >= 0),
+            ("clip", self.clip is None or self.clip > 0),
+        ):
             if not right:
-                raise UsageError(f"DGC({name}={getattr(self, name)!r}): give momentum from 0 to "
-                                 "below 1, a number of steps for warmup, a length or None for clip")
+                raise UsageError(
+                    f"DGC({name}={getattr(self, name)!r}): give momentum from 0 to "
+                    "below 1, a number of steps for warmup, a length or None for clip"
+                )
 
     @property
     def small(self) -> DGC:
@@ -57,12 +62,12 @@ class DGC:
     def prepare(self, values: torch.Tensor, runs: Sequence[Run], seat: Seat) -> None:
         """Clip this rank's gradients, and add the momentum of earlier ones."""
         for run in runs:
-            grad, before = values[run.begin:run.end], run.notes.get("momentum")
+            grad, before = values[run.begin : run.end], run.notes.get("momentum")
             if not run.used:
                 run.notes["momentum"] = torch.zeros_like(grad) if before is None else before
                 continue
             if self.clip is not None:
-                most = self.clip * seat.scale / seat.size ** 0.5
+                most = self.clip * seat.scale / seat.size**0.5
                 length = torch.linalg.vector_norm(grad)
                 grad.mul_((most / length.clamp(min=1e-30)).clamp(max=1.0))
             if self.momentum:
@@ -70,8 +75,14 @@ class DGC:
                     grad.add_(before.to(grad), alpha=self.momentum * seat.scale)
                 run.notes["momentum"] = grad / seat.scale
 
-    def talk(self, code: DGC, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: DGC,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Send the largest, as many as it is time for."""
         share = code.share
         if seat.turn < code.warmup:
@@ -90,10 +101,11 @@ class _Stopping:
         self._runs = runs
         self.length, self.sum = self._code.length, self._code.sum
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write the largest of `values` and their places into `message`."""
         self._code.encode(values, message, left)
         momentum = next(self._runs).notes.get("momentum")
         if momentum is not None:
-            momentum[message[message.numel() // 2:].view(torch.int32).long()] = 0
+            momentum[message[message.numel() // 2 :].view(torch.int32).long()] = 0

@@ -32,12 +32,12 @@ class Kept:
     def __init__(self, chosen: Any) -> None:
         self._chosen = chosen
         self._arena: Any = None
-        self._flats: dict[Any, torch.Tensor] = {}     # what counts, by kind
-        self._written: dict[Any, torch.Tensor] = {}   # by the passes since the last step
+        self._flats: dict[Any, torch.Tensor] = {}  # what counts, by kind
+        self._written: dict[Any, torch.Tensor] = {}  # by the passes since the last step
         self._passes = 0
-        self.turn = 0                                 # steps so far
-        self.notes = Notes()                          # what talks remember beside it
-        self._loaded: dict[int, torch.Tensor] = {}    # of a checkpoint, until there is an arena
+        self.turn = 0  # steps so far
+        self.notes = Notes()  # what talks remember beside it
+        self._loaded: dict[int, torch.Tensor] = {}  # of a checkpoint, until there is an arena
 
     def begin(self, arena: Any, adds: bool) -> None:
         """A pass begins. adds: its gradients are added to those of an earlier one. Local."""
@@ -55,8 +55,9 @@ class Kept:
     def spans(self, kind: Any, span: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return (what is owed, where to write what will be) for a span of the gradients."""
         lo = span.storage_offset()
-        counts, written = (flats[kind][lo:lo + span.numel()]
-                           for flats in (self._flats, self._written))
+        counts, written = (
+            flats[kind][lo : lo + span.numel()] for flats in (self._flats, self._written)
+        )
         # after an overflow a program may set gradients to zeros by itself, without `drop`
         goes_on = self.again and bool(written.sum().isfinite())
         return written if goes_on else counts, written
@@ -85,8 +86,10 @@ class Kept:
 
     def norm(self) -> float:
         """Return the length of all that is kept here. Local."""
-        norms = [torch.linalg.vector_norm(flat, dtype=torch.float64).item() ** 2
-                 for flat in self._flats.values()]
+        norms = [
+            torch.linalg.vector_norm(flat, dtype=torch.float64).item() ** 2
+            for flat in self._flats.values()
+        ]
         return sum(norms) ** 0.5
 
     def named(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
@@ -95,18 +98,24 @@ class Kept:
         if self._arena is None:
             found |= {names[index]: tensor for index, tensor in self._loaded.items()}
         else:
-            found |= {names[slot.index]: view.contiguous()
-                      for slot, view in self._views(self._arena)}
+            found |= {
+                names[slot.index]: view.contiguous() for slot, view in self._views(self._arena)
+            }
         coded = self._arena is not None and any(
-            kind != "flags" and kind[2] is not None for kind in self._arena.flats)
-        return found | ({TURN: torch.tensor(self.turn)} if coded or found or (
-            self._arena is None and self.turn) else {})
+            kind != "flags" and kind[2] is not None for kind in self._arena.flats
+        )
+        return found | (
+            {TURN: torch.tensor(self.turn)}
+            if coded or found or (self._arena is None and self.turn)
+            else {}
+        )
 
     def load(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
         """Take what `named` has returned; what lacks is zero. Local."""
         numbers = {name: number for number, name in enumerate(names)}
-        self._loaded = {numbers[name]: tensor for name, tensor in tensors.items()
-                        if name in numbers}
+        self._loaded = {
+            numbers[name]: tensor for name, tensor in tensors.items() if name in numbers
+        }
         self._passes = 0
         self.turn = int(tensors.get(TURN, 0))
         self.notes.load(names, tensors)
@@ -126,10 +135,16 @@ class Kept:
 
     def _lay_out(self, arena: Any) -> None:
         """Make room for an arena that is laid out anew, and move what there is."""
-        before = [(slot.index, view) for slot, view in self._views(self._arena)] \
-            if self._arena is not None else []
-        self._flats = {kind: torch.zeros_like(flat, dtype=WIDE.get(flat.dtype, flat.dtype))
-                       for kind, flat in arena.flats.items() if self._chosen(kind)}
+        before = (
+            [(slot.index, view) for slot, view in self._views(self._arena)]
+            if self._arena is not None
+            else []
+        )
+        self._flats = {
+            kind: torch.zeros_like(flat, dtype=WIDE.get(flat.dtype, flat.dtype))
+            for kind, flat in arena.flats.items()
+            if self._chosen(kind)
+        }
         self._written = {kind: torch.zeros_like(flat) for kind, flat in self._flats.items()}
         self._arena, self._passes = arena, 0
         self._loaded |= dict(before)
@@ -146,5 +161,12 @@ class Kept:
         """Yield each slot of the arena of which something is kept, with a view of that."""
         for kind, slot in zip(arena.kinds, arena.slots, strict=True):
             if kind in self._flats:
-                yield slot, torch.as_strided(self._flats[kind], slot.view.size(),
-                                             slot.view.stride(), slot.view.storage_offset())
+                yield (
+                    slot,
+                    torch.as_strided(
+                        self._flats[kind],
+                        slot.view.size(),
+                        slot.view.stride(),
+                        slot.view.storage_offset(),
+                    ),
+                )

@@ -24,8 +24,9 @@ from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
 WIDE = {torch.float16: torch.float32, torch.bfloat16: torch.float32}  # what sums are made in
 
 
-def two_step(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-             seat: Seat) -> Talk:
+def two_step(
+    code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run], seat: Seat
+) -> Talk:
     """Send each rank its piece, sum there, send the means.
 
     What a mean loses on its way is left to the rank that has made it, as much as all are owed: so
@@ -39,22 +40,35 @@ def two_step(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: S
     yield from spread(answer(code), values, left, runs, seat, bounds)
 
 
-def scattered(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-              seat: Seat, bounds: Sequence[int]) -> Talk:
+def scattered(
+    code: Any,
+    values: torch.Tensor,
+    left: torch.Tensor | None,
+    runs: Sequence[Run],
+    seat: Seat,
+    bounds: Sequence[int],
+) -> Talk:
     """Do the first half of `two_step`: this rank's piece becomes the mean, cut at `bounds`."""
     spans = list(pairwise(bounds))
     sent = _rows(seat.size, code.length(max(hi - lo for lo, hi in spans)), values)
     for rank, (lo, hi) in enumerate(spans):
         _drawn(code, seat, seat.size * seat.rank + rank).encode(
-            values[lo:hi], sent[rank], None if left is None else left[lo:hi])
+            values[lo:hi], sent[rank], None if left is None else left[lo:hi]
+        )
     received = yield Ask("all_to_all", sent)
     lo, hi = spans[seat.rank]
     code.sum(received.view_as(sent), values[lo:hi])
     values[lo:hi].div_(seat.size)
 
 
-def spread(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-           seat: Seat, bounds: Sequence[int]) -> Talk:
+def spread(
+    code: Any,
+    values: torch.Tensor,
+    left: torch.Tensor | None,
+    runs: Sequence[Run],
+    seat: Seat,
+    bounds: Sequence[int],
+) -> Talk:
     """Do the second half: every rank's piece reaches all, its own included, as it travels.
 
     runs: the tensors in `values`, between which there is nothing; none: it is all one.
@@ -68,12 +82,12 @@ def spread(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Seq
         left[lo:hi].add_(rest, alpha=seat.size)
     messages = (yield Ask("all_gather", messages)).view_as(messages)
     for rank, (lo, hi) in enumerate(spans):
-        code.sum(messages[rank:rank + 1], values[lo:hi])
+        code.sum(messages[rank : rank + 1], values[lo:hi])
     for before, run in pairwise([Run(0, 0), *runs, Run(values.numel(), 0)] if runs else []):
         if run.begin > before.end:  # between the tensors there is nothing
-            values[before.end:run.begin] = 0
+            values[before.end : run.begin] = 0
             if left is not None:
-                left[before.end:run.begin] = 0
+                left[before.end : run.begin] = 0
 
 
 def answer(code: Any) -> Any:
@@ -81,8 +95,9 @@ def answer(code: Any) -> Any:
     return getattr(code, "answer", None) or code
 
 
-def gathered(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-             seat: Seat) -> Talk:
+def gathered(
+    code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run], seat: Seat
+) -> Talk:
     """Send every rank the messages of all tensors, one after the other."""
     lengths = [code.length(run.end - run.begin) for run in runs]
     if sum(lengths) >= shorter(values, runs, seat.size):
@@ -92,12 +107,13 @@ def gathered(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: S
     if left is not None:
         left.zero_()  # between the tensors, too
     for part, run in zip(messages[seat.rank].split(lengths), runs, strict=True):
-        code.encode(values[run.begin:run.end], part,
-                    None if left is None else left[run.begin:run.end])
+        code.encode(
+            values[run.begin : run.end], part, None if left is None else left[run.begin : run.end]
+        )
     messages = (yield Ask("all_gather", messages)).view_as(messages)
     values.zero_()
     for part, run in zip(messages.split(lengths, dim=1), runs, strict=True):
-        code.sum(part, values[run.begin:run.end])
+        code.sum(part, values[run.begin : run.end])
     values.div_(seat.size)
 
 

@@ -25,7 +25,7 @@ class Chosen(NamedTuple):
     """Numbers with their places; `counts` of each tensor, one after the other."""
 
     numbers: torch.Tensor  # float32
-    places: torch.Tensor   # int32
+    places: torch.Tensor  # int32
     counts: Sequence[int]
 
 
@@ -56,8 +56,14 @@ class GTopK:
         turns = size.bit_length() - 1
         return turns + 2 * (size > 1 << turns)
 
-    def talk(self, code: GTopK, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: GTopK,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Swap and merge, until all ranks have the same."""
         counts = [ceil(code.share * (run.end - run.begin)) for run in runs]
         if 4 * sum(counts) * code.phases(seat.size) >= values.element_size() * values.numel():
@@ -73,12 +79,14 @@ class GTopK:
             used = torch.isin(mine.places, now.places)
         first, still = now, torch.ones_like(used)  # of the first merge, what is in the sum so far
         for turn in range(core.bit_length() - 1):
-            now = yield from _merged(now, seat.rank ^ 1 << turn if seat.rank < core else seat.rank,
-                                     seat.rank)
+            now = yield from _merged(
+                now, seat.rank ^ 1 << turn if seat.rank < core else seat.rank, seat.rank
+            )
             still &= torch.isin(first.places, now.places)
         if seat.size > core:
-            theirs = yield from _swapped([now.numbers, now.places.view(torch.float32),
-                                          still.float()], partner)
+            theirs = yield from _swapped(
+                [now.numbers, now.places.view(torch.float32), still.float()], partner
+            )
             if seat.rank >= core:
                 now = Chosen(theirs[0], theirs[1].view(torch.int32), counts)
                 still = theirs[2] > 0
@@ -93,9 +101,10 @@ class GTopK:
 def _largest(values: torch.Tensor, runs: Sequence[Run], counts: Sequence[int]) -> Chosen:
     numbers = torch.empty(sum(counts), device=values.device, dtype=torch.float32)
     places = torch.empty_like(numbers, dtype=torch.int32)
-    for run, some, where in zip(runs, numbers.split(list(counts)), places.split(list(counts)),
-                                strict=True):
-        select(values[run.begin:run.end], some, where, None)
+    for run, some, where in zip(
+        runs, numbers.split(list(counts)), places.split(list(counts)), strict=True
+    ):
+        select(values[run.begin : run.end], some, where, None)
         where += run.begin
     return Chosen(numbers, places, counts)
 
@@ -106,20 +115,28 @@ def _merged(mine: Chosen, peer: int, rank: int) -> Generator[Ask, torch.Tensor, 
     if peer == rank:
         return mine
     found, counts = [], list(mine.counts)
-    for parts in zip(mine.numbers.split(counts), numbers.split(counts), mine.places.split(counts),
-                     places.view(torch.int32).split(counts), strict=True):
+    for parts in zip(
+        mine.numbers.split(counts),
+        numbers.split(counts),
+        mine.places.split(counts),
+        places.view(torch.int32).split(counts),
+        strict=True,
+    ):
         where, which = torch.cat(parts[2:]).unique(return_inverse=True)
-        sums = torch.zeros_like(where, dtype=torch.float32).index_add_(0, which,
-                                                                       torch.cat(parts[:2]))
+        sums = torch.zeros_like(where, dtype=torch.float32).index_add_(
+            0, which, torch.cat(parts[:2])
+        )
         largest, chosen = torch.empty_like(parts[0]), torch.empty_like(parts[2])
         select(sums, largest, chosen, None)
         found.append((largest, where[chosen.long()]))
-    return Chosen(torch.cat([one for one, _ in found]), torch.cat([one for _, one in found]),
-                  counts)
+    return Chosen(
+        torch.cat([one for one, _ in found]), torch.cat([one for _, one in found]), counts
+    )
 
 
-def _swapped(parts: Sequence[torch.Tensor], peer: int
-             ) -> Generator[Ask, torch.Tensor, Sequence[torch.Tensor]]:
+def _swapped(
+    parts: Sequence[torch.Tensor], peer: int
+) -> Generator[Ask, torch.Tensor, Sequence[torch.Tensor]]:
     """Return what the peer has in place of these equally long parts."""
     message = torch.cat([*parts, *parts])
     answer = yield Ask("swap", message, peer)

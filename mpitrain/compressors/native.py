@@ -61,8 +61,14 @@ def place(tensor: torch.Tensor | None) -> int | None:
 
 def summed(function: Any, messages: torch.Tensor, total: torch.Tensor, *options: int) -> None:
     """Call one of the library's sums: of the rows of `messages`, into `total`."""
-    function(messages.data_ptr(), len(messages), messages.stride(0), total.numel(),
-             total.data_ptr(), *options)
+    function(
+        messages.data_ptr(),
+        len(messages),
+        messages.stride(0),
+        total.numel(),
+        total.data_ptr(),
+        *options,
+    )
 
 
 def drawn(seed: int, count: int, device: torch.device) -> torch.Tensor:

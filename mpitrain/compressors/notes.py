@@ -18,7 +18,7 @@ class Notes:
 
     def __init__(self) -> None:
         self._held: dict[Key, torch.Tensor] = {}
-        self._last: dict[Key, torch.Tensor] = {}     # of the last step; its talks may still write
+        self._last: dict[Key, torch.Tensor] = {}  # of the last step; its talks may still write
         self._written: dict[Key, torch.Tensor] = {}  # by the passes since
         self._passes = 0
 
@@ -30,8 +30,9 @@ class Notes:
 
     def of(self, index: int) -> MutableMapping[str, torch.Tensor]:
         """Return those of one parameter, for a talk of this pass."""
-        return _Page(index, self._written, self._written if self._passes > 1 else {}, self._last,
-                     self._held)
+        return _Page(
+            index, self._written, self._written if self._passes > 1 else {}, self._last, self._held
+        )
 
     def commit(self) -> None:
         """The step is made. Local."""
@@ -54,8 +55,10 @@ class Notes:
 
     def named(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
         """Return them by their name and the parameter's, ":momentum:0.weight". Local."""
-        return {f":{name}:{names[index]}": tensor
-                for (index, name), tensor in (self._held | self._last).items()}
+        return {
+            f":{name}:{names[index]}": tensor
+            for (index, name), tensor in (self._held | self._last).items()
+        }
 
     def load(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
         """Take what `named` has returned. Local."""
@@ -71,8 +74,9 @@ class Notes:
 class _Page(MutableMapping[str, torch.Tensor]):
     """The notes of one parameter: written to one dict, read from the first that has them."""
 
-    def __init__(self, index: int, written: dict[Key, torch.Tensor],
-                 *read: dict[Key, torch.Tensor]) -> None:
+    def __init__(
+        self, index: int, written: dict[Key, torch.Tensor], *read: dict[Key, torch.Tensor]
+    ) -> None:
         self._index, self._written, self._read = index, written, read
         self._mine: dict[str, torch.Tensor] = {}
 
@@ -91,8 +95,14 @@ class _Page(MutableMapping[str, torch.Tensor]):
         raise TypeError("notes are written over, not deleted")
 
     def __iter__(self) -> Iterator[str]:
-        return iter({name for known in (self._written, *self._read)
-                     for index, name in known if index == self._index})
+        return iter(
+            {
+                name
+                for known in (self._written, *self._read)
+                for index, name in known
+                if index == self._index
+            }
+        )
 
     def __len__(self) -> int:
         return len(list(iter(self)))

@@ -24,9 +24,9 @@ class Talked:
 
     def __init__(self, talks: Talks, talk: Talk, what: str, counts: bool) -> None:
         self.what = what
-        self.counts = counts    # in `Traffic`
-        self.phase = -1         # the number of asks that have been submitted, less one
-        self.work: Any = None   # of the last one
+        self.counts = counts  # in `Traffic`
+        self.phase = -1  # the number of asks that have been submitted, less one
+        self.work: Any = None  # of the last one
         self.ended = False
         self._talks = talks
         self._talk = talk
@@ -102,8 +102,10 @@ class Talks:
         while not one.ended:
             self.advance()
             if not one.ended:
-                behind = min((each for each in self._under_way if not each.ended),
-                             key=lambda each: each.phase)
+                behind = min(
+                    (each for each in self._under_way if not each.ended),
+                    key=lambda each: each.phase,
+                )
                 behind.work.wait(timeout, block=block)
 
     def end(self) -> None:

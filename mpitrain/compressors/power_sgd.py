@@ -43,32 +43,40 @@ class PowerSGD:
         for name, least in (("rank", 1), ("warmup", 0)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or value < least:
-                raise UsageError(f"PowerSGD({name}={value!r}): give a whole number, "
-                                 f"at least {least}")
+                raise UsageError(
+                    f"PowerSGD({name}={value!r}): give a whole number, at least {least}"
+                )
 
-    def talk(self, code: PowerSGD, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: PowerSGD,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Send both factors of all matrices, and with the first what travels dense."""
         narrow = [run for run in runs if seat.turn >= code.warmup and code._pays(run)]
         if not narrow:
             yield from dense(values, left)
             return
-        wide = [values[run.begin:run.end] for run in runs if run not in narrow]
-        matrices = [values[run.begin:run.end].view(run.rows, -1) for run in narrow]
-        right = [code._start(run, matrix, seat) for run, matrix in zip(narrow, matrices,
-                                                                       strict=True)]
+        wide = [values[run.begin : run.end] for run in runs if run not in narrow]
+        matrices = [values[run.begin : run.end].view(run.rows, -1) for run in narrow]
+        right = [
+            code._start(run, matrix, seat) for run, matrix in zip(narrow, matrices, strict=True)
+        ]
         # thin factors lie in memory by column: the other way a product takes ten times as long
         lefts = [(q.T.contiguous() @ matrix.T).T for matrix, q in zip(matrices, right, strict=True)]
         sums = yield from _means([*lefts, *wide])
-        lefts = [torch.linalg.qr(p).Q for p in sums[:len(narrow)]]
+        lefts = [torch.linalg.qr(p).Q for p in sums[: len(narrow)]]
         right = [(p.T.contiguous() @ matrix).T for matrix, p in zip(matrices, lefts, strict=True)]
         if left is not None:
             left.zero_()
             for run, matrix, p, q in zip(narrow, matrices, lefts, right, strict=True):
-                rest = left[run.begin:run.end].view_as(matrix)
+                rest = left[run.begin : run.end].view_as(matrix)
                 torch.addmm(matrix, p, q.T, alpha=-1, out=rest)
         right = yield from _means(right)
-        for part, mean in zip(wide, sums[len(narrow):], strict=True):
+        for part, mean in zip(wide, sums[len(narrow) :], strict=True):
             part.copy_(mean)
         for run, matrix, p, q in zip(narrow, matrices, lefts, right, strict=True):
             torch.matmul(p, q.T, out=matrix)
@@ -82,8 +90,12 @@ class PowerSGD:
         """Return the last right factor, or a random one: the same on all ranks."""
         known = run.notes.get("factor")
         shape = matrix.shape[1], self.rank
-        if (known is not None and known.shape == shape and bool(known.isfinite().all())
-                and bool(known.any())):
+        if (
+            known is not None
+            and known.shape == shape
+            and bool(known.isfinite().all())
+            and bool(known.any())
+        ):
             return known.to(matrix)
         draw = torch.Generator().manual_seed(seat.seed(run.begin))
         return torch.randn(shape, generator=draw).to(matrix)
@@ -93,5 +105,7 @@ def _means(parts: Sequence[torch.Tensor]) -> Generator[Ask, torch.Tensor, list[t
     """Return the means of all `parts`, which travel in one message."""
     message = torch.cat([part.reshape(-1) for part in parts])
     yield Ask("all_reduce", message)
-    return [flat.view(part.shape) for flat, part in zip(
-        message.split([part.numel() for part in parts]), parts, strict=True)]
+    return [
+        flat.view(part.shape)
+        for flat, part in zip(message.split([part.numel() for part in parts]), parts, strict=True)
+    ]

@@ -20,8 +20,8 @@ class Seat(NamedTuple):
 
     rank: int
     size: int
-    turn: int = 0       # steps so far
-    place: int = 0      # of the values among all of their kind
+    turn: int = 0  # steps so far
+    place: int = 0  # of the values among all of their kind
     scale: float = 1.0  # by which the program has multiplied its losses
 
     def seed(self, number: int = 0) -> int:
@@ -39,7 +39,7 @@ class Run:
 
     begin: int
     end: int
-    rows: int = 1   # that it has as a matrix: 1 if it is none
+    rows: int = 1  # that it has as a matrix: 1 if it is none
     notes: MutableMapping[str, torch.Tensor] = field(default_factory=dict, compare=False)
     # what a talk remembers of it from step to step
     used: bool = field(default=True, compare=False)  # whether this rank has a gradient for it
@@ -79,7 +79,7 @@ class Compressor(Protocol):
     One whose talk is its own needs neither length, encode nor sum; gossip then refuses it.
     """
 
-    unit: int       # a run of numbers is cut between ranks at multiples of so many
+    unit: int  # a run of numbers is cut between ranks at multiples of so many
     feedback: bool  # whether what is left behind is added to the next values
     # talk(code, values, left, runs, seat): a generator at whose end `values` is the mean; `left`
     # (as long, or None) is what this rank has not sent; runs: the tensors in `values`
@@ -88,8 +88,9 @@ class Compressor(Protocol):
     def length(self, count: int) -> int:
         """Return the bytes of the message for `count` values: a multiple of 8."""
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write what stands for `values` into `message`; into `left`, if given, what does not."""
 
     def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:

@@ -91,8 +91,9 @@ class Natural:
         """Return the bytes of the message for `count` values."""
         return -(-count // 8) * 8
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write the signs and exponents of `values` into `message`."""
         count = values.numel()
         if library := native.fitting(values):
@@ -112,7 +113,7 @@ class Natural:
             native.summed(library.mt_sum_power, messages, total)
             return
         for number, message in enumerate(messages):
-            codes = message[:total.numel()].to(torch.int32)
+            codes = message[: total.numel()].to(torch.int32)
             power = codes & 127
             decoded = ((power + self._lowest) << 23).view(torch.float32)
             decoded = torch.where(power == 0, 0, torch.where(power == 127, torch.nan, decoded))

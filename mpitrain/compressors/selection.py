@@ -14,7 +14,7 @@ from mpitrain.compressors.protocol import Compressor
 from mpitrain.config import check_choice, nearest
 from mpitrain.errors import UsageError
 
-SMALL = 256     # elements: a matrix of fewer travels dense,
+SMALL = 256  # elements: a matrix of fewer travels dense,
 VECTOR = 65536  # and so does a vector of fewer: a bias, or the scale of a norm
 
 
@@ -37,17 +37,24 @@ def given(option: Any, table: Mapping[str, Any]) -> Compressor | Named | None:
         rows = []
         for pattern, value in option.items():
             if value == "auto":
-                raise UsageError(f"compressor={{{pattern!r}: 'auto'}}: it chooses for all "
-                                 "gradients; give compressor='auto', or 'bf16' for these")
+                raise UsageError(
+                    f"compressor={{{pattern!r}: 'auto'}}: it chooses for all "
+                    "gradients; give compressor='auto', or 'bf16' for these"
+                )
             if not isinstance(pattern, str) or isinstance(value, Mapping):
-                raise UsageError(f"compressor={{{pattern!r}: {value!r}}}: give names of parameters "
-                                 "or patterns like 'embed.*', and a compressor for each")
+                raise UsageError(
+                    f"compressor={{{pattern!r}: {value!r}}}: give names of parameters "
+                    "or patterns like 'embed.*', and a compressor for each"
+                )
             rows.append((pattern, given(value, table)))
         return Named(tuple(rows))  # type: ignore[arg-type]  # none of them is a Named
     if isinstance(option, type) or not all(
-            hasattr(option, name) for name in ("talk", "unit", "feedback")):
-        raise UsageError(f"compressor={option!r}: give one of {', '.join(table)}, or an object "
-                         "with options, such as mpitrain.TopK(0.05)")
+        hasattr(option, name) for name in ("talk", "unit", "feedback")
+    ):
+        raise UsageError(
+            f"compressor={option!r}: give one of {', '.join(table)}, or an object "
+            "with options, such as mpitrain.TopK(0.05)"
+        )
     chosen: Compressor = option
     return chosen
 
@@ -58,8 +65,9 @@ def all_of(option: Compressor | Named | None) -> list[Compressor]:
     return [code for code in found if code is not None]
 
 
-def codes(compressor: Any, params: Sequence[torch.Tensor],
-          names: Sequence[str] = ()) -> dict[int, Compressor]:
+def codes(
+    compressor: Any, params: Sequence[torch.Tensor], names: Sequence[str] = ()
+) -> dict[int, Compressor]:
     """Return {index: its Compressor} of the `params`, called `names`, that do not travel dense.
 
     Biases, norms and other small tensors do: they matter more than they weigh. Raises UsageError
@@ -79,8 +87,9 @@ def codes(compressor: Any, params: Sequence[torch.Tensor],
             found[index] = code
     for pattern, _ in rows:
         if names and pattern not in matched:
-            raise UsageError(f"compressor={{{pattern!r}: ...}} matches no parameter; "
-                             f"{nearest(pattern, names)}")
+            raise UsageError(
+                f"compressor={{{pattern!r}: ...}} matches no parameter; {nearest(pattern, names)}"
+            )
     return found
 
 
@@ -95,5 +104,6 @@ def usual(codes_of: Mapping[int, Compressor], params: Sequence[torch.Tensor]) ->
 
 def phases(codes_used: Iterable[Any], size: int) -> int:
     """Return how many messages follow each other in the longest talk of `size` ranks."""
-    return max((code.phases(size) if hasattr(code, "phases") else 2 for code in codes_used),
-               default=0)
+    return max(
+        (code.phases(size) if hasattr(code, "phases") else 2 for code in codes_used), default=0
+    )

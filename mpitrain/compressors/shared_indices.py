@@ -35,8 +35,14 @@ class RandomK:
     def __post_init__(self) -> None:
         check_share(self, self.share)
 
-    def talk(self, code: RandomK, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: RandomK,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Draw places by a seed that all ranks have, and send what is there."""
         every, chosen = round(1 / code.share), []
         for run in runs:
@@ -64,20 +70,37 @@ class ScaleCom:
     def __post_init__(self) -> None:
         check_share(self, self.share)
 
-    def talk(self, code: ScaleCom, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: ScaleCom,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Let one rank choose, and send what is there."""
         counts = [ceil(code.share * (run.end - run.begin)) for run in runs]
         places = torch.empty(sum(counts), dtype=torch.int32, device=values.device)
         leader = seat.turn % seat.size
         if seat.rank == leader:
             for run, part in zip(runs, places.split(counts), strict=True):
-                select(values[run.begin:run.end], torch.empty_like(part, dtype=torch.float32), part,
-                       None)
+                select(
+                    values[run.begin : run.end],
+                    torch.empty_like(part, dtype=torch.float32),
+                    part,
+                    None,
+                )
         places = yield Ask("broadcast", places, leader)
-        yield from _exchange(values, left, torch.cat(
-            [part.long() + run.begin for run, part in zip(runs, places.split(counts),
-                                                          strict=True)]))
+        yield from _exchange(
+            values,
+            left,
+            torch.cat(
+                [
+                    part.long() + run.begin
+                    for run, part in zip(runs, places.split(counts), strict=True)
+                ]
+            ),
+        )
 
 
 def _exchange(values: torch.Tensor, left: torch.Tensor | None, chosen: torch.Tensor) -> Talk:

@@ -30,8 +30,14 @@ class Sign(Blocks):
     absolute: ClassVar[bool] = True
     once: ClassVar[bool] = True
 
-    def talk(self, code: Sign, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: Sign,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Count the votes."""
         yield from two_step(code, values, left, runs, seat)
         values.mul_(seat.scale)
@@ -83,22 +89,28 @@ class OneBit:
         """Return the bytes of the message for `count` values."""
         return -(-count // BLOCK) * (8 + BLOCK // 8)
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write both means of each block and the bits into `message`."""
         if library := native.fitting(values):
-            library.mt_pack_signs(values.data_ptr(), values.numel(), message.data_ptr(),
-                                  native.place(left))
+            library.mt_pack_signs(
+                values.data_ptr(), values.numel(), message.data_ptr(), native.place(left)
+            )
             return
         blocks = in_blocks(values)
         below = blocks < 0
-        means = torch.stack([
-            halved(torch.where(below, 0, blocks)) / (blocks > 0).sum(1).clamp(min=1),
-            halved(torch.where(blocks > 0, 0, blocks)) / below.sum(1).clamp(min=1)], 1)
+        means = torch.stack(
+            [
+                halved(torch.where(below, 0, blocks)) / (blocks > 0).sum(1).clamp(min=1),
+                halved(torch.where(blocks > 0, 0, blocks)) / below.sum(1).clamp(min=1),
+            ],
+            1,
+        )
         end = 8 * len(blocks)
         message[:end].view(torch.float32).copy_(means.view(-1))
         bits = below.view(-1, 8, BLOCK // 8) << torch.arange(8, device=values.device)[:, None]
-        message[end:end + BLOCK // 8 * len(blocks)].copy_(bits.sum(1).view(-1))
+        message[end : end + BLOCK // 8 * len(blocks)].copy_(bits.sum(1).view(-1))
         if left is not None:
             torch.sub(values, self._decoded(message, values.numel()), out=left)
 
@@ -115,7 +127,7 @@ class OneBit:
         blocks = -(-count // BLOCK)
         end = 8 * blocks
         means = message[:end].view(torch.float32).view(-1, 2, 1)
-        packed = message[end:end + BLOCK // 8 * blocks].view(-1, 1, BLOCK // 8)
+        packed = message[end : end + BLOCK // 8 * blocks].view(-1, 1, BLOCK // 8)
         below = packed >> torch.arange(8, device=message.device)[:, None] & 1
         below = below.view(-1, BLOCK).bool()
         return torch.where(below, means[:, 1], means[:, 0]).view(-1)[:count]

@@ -30,7 +30,8 @@ class Traffic(NamedTuple):
 
     def __str__(self) -> str:
         share = f", {100 * self.sent / self.dense:.1f} % of what plain gradients take" * (
-            self.dense > 0)
+            self.dense > 0
+        )
         parts = [f"sent {self.sent / 1e6:.1f} MB{share}"]
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s of compressing")
@@ -41,8 +42,10 @@ class Traffic(NamedTuple):
         if self.gain >= 1:
             parts.append(f"a message {self.gain:.1f} times as fast as plain gradients")
         elif self.gain:
-            parts.append(f"a message {1 / self.gain:.1f} times as slow as plain gradients: "
-                         "compressing does not pay here")
+            parts.append(
+                f"a message {1 / self.gain:.1f} times as slow as plain gradients: "
+                "compressing does not pay here"
+            )
         if self.late:
             parts.append(f"{self.late} times too late for a step")
         return "; ".join(parts)

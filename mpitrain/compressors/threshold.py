@@ -33,12 +33,21 @@ class Threshold:
 
     def __post_init__(self) -> None:
         if isinstance(self.size, bool) or not (
-                isinstance(self.size, (int, float)) and 0 <= self.size < float("inf")):
-            raise UsageError(f"Threshold(size={self.size!r}): give the size above which gradients "
-                             "travel, such as 0.01")
+            isinstance(self.size, (int, float)) and 0 <= self.size < float("inf")
+        ):
+            raise UsageError(
+                f"Threshold(size={self.size!r}): give the size above which gradients "
+                "travel, such as 0.01"
+            )
 
-    def talk(self, code: Threshold, values: torch.Tensor, left: torch.Tensor | None,
-             runs: Sequence[Run], seat: Seat) -> Talk:
+    def talk(
+        self,
+        code: Threshold,
+        values: torch.Tensor,
+        left: torch.Tensor | None,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Tell how many there are, then send them."""
         places = above(values, code.size * seat.scale)
         counts = torch.zeros(seat.size, dtype=torch.int64, device=values.device)
@@ -55,8 +64,8 @@ class Threshold:
             return
         messages = torch.zeros(seat.size, 8 * most, dtype=torch.uint8, device=values.device)
         words = messages[seat.rank].view(torch.float32)
-        sent = words[:len(places)].copy_(values[places])
-        words[most:].view(torch.int32)[:len(places)] = places
+        sent = words[: len(places)].copy_(values[places])
+        words[most:].view(torch.int32)[: len(places)] = places
         if left is not None:
             left.copy_(values)
             left.index_add_(0, places, sent.to(left.dtype), alpha=-1)
@@ -75,7 +84,8 @@ def above(values: torch.Tensor, size: float) -> torch.Tensor:
     if library := native.fitting(values):
         places = torch.empty(values.numel() + 1, dtype=torch.int32)
         number = torch.empty((), dtype=torch.int64)
-        library.mt_above(values.data_ptr(), values.numel(), size, places.data_ptr(),
-                         number.data_ptr())
-        return places[:int(number)].clone()
+        library.mt_above(
+            values.data_ptr(), values.numel(), size, places.data_ptr(), number.data_ptr()
+        )
+        return places[: int(number)].clone()
     return (~(values.abs() <= size)).nonzero()[:, 0].to(torch.int32)

@@ -41,8 +41,9 @@ class TopK:
         """Return the bytes of the message for `count` values."""
         return 8 * ceil(self.share * count)
 
-    def encode(self, values: torch.Tensor, message: torch.Tensor,
-               left: torch.Tensor | None) -> None:
+    def encode(
+        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
+    ) -> None:
         """Write the largest of `values` and their places into `message`."""
         select(values, *_parts(message), left)
 
@@ -57,8 +58,9 @@ class TopK:
             total.index_add_(0, places, largest.to(total.dtype))
 
 
-def select(values: torch.Tensor, largest: torch.Tensor, places: torch.Tensor,
-           left: torch.Tensor | None) -> None:
+def select(
+    values: torch.Tensor, largest: torch.Tensor, places: torch.Tensor, left: torch.Tensor | None
+) -> None:
     """Write the largest of `values`, of equal ones the first, and their places, in their order.
 
     left: where to write the rest, or None. Cost: about one pass over memory in the native part.
@@ -67,14 +69,22 @@ def select(values: torch.Tensor, largest: torch.Tensor, places: torch.Tensor,
     if library := native.fitting(values):
         room = 2 * count + _ROOM
         scratch = torch.empty(2 * room, dtype=torch.int32)
-        library.mt_pack_largest(values.data_ptr(), values.numel(), count, largest.data_ptr(),
-                                places.data_ptr(), native.place(left), scratch.data_ptr(), room)
+        library.mt_pack_largest(
+            values.data_ptr(),
+            values.numel(),
+            count,
+            largest.data_ptr(),
+            places.data_ptr(),
+            native.place(left),
+            scratch.data_ptr(),
+            room,
+        )
         return
     sizes = values.abs()
     sizes.masked_fill_(sizes.isnan(), torch.inf)
     least = torch.topk(sizes, count, sorted=False).values.min()
     above = (sizes > least).nonzero()[:, 0]
-    equal = (sizes == least).nonzero()[:count - len(above), 0]
+    equal = (sizes == least).nonzero()[: count - len(above), 0]
     chosen = torch.cat([above, equal]).sort().values
     places.copy_(chosen)
     largest.copy_(values[chosen])
@@ -86,8 +96,10 @@ def select(values: torch.Tensor, largest: torch.Tensor, places: torch.Tensor,
 def check_share(code: Any, share: Any) -> None:
     """Raise unless `share` is part of the whole."""
     if isinstance(share, bool) or not (isinstance(share, (int, float)) and 0 < share <= 1):
-        raise UsageError(f"{type(code).__name__}(share={share!r}): give the share of the gradients "
-                         "that travels, more than 0 and at most 1, such as 0.01")
+        raise UsageError(
+            f"{type(code).__name__}(share={share!r}): give the share of the gradients "
+            "that travels, more than 0 and at most 1, such as 0.01"
+        )
 
 
 def _parts(message: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

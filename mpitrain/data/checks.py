@@ -75,15 +75,23 @@ def _compare(comm: Any, divided: str, whole: str) -> None:
         warn(
             f"all {comm.size} ranks train on the same batches, and do the work of one: give each "
             "its part by DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), "
-            "batch_size))")
-    other = next((rank for rank, theirs in enumerate(all_divided)
-                  if theirs and all_divided[0] and theirs != all_divided[0]), None)
+            "batch_size))"
+        )
+    other = next(
+        (
+            rank
+            for rank, theirs in enumerate(all_divided)
+            if theirs and all_divided[0] and theirs != all_divided[0]
+        ),
+        None,
+    )
     if other is not None and comm.rank in (0, other):
         warn(
             f"rank {other} does not train on the data of rank 0, of which each rank is to have a "
             "part: if both were split at random, what one validates on the other has learnt. Split "
             "alike: random_split(dataset, lengths, torch.Generator().manual_seed(0)), or call "
-            "torch.manual_seed(0), and numpy's and Python's own, before")
+            "torch.manual_seed(0), and numpy's and Python's own, before"
+        )
 
 
 def digest(dataset: Any) -> str:
@@ -113,8 +121,9 @@ def _tables(dataset: Any) -> Iterator[Any]:
             yield from _tables(part)
     else:
         held = [dataset, *getattr(dataset, "__dict__", {}).values()]
-        for value in held + [item for one in held if type(one) in (tuple, list) and len(one) < 9
-                             for item in one]:
+        for value in held + [
+            item for one in held if type(one) in (tuple, list) and len(one) < 9 for item in one
+        ]:
             if _is_table(value):
                 yield value
 
@@ -122,7 +131,16 @@ def _tables(dataset: Any) -> Iterator[Any]:
 def _is_table(value: Any) -> bool:
     """Say whether `value` is a tensor or an array of numbers in host memory, with rows."""
     if isinstance(value, torch.Tensor):
-        return bool(value.dim() and len(value) and value.is_cpu and not value.is_sparse
-                    and value.dtype != torch.bfloat16)
-    return isinstance(value, numpy.ndarray) and value.dtype.kind in "biuf" and value.size > 0 \
+        return bool(
+            value.dim()
+            and len(value)
+            and value.is_cpu
+            and not value.is_sparse
+            and value.dtype != torch.bfloat16
+        )
+    return (
+        isinstance(value, numpy.ndarray)
+        and value.dtype.kind in "biuf"
+        and value.size > 0
         and value.ndim > 0
+    )

@@ -35,8 +35,18 @@ INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "pl
 VARIABLES = ("FAST", "NAME", "GLOBAL", "DEREF")
 PLAIN = (int, float, str, type(None))  # no call changes such a value
 MUTATORS = (".add", ".insert", ".setdefault", ".update", "COPY", "DUP_TOP_TWO")  # x[key] += ...
-NEED_ITEMS = ("min", "max", ".min", ".max", ".stack", ".cat", ".concatenate", ".mean", ".pop",
-              ".compute")
+NEED_ITEMS = (
+    "min",
+    "max",
+    ".min",
+    ".max",
+    ".stack",
+    ".cat",
+    ".concatenate",
+    ".mean",
+    ".pop",
+    ".compute",
+)
 IMPLICIT = ("__call__", "__str__", "__repr__", "__format__", "__getitem__")
 DIVISIONS = ("/", "//", "/=", "BINARY_TRUE_DIVIDE", "BINARY_FLOOR_DIVIDE", "INPLACE_TRUE_DIVIDE")
 SUBSCRIPTS = ("BINARY_SUBSCR", "[]")
@@ -54,7 +64,7 @@ class Site(NamedTuple):
 class Verdict(NamedTuple):
     """What the code says about a resume at the end of an epoch."""
 
-    can_replay: bool = False    # the tail runs without a batch, and the top can run twice
+    can_replay: bool = False  # the tail runs without a batch, and the top can run twice
     steps_before: bool = False  # the top calls some step()
     steps_inside: bool = False  # the body steps the scheduler, which thus does not count epochs
 
@@ -68,8 +78,9 @@ class Operation(NamedTuple):
     effect: int  # on the depth of the stack
 
 
-def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
-            scheduler: Any) -> Verdict:
+def analyze(
+    sites: Sequence[Site], variables: Sequence[Mapping[str, Any]], scheduler: Any
+) -> Verdict:
     """Judge the loop that fetched a batch at `sites`, the innermost first.
 
     variables: those of the frames that still run.
@@ -84,8 +95,10 @@ def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
             body += program.operations(site.code, *loop or (0, len(site.code.co_code)))
             if loop:
                 break
-        return Verdict(steps_inside=program.steps(body, scheduler)
-                       and not any(op.name == "StopIteration" for op in body))
+        return Verdict(
+            steps_inside=program.steps(body, scheduler)
+            and not any(op.name == "StopIteration" for op in body)
+        )
     body, top, tail = program.operations(code, offset, end), [], []
     for site in sites:
         after = end if site is sites[0] else site.offset + 1
@@ -99,11 +112,17 @@ def analyze(sites: Sequence[Site], variables: Sequence[Mapping[str, Any]],
     steps_before = any(op[:2] == ("CALL", ".step") for op in top)
     scales_rate = any(op.name == ".param_groups" for op in top) and (
         {op.line for op in top if op.name == "STORE_SUBSCR"}
-        & {key.line for key, op in zip(top, top[1:], strict=False)
-           if key.name == "'lr'" and op.name != "STORE_SUBSCR"})
-    return Verdict(not (steps_before or scales_rate or program.needs_batches(top, body, tail)),
-                   steps_before,
-                   program.steps(body, scheduler) and not program.steps(tail, scheduler))
+        & {
+            key.line
+            for key, op in zip(top, top[1:], strict=False)
+            if key.name == "'lr'" and op.name != "STORE_SUBSCR"
+        }
+    )
+    return Verdict(
+        not (steps_before or scales_rate or program.needs_batches(top, body, tail)),
+        steps_before,
+        program.steps(body, scheduler) and not program.steps(tail, scheduler),
+    )
 
 
 class Program:
@@ -137,21 +156,30 @@ class Program:
             if not self._is_own(value.__module__):
                 return []
             return [*value.__globals__.items(), *inspect.getclosurevars(value).nonlocals.items()]
-        owners = [value] if kind in (SimpleNamespace, Namespace) or (
-            kind is ModuleType and self._is_own(value.__name__)) else []
+        owners = (
+            [value]
+            if kind in (SimpleNamespace, Namespace)
+            or (kind is ModuleType and self._is_own(value.__name__))
+            else []
+        )
         classes = [base for base in kind.__mro__ if self._is_own(base.__module__)]
         owners += [value, *classes] if classes else []
-        return [(name if key in IMPLICIT else f".{key}", member) for owner in owners
-                for key, member in getattr(owner, "__dict__", {}).items()]
+        return [
+            (name if key in IMPLICIT else f".{key}", member)
+            for owner in owners
+            for key, member in getattr(owner, "__dict__", {}).items()
+        ]
 
     def _is_own(self, module: Any) -> bool:
         package = str(module).partition(".")[0]
         file = getattr(sys.modules.get(module), "__file__", None)
         return package == self._package or (
-            package != "mpitrain" and file is not None and not file.startswith(INSTALLED))
+            package != "mpitrain" and file is not None and not file.startswith(INSTALLED)
+        )
 
-    def operations(self, code: CodeType, begin: int, end: int,
-                   skip: Sequence[CodeType] = ()) -> list[Operation]:
+    def operations(
+        self, code: CodeType, begin: int, end: int, skip: Sequence[CodeType] = ()
+    ) -> list[Operation]:
         """Return the operations in a range of `code`, then those of the functions it names."""
         found, seen = _operations(code, begin, end, False), {code, *skip}
         for op in found:  # it grows
@@ -163,25 +191,35 @@ class Program:
 
     def steps(self, operations: list[Operation], scheduler: Any) -> bool:
         """Say whether `operations` call scheduler.step()."""
-        return any(call.name == ".step" and ("sched" in owner.name or any(
-            value is scheduler for value in self._values.get(owner.name, ())))
-            for owner, call in zip(operations, operations[1:], strict=False))
+        return any(
+            call.name == ".step"
+            and (
+                "sched" in owner.name
+                or any(value is scheduler for value in self._values.get(owner.name, ()))
+            )
+            for owner, call in zip(operations, operations[1:], strict=False)
+        )
 
-    def needs_batches(self, top: list[Operation], body: list[Operation],
-                      tail: list[Operation]) -> bool:
+    def needs_batches(
+        self, top: list[Operation], body: list[Operation], tail: list[Operation]
+    ) -> bool:
         """Say whether `tail` may fail if `body` has not run."""
         first_use = {op.name: op.kind for op in reversed(body) if op.kind in ("LOAD", "STORE")}
         assigned = {op.name for op in body if op.kind == "STORE"}
         reset = {op.name for op in top if op.kind == "STORE" and op.name[0] != "."}
         written = assigned | self._mutated(body, reset)
         shared = self._objects(body) & self._objects(tail)
-        written = {name for name in written
-                   if name not in self._owners or self._owners[name] & shared}
+        written = {
+            name for name in written if name not in self._owners or self._owners[name] & shared
+        }
         initialized = self._initialized()
         undefined = {name for name in assigned - initialized if first_use[name] == "STORE"}
         for line in _statements(tail):
-            reads = [number for number, op in enumerate(line)
-                     if op.kind == "LOAD" and op.name in written and not _is_appended(line, number)]
+            reads = [
+                number
+                for number, op in enumerate(line)
+                if op.kind == "LOAD" and op.name in written and not _is_appended(line, number)
+            ]
             for number in reads:
                 name, counted = line[number].name, line[number - 1].name == "len"
                 if name in undefined or name in reset and not counted or self._fails(line, number):
@@ -198,34 +236,53 @@ class Program:
         counter = any(type(value) is int for value in self._values.get(line[number].name, ()))
         if any(op.name in NEED_ITEMS and not counter or self._divides(op.name) for op in line):
             return True
-        return any(op.name in DIVISIONS and _slot(line, number, later) == 0
-                   or op.name in SUBSCRIPTS and _slot(line, number, later) == 1
-                   for later, op in enumerate(line) if later > number)
+        return any(
+            op.name in DIVISIONS
+            and _slot(line, number, later) == 0
+            or op.name in SUBSCRIPTS
+            and _slot(line, number, later) == 1
+            for later, op in enumerate(line)
+            if later > number
+        )
 
     def _divides(self, name: str) -> bool:
         """Say whether `name` is a function of the program that divides by one of its arguments."""
         for code in self._functions(name):
             ops = _operations(code, 0, len(code.co_code), True)
-            arguments = set(code.co_varnames[:code.co_argcount]) - {"self"}
-            if any(op.name in DIVISIONS and ops[number].line == op.line
-                   and ops[number].name in arguments and _slot(ops, number, later) == 0
-                   for later, op in enumerate(ops) for number in range(max(later - 6, 0), later)):
+            arguments = set(code.co_varnames[: code.co_argcount]) - {"self"}
+            if any(
+                op.name in DIVISIONS
+                and ops[number].line == op.line
+                and ops[number].name in arguments
+                and _slot(ops, number, later) == 0
+                for later, op in enumerate(ops)
+                for number in range(max(later - 6, 0), later)
+            ):
                 return True
         return False
 
     def _functions(self, name: str) -> list[CodeType]:
-        return [value.__code__ for value in self._values.get(name, ())
-                if type(value) is FunctionType and self._is_own(value.__globals__.get("__name__"))]
+        return [
+            value.__code__
+            for value in self._values.get(name, ())
+            if type(value) is FunctionType and self._is_own(value.__globals__.get("__name__"))
+        ]
 
     def _objects(self, operations: list[Operation]) -> set[int]:
         return {id(value) for op in operations for value in self._values.get(op.name, ())}
 
     def _initialized(self) -> set[str]:
         """Return the attributes that a constructor sets to a value other than None."""
-        ops = [op for code in self._functions(".__init__")
-               for op in self.operations(code, 0, len(code.co_code))]
-        return {op.name for number, op in enumerate(ops) if op.kind == "STORE"
-                and op.name[0] == "." and ops[number - 2].name != "None"}
+        ops = [
+            op
+            for code in self._functions(".__init__")
+            for op in self.operations(code, 0, len(code.co_code))
+        ]
+        return {
+            op.name
+            for number, op in enumerate(ops)
+            if op.kind == "STORE" and op.name[0] == "." and ops[number - 2].name != "None"
+        }
 
     def _mutated(self, body: list[Operation], reset: set[str]) -> set[str]:
         """Return the names of what `body` may change in place, and their aliases."""
@@ -234,17 +291,35 @@ class Program:
             for number, op in enumerate(line):
                 values = self._values.get(op.name, ()) if op.kind == "LOAD" else ()
                 changed = _is_appended(line, number) or any(
-                    later.name == "STORE_SUBSCR" and _slot(line, number, place) == 1
-                    or place - number < 4 and (later.name in MUTATORS or later.kind == "CALL"
-                                               and later.name.endswith("_"))
-                    for place, later in enumerate(line) if place > number)
-                if op.kind == "LOAD" and not values and changed or any(
-                        type(value) in (list, deque) or changed and _is_container(value)
-                        or op.name in reset and not issubclass(type(value), PLAIN)
-                        for value in values):
+                    later.name == "STORE_SUBSCR"
+                    and _slot(line, number, place) == 1
+                    or place - number < 4
+                    and (
+                        later.name in MUTATORS or later.kind == "CALL" and later.name.endswith("_")
+                    )
+                    for place, later in enumerate(line)
+                    if place > number
+                )
+                if (
+                    op.kind == "LOAD"
+                    and not values
+                    and changed
+                    or any(
+                        type(value) in (list, deque)
+                        or changed
+                        and _is_container(value)
+                        or op.name in reset
+                        and not issubclass(type(value), PLAIN)
+                        for value in values
+                    )
+                ):
                     names.add(op.name)
-        ids = {id(value) for name in names for value in self._values.get(name, ())
-               if _is_container(value)}
+        ids = {
+            id(value)
+            for name in names
+            for value in self._values.get(name, ())
+            if _is_container(value)
+        }
         return names | {name for name, values in self._values.items() if ids & set(map(id, values))}
 
 
@@ -261,24 +336,29 @@ def _statements(operations: list[Operation]) -> list[list[Operation]]:
 def _is_container(value: Any) -> bool:
     kind = type(value)
     return hasattr(kind, "compute") or (  # a metric of torchmetrics
-        issubclass(kind, Sized) and not issubclass(kind, PLAIN) and not hasattr(kind, "forward"))
+        issubclass(kind, Sized) and not issubclass(kind, PLAIN) and not hasattr(kind, "forward")
+    )
 
 
 def _is_appended(line: list[Operation], number: int) -> bool:
-    return any(op.name in (".append", ".extend") and _slot(line, number, later) == 0
-               for later, op in enumerate(line) if later > number)
+    return any(
+        op.name in (".append", ".extend") and _slot(line, number, later) == 0
+        for later, op in enumerate(line)
+        if later > number
+    )
 
 
 def _slot(operations: list[Operation], number: int, later: int) -> int:
     """Return how far below the top of the stack the result of `number` has gone before `later`."""
-    depths = list(accumulate((op.effect for op in operations[number + 1:later]), initial=0))
+    depths = list(accumulate((op.effect for op in operations[number + 1 : later]), initial=0))
     return depths[-1] - min(depths)
 
 
 def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Operation]:
     """Return the operations in a range of `code`. called: its local variables are not ours."""
-    lines = {offset: line for first, last, line in code.co_lines()
-             for offset in range(first, last, 2)}
+    lines = {
+        offset: line for first, last, line in code.co_lines() for offset in range(first, last, 2)
+    }
     found = []
     for instruction in dis.get_instructions(code):
         if not begin <= instruction.offset < end or instruction.opname == "EXTENDED_ARG":
@@ -286,17 +366,22 @@ def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Oper
         opname, line = instruction.opname, (code, lines.get(instruction.offset))
         effect = dis.stack_effect(instruction.opcode, instruction.arg)
         words = opname.split("_")  # as LOAD_FAST, or STORE_FAST_LOAD_FAST of two variables
-        uses = ["LOCAL" if called and place == "FAST" else kind
-                for kind, place in zip(words, words[1:], strict=False)
-                if kind in ("LOAD", "STORE") and place in VARIABLES]
+        uses = [
+            "LOCAL" if called and place == "FAST" else kind
+            for kind, place in zip(words, words[1:], strict=False)
+            if kind in ("LOAD", "STORE") and place in VARIABLES
+        ]
         if uses:
             names = instruction.argval if len(uses) > 1 else [instruction.argval]
-            found += [Operation(kind, name, line, effect // len(uses))
-                      for kind, name in zip(uses, names, strict=True)]
+            found += [
+                Operation(kind, name, line, effect // len(uses))
+                for kind, name in zip(uses, names, strict=True)
+            ]
         elif opname in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR"):
             method = opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr
-            found.append(Operation("CALL" if method else words[0], f".{instruction.argval}", line,
-                                   effect))
+            found.append(
+                Operation("CALL" if method else words[0], f".{instruction.argval}", line, effect)
+            )
         else:
             named = opname == "BINARY_OP" or instruction.argrepr in ("None", "'lr'")
             found.append(Operation("", instruction.argrepr if named else opname, line, effect))
@@ -305,12 +390,18 @@ def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Oper
 
 def _for_loops(code: CodeType) -> list[tuple[int, int]]:
     """Return where each `for` statement begins and ends, outer ones first."""
-    return [(instruction.offset, instruction.argval) for instruction in dis.get_instructions(code)
-            if instruction.opname == "FOR_ITER"]
+    return [
+        (instruction.offset, instruction.argval)
+        for instruction in dis.get_instructions(code)
+        if instruction.opname == "FOR_ITER"
+    ]
 
 
 def _innermost_loop(code: CodeType, offset: int) -> tuple[int, int] | None:
     """Return the range of the innermost `for` or `while` around `offset`."""
-    ends = {jump.argval: jump.offset for jump in dis.get_instructions(code)
-            if "JUMP" in jump.opname and jump.argval <= offset < jump.offset}
+    ends = {
+        jump.argval: jump.offset
+        for jump in dis.get_instructions(code)
+        if "JUMP" in jump.opname and jump.argval <= offset < jump.offset
+    }
     return max(ends.items(), default=None)

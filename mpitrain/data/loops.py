@@ -36,9 +36,9 @@ PASSED_ON = ("FOR_ITER", "SEND", "YIELD_FROM")  # what a generator is at that as
 class For(NamedTuple):
     """A `for` statement that runs: of which frame, and where in its code."""
 
-    frame: int       # id
+    frame: int  # id
     code: CodeType
-    offset: int      # of its FOR_ITER
+    offset: int  # of its FOR_ITER
 
     def runs(self, frame: FrameType | None) -> bool:
         """Say whether `frame`, or one that called it, is in the body of this statement."""
@@ -54,8 +54,10 @@ class For(NamedTuple):
     @property
     def end(self) -> int:
         """Where in the code that is which follows."""
-        return next((step.argval for step in dis.get_instructions(self.code)
-                     if step.offset == self.offset), 0)
+        return next(
+            (step.argval for step in dis.get_instructions(self.code) if step.offset == self.offset),
+            0,
+        )
 
 
 class Pass:
@@ -66,18 +68,18 @@ class Pass:
 
     # Class-level defaults: pickles of earlier versions lack these attributes.
     direct = False
-    tried = False                      # whether any batch was asked for, be there one or not
-    ended = False                      # whether the loop was told that there are no more
-    empty = False                      # a continued one, without a batch
-    last: For | None = None            # whose loop was handed the last batch
+    tried = False  # whether any batch was asked for, be there one or not
+    ended = False  # whether the loop was told that there are no more
+    empty = False  # a continued one, without a batch
+    last: For | None = None  # whose loop was handed the last batch
     sites: Sequence[legacy_resume.Site] = ()  # the call stack at that time
 
     def __init__(self, sampler: Any, frame: FrameType) -> None:
         self.sampler = sampler
         self.loader = _watched(frame)  # the attributes of the loader's iterator, or None
         self.direct = _is_direct(_program(frame))  # a `for` over the loader itself
-        self.asked = 0                 # batches that were asked for
-        self.told: int | None = None   # batches that `advance` was told of
+        self.asked = 0  # batches that were asked for
+        self.told: int | None = None  # batches that `advance` was told of
 
     def begin(self, epoch: int, start: int) -> Pass:
         """Stand before sample `start` of `epoch`; return this Pass."""
@@ -136,8 +138,9 @@ class Pass:
         """Return what the code of the loop says about a resume after its last batch."""
         if not self.sites:
             return legacy_resume.Verdict(can_replay=self.empty)  # which it has just shown
-        running = {(id(frame), frame.f_code): frame
-                   for frame, _ in traceback.walk_stack(sys._getframe())}
+        running = {
+            (id(frame), frame.f_code): frame for frame, _ in traceback.walk_stack(sys._getframe())
+        }
         variables = [running[site[:2]].f_locals for site in self.sites if site[:2] in running]
         try:
             verdict = legacy_resume.analyze(self.sites, variables, scheduler)
@@ -150,14 +153,18 @@ class Pass:
 
         Generators in between, such as a progress bar, are passed through.
         """
-        while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR \
-                and _operation(frame) in PASSED_ON:
+        while (
+            frame is not None
+            and frame.f_code.co_flags & inspect.CO_GENERATOR
+            and _operation(frame) in PASSED_ON
+        ):
             frame = frame.f_back
         if frame is None:
             return
-        self.sites = [legacy_resume.Site(id(caller), caller.f_code, _offset(caller),
-                                         caller.f_globals)
-                      for caller, _ in traceback.walk_stack(frame)]
+        self.sites = [
+            legacy_resume.Site(id(caller), caller.f_code, _offset(caller), caller.f_globals)
+            for caller, _ in traceback.walk_stack(frame)
+        ]
         if _operation(frame) == "FOR_ITER":
             self.last = For(id(frame), frame.f_code, _offset(frame))
 
@@ -187,8 +194,11 @@ def _watched(frame: FrameType) -> dict[str, Any] | None:
                 if isinstance(current, Pass):
                     current.ended = True
                 raise
-            if isinstance(current, Pass) and current.handed() + 1 == current.asked \
-                    and current._is_spent():
+            if (
+                isinstance(current, Pass)
+                and current.handed() + 1 == current.asked
+                and current._is_spent()
+            ):
                 current.note_last_batch(sys._getframe(2))
             return data
 
@@ -206,8 +216,11 @@ def _program(frame: FrameType | None) -> FrameType | None:
 
 def _is_direct(frame: FrameType | None) -> bool:
     """Say whether `frame` begins a `for` statement, and is no generator that others may leave."""
-    return (frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR
-            and _operation(frame) == "GET_ITER")
+    return (
+        frame is not None
+        and not frame.f_code.co_flags & inspect.CO_GENERATOR
+        and _operation(frame) == "GET_ITER"
+    )
 
 
 def _operation(frame: FrameType) -> str:

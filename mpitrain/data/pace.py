@@ -20,8 +20,11 @@ class Pace:
     def __init__(self, scheduler: Any = None) -> None:
         # a ChainedScheduler does not count: its first one does
         self._scheduler = scheduler
-        self._counts = scheduler if hasattr(scheduler, "last_epoch") else next(
-            iter(getattr(scheduler, "_schedulers", ())), None)
+        self._counts = (
+            scheduler
+            if hasattr(scheduler, "last_epoch")
+            else next(iter(getattr(scheduler, "_schedulers", ())), None)
+        )
         self._began: list[Any] | None = None  # where it stood when the last loop began
 
     @property
@@ -60,11 +63,16 @@ class Pace:
 
         A learning rate that the program has set since `resume` stays.
         """
-        changed = [(group, group["lr"]) for group, rate in zip(
-            self._groups(), self._loaded, strict=False) if float(group["lr"]) != rate]
+        changed = [
+            (group, group["lr"])
+            for group, rate in zip(self._groups(), self._loaded, strict=False)
+            if float(group["lr"]) != rate
+        ]
         asked = inspect.signature(self._scheduler.step).parameters.values()
-        if all(one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-               for one in asked):
+        if all(
+            one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+            for one in asked
+        ):
             self._scheduler.step()
         for group, rate in changed:
             group["lr"] = rate

@@ -29,8 +29,8 @@ Batch = TypeVar("Batch")
 class Phase(enum.Enum):
     """Where the program is in an epoch."""
 
-    OUTSIDE = enum.auto()   # `epochs` has not yielded it yet
-    READY = enum.auto()     # before the first batch that this call of `batches` yields
+    OUTSIDE = enum.auto()  # `epochs` has not yielded it yet
+    READY = enum.auto()  # before the first batch that this call of `batches` yields
     RUNNING = enum.auto()
     FINISHED = enum.auto()  # the loop over `batches` has run to its end
 
@@ -57,7 +57,7 @@ class Position:
         self.unmarked = False  # whether batches were read in this epoch, but none by `batches`
         self.state: TrainingState | None = None
         self.generator: torch.Tensor | None = None  # torch's, as the next batch must find it
-        self._visit = 0       # changes with each epoch and each load, which end older iterators
+        self._visit = 0  # changes with each epoch and each load, which end older iterators
         self._rollback: Callable[[], None] | None = None
         self._saved: tuple[Phase, Any] | None = None  # at the last save after the last batch
         self._rank = rank
@@ -80,17 +80,20 @@ class Position:
     def save(self) -> tuple[int, int]:
         """Return `current()`, and note that the program saves here."""
         if self.unmarked and self.phase is Phase.READY:
-            self.warn("the position has not moved, so a resume repeats this epoch: train with `for "
-                      "epoch in sampler.epochs(n):` and `for index, batch in "
-                      "sampler.batches(loader):`")
+            self.warn(
+                "the position has not moved, so a resume repeats this epoch: train with `for "
+                "epoch in sampler.epochs(n):` and `for index, batch in "
+                "sampler.batches(loader):`"
+            )
         self._saved = self.phase, self.state and self.state.schedule()
         return self.current()
 
     def epochs(self, count: int | None) -> Iterator[int]:
         """Check `count` now, and return an iterator over the remaining epochs."""
         if count is not None and (type(count) is not int or count < 0):
-            raise UsageError(f"epochs({count!r}): give the number of epochs of the whole run, or "
-                             "None for no end")
+            raise UsageError(
+                f"epochs({count!r}): give the number of epochs of the whole run, or None for no end"
+            )
         return self._epochs(count)
 
     def _epochs(self, count: int | None) -> Iterator[int]:
@@ -112,8 +115,10 @@ class Position:
         if self.phase is Phase.OUTSIDE:
             raise UsageError("batches() belongs inside `for epoch in sampler.epochs(n):`")
         if self.phase is Phase.FINISHED:
-            raise UsageError(f"batches() has already finished epoch {self.epoch}; to read the data "
-                             "again, as for an evaluation, loop over the loader itself")
+            raise UsageError(
+                f"batches() has already finished epoch {self.epoch}; to read the data "
+                "again, as for an evaluation, loop over the loader itself"
+            )
         rollback = self._rollback or (lambda: None)
         rollback()
         if self.phase is Phase.RUNNING:
@@ -124,14 +129,18 @@ class Position:
             self.phase, self._saved, self.unmarked = Phase.RUNNING, None, False
             yield self.consumed // unit - 1, batch
             if visit != self._visit:
-                raise UsageError("a new epoch has begun or a checkpoint was loaded since this loop "
-                                 "over batches() started: leave it, and go to the next iteration "
-                                 "of epochs()")
+                raise UsageError(
+                    "a new epoch has begun or a checkpoint was loaded since this loop "
+                    "over batches() started: leave it, and go to the next iteration "
+                    "of epochs()"
+                )
             self._check_schedule()
         if self.phase is Phase.READY and self.consumed:
             rollback()  # again: a wrapper may have loaded a batch
-            self.warn(f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
-                      "and the code after the loop runs next")
+            self.warn(
+                f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
+                "and the code after the loop runs next"
+            )
         self.phase = Phase.FINISHED
 
     def warn(self, text: str) -> None:
@@ -144,16 +153,20 @@ class Position:
         """At the end of an epoch, warn if its last checkpoint would not resume exactly."""
         phase = self._saved and self._saved[0]
         if phase is Phase.RUNNING and self.phase is Phase.RUNNING:
-            self.warn("the loop over batches() was left early after a save, or before one, and a "
-                      "resume would enter it again: let it run to its end; batches(loader, "
-                      "limit=n) shortens an epoch")
+            self.warn(
+                "the loop over batches() was left early after a save, or before one, and a "
+                "resume would enter it again: let it run to its end; batches(loader, "
+                "limit=n) shortens an epoch"
+            )
         elif phase is Phase.FINISHED:
             self._check_schedule()
 
     def _check_schedule(self) -> None:
         if self._saved and self.state and self.state.schedule() != self._saved[1]:
-            self.warn("the scheduler stepped after the save, and a resume would miss that step: "
-                      "save after scheduler.step()")
+            self.warn(
+                "the scheduler stepped after the save, and a resume would miss that step: "
+                "save after scheduler.step()"
+            )
 
 
 def draw_loader_seed() -> None:
@@ -173,8 +186,10 @@ class Loop:
 
     def __init__(self, data: Any, comm: Any = None) -> None:
         if not (hasattr(data, "state_dict") and hasattr(data, "load_state_dict")):
-            raise UsageError(f"data={type(data).__name__}: it has no state_dict and "
-                             "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler")
+            raise UsageError(
+                f"data={type(data).__name__}: it has no state_dict and "
+                "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler"
+            )
         comm = communicator_or_alone(comm)
         self._data, self._size = data, comm.size
         self._position = Position(comm.rank)
@@ -199,8 +214,10 @@ class Loop:
         if state.keys() != {"epoch", "batches", "ranks", "data"}:
             raise Mismatch("the saved data is not an mt.Loop")
         if state["ranks"] != self._size:
-            raise Mismatch(f"the data was divided among {state['ranks']} ranks and there are "
-                           f"{self._size}: resume on {state['ranks']}, or leave out data=")
+            raise Mismatch(
+                f"the data was divided among {state['ranks']} ranks and there are "
+                f"{self._size}: resume on {state['ranks']}, or leave out data="
+            )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take the `state` that this rank has saved; `data` gets it when training starts."""

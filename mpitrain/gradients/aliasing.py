@@ -22,7 +22,7 @@ class Lent:
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self._users = self._own()  # how many tensors of our own use each kind's memory
-        self._kept = False         # others use it, too, and may go on doing so
+        self._kept = False  # others use it, too, and may go on doing so
         self._added: set[Any] = set()  # kinds whose p.grad this pass adds to
 
     def note(self) -> None:
@@ -31,8 +31,10 @@ class Lent:
         But a tensor that was p.grad when the pass began is there still if a program keeps it.
         """
         if not self._kept:
-            self._users = {kind: self._users[kind] if kind in self._added else count
-                           for kind, count in self._found().items()}
+            self._users = {
+                kind: self._users[kind] if kind in self._added else count
+                for kind, count in self._found().items()
+            }
 
     def reclaim(self) -> bool:
         """Take the memory back before it is written to; return whether some p.grad lies in it.

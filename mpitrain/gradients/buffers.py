@@ -26,9 +26,16 @@ class Buffers:
     def __init__(self, model: torch.nn.Module, mode: str, lane: Any) -> None:
         self.mode = mode
         self.lane = lane
-        self._places = [] if mode == "local" else [
-            (module, name) for module in model.modules() for name in module._buffers
-            if name not in module._non_persistent_buffers_set]
+        self._places = (
+            []
+            if mode == "local"
+            else [
+                (module, name)
+                for module in model.modules()
+                for name in module._buffers
+                if name not in module._non_persistent_buffers_set
+            ]
+        )
         self._moving: list[Any] = []
         self._needed: list[tuple[torch.Tensor, ...]] = []  # memory, value there, value to be
 

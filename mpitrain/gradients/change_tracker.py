@@ -36,28 +36,37 @@ class Untouched:
         if self._control is None:
             return True
         return not self._gradients.attendance.joining and not self._control.anyone(
-            self._gradients.lane.lane, not self.here())
+            self._gradients.lane.lane, not self.here()
+        )
 
     def here(self) -> bool:
         """Say whether none was written or replaced since `note`; it may be cleared. Local."""
         noted = {id(tensor) for tensor, _ in self._noted}
-        return (all(tensor._version == version for tensor, version in self._noted)
-                and all(id(tensor) in noted for tensor in self._tensors())
-                and not any(self._replaced()))
+        return (
+            all(tensor._version == version for tensor, version in self._noted)
+            and all(id(tensor) in noted for tensor in self._tensors())
+            and not any(self._replaced())
+        )
 
     def _tensors(self) -> list[torch.Tensor]:
         """Return the arena's memory and the gradients that have no slot there: sparse ones."""
         gradients = self._gradients
         found = list(gradients.arena.flats.values()) if gradients.arena else []
         if not all(gradients.slots):
-            found += [param.grad for param, slot in zip(gradients.params, gradients.slots,
-                                                        strict=True)
-                      if slot is None and param.grad is not None]
+            found += [
+                param.grad
+                for param, slot in zip(gradients.params, gradients.slots, strict=True)
+                if slot is None and param.grad is not None
+            ]
         return found
 
     def _replaced(self) -> Iterator[bool]:
         """Say of each parameter in the arena whether its gradient is one of the program's own."""
         for param, slot in zip(self._gradients.params, self._gradients.slots, strict=True):
             grad = param.grad
-            yield (slot is not None and grad is not None and type(grad) is not Pending
-                   and not slot.holds(grad))
+            yield (
+                slot is not None
+                and grad is not None
+                and type(grad) is not Pending
+                and not slot.holds(grad)
+            )

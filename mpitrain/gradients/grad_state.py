@@ -26,9 +26,11 @@ import torch
 
 from mpitrain.gradients.pending import Pending
 
-GRAPH = ("backward(create_graph=True): p.grad is the mean over the ranks and has no graph, so no "
-         "gradient passes through what is computed from it; for a penalty on gradients take those "
-         "of torch.autograd.grad(loss, parameters, create_graph=True)")
+GRAPH = (
+    "backward(create_graph=True): p.grad is the mean over the ranks and has no graph, so no "
+    "gradient passes through what is computed from it; for a penalty on gradients take those "
+    "of torch.autograd.grad(loss, parameters, create_graph=True)"
+)
 
 
 class Standing:
@@ -38,7 +40,7 @@ class Standing:
         self.keeper: Any = None
         self.shared = False  # some p.grad may lie in the arena, and be added to there
         self.direct = False  # none does, nor is one pending, nor has it a graph: just copy them
-        self.lacks = False   # this rank has no gradient for some slot of this pass
+        self.lacks = False  # this rank has no gradient for some slot of this pass
 
     def hold(self, keeper: Any) -> None:
         """Let `keeper` hold the means from the next pass on; None: p.grad does."""

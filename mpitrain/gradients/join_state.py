@@ -14,9 +14,9 @@ class Attendance:
 
     def __init__(self, rank: int, size: int) -> None:
         self.joining = False
-        self.active = True            # whether this rank trains itself
+        self.active = True  # whether this rank trains itself
         self.present = [True] * size  # which ranks did in the last pass
-        self.divide = "world"         # by whom a sum is divided: "world", or "active" ranks
+        self.divide = "world"  # by whom a sum is divided: "world", or "active" ranks
         self._rank = rank
         self._tell: Callable[..., Any] = lambda action, payload=None: None
 

@@ -16,7 +16,7 @@ import torch
 from mpitrain.gradients.arena import Arena, Slot
 from mpitrain.gradients.layout import Places
 
-Put = Callable[..., None]     # put(slot, gradient) copies into a slot
+Put = Callable[..., None]  # put(slot, gradient) copies into a slot
 Start = Callable[[Any], Any]  # start(part) -> Work submits
 
 
@@ -61,8 +61,9 @@ class Late:
         self._slots.clear()
 
 
-def late_means(params: Sequence[torch.nn.Parameter], indices: Sequence[int], put: Put,
-               start: Start) -> list[Slot]:
+def late_means(
+    params: Sequence[torch.nn.Parameter], indices: Sequence[int], put: Put, start: Start
+) -> list[Slot]:
     """Return slots whose views are the means of the gradients `indices`. Collective."""
     arena = Arena(params, indices, limit=inf)
     for slot in arena.slots:

@@ -29,19 +29,27 @@ class Places:
     layout of `exchange.Gradients`. ranks: how many there are.
     """
 
-    def __init__(self, params: Sequence[torch.nn.Parameter], lane: Any, schedule: type,
-                 limit: float, reorder: Callable[..., Any] | None, sparse: Iterable[int],
-                 ranks: int, options: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        params: Sequence[torch.nn.Parameter],
+        lane: Any,
+        schedule: type,
+        limit: float,
+        reorder: Callable[..., Any] | None,
+        sparse: Iterable[int],
+        ranks: int,
+        options: dict[str, Any],
+    ) -> None:
         self.params = params
         self.learning = Learning()
         self.sparse = set(sparse)
         self.remembered: Remembered | None = None  # to begin with; later, if the arena has it
-        self.arena: Any = None   # an Arena, once there is one
+        self.arena: Any = None  # an Arena, once there is one
         self.slots: list[Any] = [None] * len(params)  # by parameter; None: not in the arena
         self.schedule: Any = None
         self.lent: Lent | None = None
-        self.format = ""             # in which order the elements lie; see `_format`
-        self._forms: list[Any] = []       # of the parameters that the arena is for
+        self.format = ""  # in which order the elements lie; see `_format`
+        self._forms: list[Any] = []  # of the parameters that the arena is for
         self._lane = lane
         self._make_schedule = schedule
         self._limit = limit
@@ -50,8 +58,9 @@ class Places:
 
     def learn(self) -> None:
         """Lay out the arena as the first pass has shown. Collective."""
-        order, self.remembered = self.learning.agree_order(self.params, self.sparse, self._lane,
-                                                           self.remembered)
+        order, self.remembered = self.learning.agree_order(
+            self.params, self.sparse, self._lane, self.remembered
+        )
         self.sparse.difference_update(order)
         firings, groups = self.learning.firings(), None
         if self.remembered is not None:
@@ -70,8 +79,10 @@ class Places:
     def agree_departures(self) -> None:
         """Let rank 0 choose the order in which parts leave, where that is asked for. Collective."""
         if self._reorder is not None:
-            self.schedule = self._make_schedule(self.arena.owners(), self.learning.agree_departures(
-                self.arena, self._reorder, self._lane))
+            self.schedule = self._make_schedule(
+                self.arena.owners(),
+                self.learning.agree_departures(self.arena, self._reorder, self._lane),
+            )
 
     def outgrown(self) -> bool:
         """Say whether parameters are not as they were when the arena was laid out. Local."""
@@ -89,8 +100,9 @@ class Places:
         """Return what may not share a bucket, for each parameter of `order`."""
         return kinds_of(self.params, order, self._options.get("codes"))
 
-    def _lay_out(self, order: Sequence[int], firings: Iterable[int],
-                 groups: Sequence[tuple[int, ...]] | None) -> None:
+    def _lay_out(
+        self, order: Sequence[int], firings: Iterable[int], groups: Sequence[tuple[int, ...]] | None
+    ) -> None:
         self.arena = Arena(self.params, order, self._limit, groups=groups, **self._options)
         self.lent, self._forms = Lent(self.arena), forms(self.params)
         self.format = _format(self.arena.slots)
@@ -109,5 +121,8 @@ def _format(slots: Sequence[Any]) -> str:
     """
     strided = [(slot.index, slot.view.stride()) for slot in slots if not slot.view.is_contiguous()]
     first = ", ".join(str(index) for index, _ in strided[:3])
-    return f"strided from parameter {first} on ({crc32(repr(strided).encode()):x})" if strided \
+    return (
+        f"strided from parameter {first} on ({crc32(repr(strided).encode()):x})"
+        if strided
         else "contiguous"
+    )

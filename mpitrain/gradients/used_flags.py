@@ -16,8 +16,9 @@ def length(params: int, ranks: int) -> int:
     return 2 * params + ranks
 
 
-def write(flags: torch.Tensor, count: int, used: list[bool] | None, late: list[int],
-          active: int | None) -> None:
+def write(
+    flags: torch.Tensor, count: int, used: list[bool] | None, late: list[int], active: int | None
+) -> None:
     """Set this rank's flags, of `count` parameters.
 
     used: whether it has a gradient, of each; None: of all. late: the parameters whose gradient came
@@ -38,8 +39,9 @@ def write(flags: torch.Tensor, count: int, used: list[bool] | None, late: list[i
 
 
 @lru_cache(maxsize=64)
-def _usual(length: int, count: int, active: int | None, dtype: torch.dtype,
-           device: torch.device) -> torch.Tensor:
+def _usual(
+    length: int, count: int, active: int | None, dtype: torch.dtype, device: torch.device
+) -> torch.Tensor:
     """Return the flags of a pass in which a rank has every gradient in time: most are the same."""
     found = [1] * count + [0] * (length - count)
     if active is not None:
@@ -53,6 +55,9 @@ def read(flags: torch.Tensor, count: int) -> tuple[list[bool], list[int], list[b
     count: of the parameters.
     """
     found = flags.ne(0).tolist()
-    late = found[count:2 * count]
-    return (found[:count], [i for i in range(count) if late[i]] if any(late) else [],
-            found[2 * count:])
+    late = found[count : 2 * count]
+    return (
+        found[:count],
+        [i for i in range(count) if late[i]] if any(late) else [],
+        found[2 * count :],
+    )

@@ -12,8 +12,13 @@ import torch
 from torch.distributed import ReduceOp
 
 Tensors = list[torch.Tensor]
-OPS = {"Average": ReduceOp.AVG, "Sum": ReduceOp.SUM, "Min": ReduceOp.MIN, "Max": ReduceOp.MAX,
-       "Product": ReduceOp.PRODUCT}
+OPS = {
+    "Average": ReduceOp.AVG,
+    "Sum": ReduceOp.SUM,
+    "Min": ReduceOp.MIN,
+    "Max": ReduceOp.MAX,
+    "Product": ReduceOp.PRODUCT,
+}
 
 
 def allreduce(group: Any, tensors: Tensors, op: str, before: float, after: float) -> Tensors:
@@ -47,8 +52,8 @@ def _adasum(parts: Tensors) -> torch.Tensor:
     Source: Maleki et al., Scaling Distributed Training with Adaptive Summation (MLSys 2021).
     """
     while len(parts) > 1:
-        pairs = [_pair(*parts[i:i + 2]) for i in range(0, len(parts) - 1, 2)]
-        parts = pairs + parts[2 * len(pairs):]
+        pairs = [_pair(*parts[i : i + 2]) for i in range(0, len(parts) - 1, 2)]
+        parts = pairs + parts[2 * len(pairs) :]
     return parts[0]
 
 
@@ -105,5 +110,10 @@ def barrier(group: Any, tensors: Tensors) -> None:
 
 
 TABLE: dict[str, Callable[..., Any]] = {
-    "allreduce": allreduce, "allgather": allgather, "broadcast": broadcast,
-    "alltoall": alltoall, "reducescatter": reducescatter, "barrier": barrier}
+    "allreduce": allreduce,
+    "allgather": allgather,
+    "broadcast": broadcast,
+    "alltoall": alltoall,
+    "reducescatter": reducescatter,
+    "barrier": barrier,
+}

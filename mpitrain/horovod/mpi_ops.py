@@ -45,14 +45,25 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
 # -- allreduce -------------------------------------------------------------------------------------
 
 
-def grouped_allreduce_async_(tensors: Sequence[Tensor], average: bool | None = None,
-                             name: str | None = None, op: str | None = None,
-                             prescale_factor: float = 1.0, postscale_factor: float = 1.0,
-                             process_set: ProcessSet = global_process_set) -> Any:
+def grouped_allreduce_async_(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Begin to combine tensors over the ranks, in place; return a handle."""
     options = _op(average, op), float(prescale_factor), float(postscale_factor)
-    return _ask("allreduce", name, [x.detach() for x in tensors], options, process_set,
-                lambda _: list(tensors))
+    return _ask(
+        "allreduce",
+        name,
+        [x.detach() for x in tensors],
+        options,
+        process_set,
+        lambda _: list(tensors),
+    )
 
 
 def grouped_allreduce_(tensors: Sequence[Tensor], *arguments: Any, **more: Any) -> list[Tensor]:
@@ -65,19 +76,29 @@ def grouped_allreduce_async(tensors: Sequence[Tensor], *arguments: Any, **more: 
     return grouped_allreduce_async_([x.detach().clone() for x in tensors], *arguments, **more)
 
 
-def grouped_allreduce(tensors: Sequence[Tensor], average: bool | None = None,
-                      name: str | None = None, compression: Any = Compression.none,
-                      op: str | None = None, prescale_factor: float = 1.0,
-                      postscale_factor: float = 1.0,
-                      process_set: ProcessSet = global_process_set) -> list[Tensor]:
+def grouped_allreduce(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> list[Tensor]:
     """Return tensors combined over the ranks."""
     options: dict[str, Any] = {
-        "op": _op(average, op), "prescale_factor": prescale_factor,
-        "postscale_factor": postscale_factor, "process_set": process_set}
+        "op": _op(average, op),
+        "prescale_factor": prescale_factor,
+        "postscale_factor": postscale_factor,
+        "process_set": process_set,
+    }
     small, kept = zip(*map(compression.compress, tensors), strict=True)
     results = _through(
         lambda *parts: synchronize(grouped_allreduce_async(parts, name=name, **options)),
-        lambda *gradients: grouped_allreduce(gradients, **options), *small)
+        lambda *gradients: grouped_allreduce(gradients, **options),
+        *small,
+    )
     return [compression.decompress(x, ctx) for x, ctx in zip(results, kept, strict=True)]
 
 
@@ -101,141 +122,215 @@ def allreduce(tensor: Tensor, *arguments: Any, **more: Any) -> Tensor:
     return grouped_allreduce([tensor], *arguments, **more)[0]
 
 
-def sparse_allreduce_async(tensor: Tensor, name: str | None, op: str,
-                           process_set: ProcessSet = global_process_set) -> Callable[[], Tensor]:
+def sparse_allreduce_async(
+    tensor: Tensor, name: str | None, op: str, process_set: ProcessSet = global_process_set
+) -> Callable[[], Tensor]:
     """Begin to sum or average a sparse COO tensor; return a function that waits for the result."""
     if op not in (Sum, Average) or not tensor.is_sparse:
-        raise UsageError(f"sparse_allreduce_async: op={op!r}, layout {tensor.layout}; give Sum or "
-                         "Average, and a sparse COO tensor")
+        raise UsageError(
+            f"sparse_allreduce_async: op={op!r}, layout {tensor.layout}; give Sum or "
+            "Average, and a sparse COO tensor"
+        )
     local = tensor.detach().coalesce()
     # two requests, because a rank that has joined makes all tensors of one with the same dtype
     rows = allgather_async(local.indices().t(), name and f"{name} (indices)", process_set)
     values = allgather_async(local.values(), name and f"{name} (values)", process_set)
 
     def wait() -> Tensor:
-        total = torch.sparse_coo_tensor(synchronize(rows).t(), synchronize(values), local.shape,
-                                        check_invariants=False).coalesce()
+        total = torch.sparse_coo_tensor(
+            synchronize(rows).t(), synchronize(values), local.shape, check_invariants=False
+        ).coalesce()
         return total if op == Sum else total / process_set.size()
+
     return wait
 
 
 # -- the others ------------------------------------------------------------------------------------
 
 
-def grouped_allgather_async(tensors: Sequence[Tensor], name: str | None = None,
-                            process_set: ProcessSet = global_process_set) -> Any:
+def grouped_allgather_async(
+    tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Any:
     """Begin to join the rows of all ranks' tensors; return a handle."""
     _check_rows("allgather", *tensors)
     return _ask("allgather", name, [x.detach() for x in tensors], (), process_set, rows=True)
 
 
-def grouped_allgather(tensors: Sequence[Tensor], name: str | None = None,
-                      process_set: ProcessSet = global_process_set) -> list[Tensor]:
+def grouped_allgather(
+    tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
+) -> list[Tensor]:
     """Return the joined rows of all ranks' tensors."""
+
     def back(*gradients: Tensor) -> list[Tensor]:
         means = grouped_allreduce(gradients, process_set=process_set)
-        counts = grouped_allgather([torch.tensor([len(x)]) for x in tensors],
-                                   process_set=process_set)
+        counts = grouped_allgather(
+            [torch.tensor([len(x)]) for x in tensors], process_set=process_set
+        )
         place = process_set.rank()
-        return [mean.split(count.tolist())[place]
-                for mean, count in zip(means, counts, strict=True)]
-    return _through(lambda *parts: synchronize(grouped_allgather_async(parts, name, process_set)),
-                    back, *tensors)
+        return [
+            mean.split(count.tolist())[place] for mean, count in zip(means, counts, strict=True)
+        ]
+
+    return _through(
+        lambda *parts: synchronize(grouped_allgather_async(parts, name, process_set)),
+        back,
+        *tensors,
+    )
 
 
-def allgather_async(tensor: Tensor, name: str | None = None,
-                    process_set: ProcessSet = global_process_set) -> Any:
+def allgather_async(
+    tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Any:
     """Begin to join the rows of all ranks; return a handle."""
     return _first(grouped_allgather_async([tensor], name, process_set))
 
 
-def allgather(tensor: Tensor, name: str | None = None,
-              process_set: ProcessSet = global_process_set) -> Tensor:
+def allgather(
+    tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Tensor:
     """Return the joined rows of all ranks, which may have different numbers of them."""
     return grouped_allgather([tensor], name, process_set)[0]
 
 
-def broadcast_async_(tensor: Tensor, root_rank: int, name: str | None = None,
-                     process_set: ProcessSet = global_process_set) -> Any:
+def broadcast_async_(
+    tensor: Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Begin to overwrite a tensor with the root's; return a handle. root_rank: among all ranks."""
-    return _ask("broadcast", name, [tensor.detach()], (process_set.place_of(root_rank),),
-                process_set, lambda _: tensor)
+    return _ask(
+        "broadcast",
+        name,
+        [tensor.detach()],
+        (process_set.place_of(root_rank),),
+        process_set,
+        lambda _: tensor,
+    )
 
 
-def broadcast_(tensor: Tensor, root_rank: int, name: str | None = None,
-               process_set: ProcessSet = global_process_set) -> Tensor:
+def broadcast_(
+    tensor: Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Tensor:
     """Overwrite a tensor with the root's."""
     result: Tensor = synchronize(broadcast_async_(tensor, root_rank, name, process_set))
     return result
 
 
-def broadcast_async(tensor: Tensor, root_rank: int, name: str | None = None,
-                    process_set: ProcessSet = global_process_set) -> Any:
+def broadcast_async(
+    tensor: Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Begin to fetch the root's tensor; return a handle."""
     return broadcast_async_(tensor.detach().clone(), root_rank, name, process_set)
 
 
-def broadcast(tensor: Tensor, root_rank: int, name: str | None = None,
-              process_set: ProcessSet = global_process_set) -> Tensor:
+def broadcast(
+    tensor: Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Tensor:
     """Return the root's tensor."""
+
     def back(gradient: Tensor) -> list[Tensor]:
         mean = allreduce(gradient, process_set=process_set)
         return [mean if global_process_set.rank() == root_rank else mean * 0]
-    return _through(lambda x: [synchronize(broadcast_async(x, root_rank, name, process_set))],
-                    back, tensor)[0]
+
+    return _through(
+        lambda x: [synchronize(broadcast_async(x, root_rank, name, process_set))], back, tensor
+    )[0]
 
 
-def alltoall_async(tensor: Tensor, splits: Any = None, name: str | None = None,
-                   process_set: ProcessSet = global_process_set) -> Any:
+def alltoall_async(
+    tensor: Tensor,
+    splits: Any = None,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Begin to send rows to each rank; return a handle. splits: how many, equally many if None."""
     size = process_set.size()
     _check_rows("alltoall", tensor)
     if splits is None and len(tensor) % size:
-        raise UsageError(f"alltoall: {len(tensor)} rows are not divisible by {size} ranks; "
-                         "pass splits")
+        raise UsageError(
+            f"alltoall: {len(tensor)} rows are not divisible by {size} ranks; pass splits"
+        )
     counts = torch.as_tensor([len(tensor) // size] * size if splits is None else splits)
     if len(counts) != size or int(counts.sum()) != len(tensor):
-        raise UsageError(f"alltoall: splits={counts.tolist()} for {len(tensor)} rows and {size} "
-                         "ranks")
-    return _ask("alltoall", name, [tensor.detach(), counts.long().cpu()], (), process_set,
-                (lambda both: both[0]) if splits is None else None, rows=True)
+        raise UsageError(
+            f"alltoall: splits={counts.tolist()} for {len(tensor)} rows and {size} ranks"
+        )
+    return _ask(
+        "alltoall",
+        name,
+        [tensor.detach(), counts.long().cpu()],
+        (),
+        process_set,
+        (lambda both: both[0]) if splits is None else None,
+        rows=True,
+    )
 
 
-def alltoall(tensor: Tensor, splits: Any = None, name: str | None = None,
-             process_set: ProcessSet = global_process_set) -> Any:
+def alltoall(
+    tensor: Tensor,
+    splits: Any = None,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Return the rows that all ranks send to this one; with splits also how many each has sent."""
     counts: list[Tensor] = []
     _check_rows("alltoall", tensor)
 
     def forward(x: Tensor) -> list[Tensor]:
         even = [len(x) // process_set.size()] * process_set.size()
-        output, received = synchronize(alltoall_async(
-            x, even if splits is None and len(x) % len(even) == 0 else splits, name, process_set))
+        output, received = synchronize(
+            alltoall_async(
+                x, even if splits is None and len(x) % len(even) == 0 else splits, name, process_set
+            )
+        )
         counts.append(received)
         return [output]
-    output = _through(forward, lambda gradient: [alltoall(
-        gradient, counts[0], process_set=process_set)[0]], tensor)[0]
+
+    output = _through(
+        forward,
+        lambda gradient: [alltoall(gradient, counts[0], process_set=process_set)[0]],
+        tensor,
+    )[0]
     return output if splits is None else (output, counts[0])
 
 
-def grouped_reducescatter_async(tensors: Sequence[Tensor], name: str | None = None,
-                                op: str = Average,
-                                process_set: ProcessSet = global_process_set,
-                                prescale_factor: float = 1.0,
-                                postscale_factor: float = 1.0) -> Any:
+def grouped_reducescatter_async(
+    tensors: Sequence[Tensor],
+    name: str | None = None,
+    op: str = Average,
+    process_set: ProcessSet = global_process_set,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> Any:
     """Begin to combine tensors over the ranks and to divide their rows; return a handle."""
     if op == Adasum:
-        raise UsageError(f"reducescatter: op={op!r} needs whole tensors; use allreduce, or one of "
-                         f"{', '.join(OPS)}")
+        raise UsageError(
+            f"reducescatter: op={op!r} needs whole tensors; use allreduce, or one of "
+            f"{', '.join(OPS)}"
+        )
     options = _op(None, op), float(prescale_factor), float(postscale_factor)
     return _ask("reducescatter", name, [x.detach().clone() for x in tensors], options, process_set)
 
 
-def grouped_reducescatter(tensors: Sequence[Tensor], name: str | None = None,
-                          compression: Any = Compression.none, op: str = Average,
-                          process_set: ProcessSet = global_process_set,
-                          prescale_factor: float = 1.0,
-                          postscale_factor: float = 1.0) -> list[Tensor]:
+def grouped_reducescatter(
+    tensors: Sequence[Tensor],
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: str = Average,
+    process_set: ProcessSet = global_process_set,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> list[Tensor]:
     """Return this rank's rows of tensors combined over the ranks."""
     small, kept = zip(*map(compression.compress, tensors), strict=True)
     factor = prescale_factor * postscale_factor
@@ -244,8 +339,16 @@ def grouped_reducescatter(tensors: Sequence[Tensor], name: str | None = None,
         whole = grouped_allgather(list(gradients), process_set=process_set)
         # Horovod's convention, which is the number of ranks times the derivative
         return [x * factor * (process_set.size() if op == Sum else 1) for x in whole]
-    results = _through(lambda *parts: synchronize(grouped_reducescatter_async(
-        parts, name, op, process_set, prescale_factor, postscale_factor)), back, *small)
+
+    results = _through(
+        lambda *parts: synchronize(
+            grouped_reducescatter_async(
+                parts, name, op, process_set, prescale_factor, postscale_factor
+            )
+        ),
+        back,
+        *small,
+    )
     return [compression.decompress(x, ctx) for x, ctx in zip(results, kept, strict=True)]
 
 
@@ -276,9 +379,15 @@ def _check_rows(kind: str, *tensors: Tensor) -> None:
         raise UsageError(f"{kind}: a tensor without dimensions has no rows; pass x.view(1)")
 
 
-def _ask(kind: str, name: str | None, tensors: list[Tensor], options: tuple[Any, ...],
-         process_set: ProcessSet, finish: Callable[[Any], Any] | None = None,
-         rows: bool = False) -> Any:
+def _ask(
+    kind: str,
+    name: str | None,
+    tensors: list[Tensor],
+    options: tuple[Any, ...],
+    process_set: ProcessSet,
+    finish: Callable[[Any], Any] | None = None,
+    rows: bool = False,
+) -> Any:
     """Ask for an operation; return its handle. rows: their number is each rank's own affair."""
     shapes = tuple((0, *x.shape[1:]) if rows else tuple(x.shape) for x in tensors)
     request = Request(kind, tensors[0].dtype if tensors else None, shapes, options)

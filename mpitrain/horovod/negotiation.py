@@ -25,10 +25,10 @@ JOINED = -(1 << 40)  # below every digest, and below its negative
 class Request(NamedTuple):
     """What is to be done, as the ranks must agree on it."""
 
-    kind: str                        # of `calls.TABLE`
+    kind: str  # of `calls.TABLE`
     dtype: torch.dtype | None
     shapes: tuple[tuple[int, ...], ...]  # of the tensors; of one that is gathered, without its rows
-    options: tuple[Any, ...]         # what that kind needs to know
+    options: tuple[Any, ...]  # what that kind needs to know
 
     def __str__(self) -> str:
         shapes = ", ".join(str(shape) for shape in self.shapes[:3])
@@ -66,8 +66,10 @@ class Rounds:
             name = f"{request.kind}.noname.{self._counts[request.kind]}"
             self._counts[request.kind] += 1
         if name in self._pending:
-            raise Disagreement(f"{name!r} was asked for already, and is not done: give every "
-                               "operation a name of its own, or none")
+            raise Disagreement(
+                f"{name!r} was asked for already, and is not done: give every "
+                "operation a name of its own, or none"
+            )
         handle = self._pending[name] = Handle(request, tensors)
         return handle
 
@@ -104,8 +106,9 @@ class Rounds:
         most, least, anyone = word.tolist()
         ready = wants if most == -least and not anyone else self._common(joined, dict(wants))
         for name, request in ready or ():
-            handle = self._pending.pop(name, None) or Handle(request, [
-                torch.zeros(shape, dtype=request.dtype) for shape in request.shapes])
+            handle = self._pending.pop(name, None) or Handle(
+                request, [torch.zeros(shape, dtype=request.dtype) for shape in request.shapes]
+            )
             handle.result = TABLE[request.kind](self.group, handle.tensors, *request.options)
             handle.done = True
         return ready is not None
@@ -124,10 +127,13 @@ class Rounds:
         for name in names:
             for rank in others:
                 if active[rank][name] != active[first][name]:
-                    raise Disagreement(f"{name!r} is {active[first][name]} on rank {first} and "
-                                       f"{active[rank][name]} on rank {rank}")
+                    raise Disagreement(
+                        f"{name!r} is {active[first][name]} on rank {first} and "
+                        f"{active[rank][name]} on rank {rank}"
+                    )
         if not names:
-            waits = "; ".join(f"rank {rank} for {sorted(wants)[:3]}"
-                              for rank, wants in list(active.items())[:8])
+            waits = "; ".join(
+                f"rank {rank} for {sorted(wants)[:3]}" for rank, wants in list(active.items())[:8]
+            )
             raise Disagreement(f"every rank waits for what another one has not asked for: {waits}")
         return [(name, active[first][name]) for name in names]

@@ -24,11 +24,17 @@ AT_ONCE = 64 << 20  # bytes of gradients that travel together
 
 
 def DistributedOptimizer(  # noqa: N802, Horovod's name
-        optimizer: torch.optim.Optimizer, named_parameters: Any = None,
-        compression: Any = Compression.none, backward_passes_per_step: int = 1,
-        op: str = mpi_ops.Average, gradient_predivide_factor: float = 1.0, num_groups: int = 0,
-        groups: Any = None, sparse_as_dense: bool = False,
-        process_set: ProcessSet = global_process_set) -> Any:
+    optimizer: torch.optim.Optimizer,
+    named_parameters: Any = None,
+    compression: Any = Compression.none,
+    backward_passes_per_step: int = 1,
+    op: str = mpi_ops.Average,
+    gradient_predivide_factor: float = 1.0,
+    num_groups: int = 0,
+    groups: Any = None,
+    sparse_as_dense: bool = False,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Return `optimizer` as one that steps with the gradients of all ranks.
 
     named_parameters: of all its parameters, or None. backward_passes_per_step: after so many
@@ -40,8 +46,10 @@ def DistributedOptimizer(  # noqa: N802, Horovod's name
     if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")
     if gradient_predivide_factor != 1.0 and op != mpi_ops.Average:
-        raise UsageError(f"gradient_predivide_factor={gradient_predivide_factor!r} is part of an "
-                         f"average, and op is {op!r}")
+        raise UsageError(
+            f"gradient_predivide_factor={gradient_predivide_factor!r} is part of an "
+            f"average, and op is {op!r}"
+        )
     if not backward_passes_per_step > 0:
         raise UsageError(f"backward_passes_per_step={backward_passes_per_step!r}: at least 1")
     _check_names(optimizer, named_parameters)
@@ -50,8 +58,9 @@ def DistributedOptimizer(  # noqa: N802, Horovod's name
     made: Any = object.__new__(type(kind.__name__, (mixin, kind), {}))
     made.__dict__.update(optimizer.__dict__)
     made.__dict__.pop("step", None)  # of a scheduler that has the optimizer already: not this one's
-    made._exchange = Exchange(compression, op, gradient_predivide_factor, sparse_as_dense,
-                              process_set)
+    made._exchange = Exchange(
+        compression, op, gradient_predivide_factor, sparse_as_dense, process_set
+    )
     made.backward_passes_per_step = backward_passes_per_step
     return made
 
@@ -61,13 +70,15 @@ def _check_names(optimizer: torch.optim.Optimizer, named: Any) -> None:
         return
     named = list(named)
     if any(not isinstance(each, tuple) for each in named):
-        raise UsageError("named_parameters: give pairs of name and parameter, as "
-                         "model.named_parameters() does")
+        raise UsageError(
+            "named_parameters: give pairs of name and parameter, as model.named_parameters() does"
+        )
     twice = [name for name, count in Counter(name for name, _ in named).items() if count > 1]
     if twice:
         raise UsageError(f"named_parameters has {twice[0]!r} twice")
     missing = {id(p) for group in optimizer.param_groups for p in group["params"]} - {
-        id(p) for _, p in named}
+        id(p) for _, p in named
+    }
     if missing:
         raise UsageError(f"named_parameters lacks {len(missing)} of the optimizer's parameters")
 
@@ -75,13 +86,23 @@ def _check_names(optimizer: torch.optim.Optimizer, named: Any) -> None:
 class Exchange:
     """How the gradients of one optimizer become those of all ranks."""
 
-    def __init__(self, compression: Any, op: str, predivide: float, sparse_as_dense: bool,
-                 process_set: ProcessSet) -> None:
+    def __init__(
+        self,
+        compression: Any,
+        op: str,
+        predivide: float,
+        sparse_as_dense: bool,
+        process_set: ProcessSet,
+    ) -> None:
         self.skipped = False  # whether `step` leaves the gradients as they are
         self.op, self.process_set = op, process_set
         self._compression, self._dense = compression, sparse_as_dense
-        self._options = {"op": op, "prescale_factor": 1 / predivide, "postscale_factor": predivide,
-                         "process_set": process_set}
+        self._options = {
+            "op": op,
+            "prescale_factor": 1 / predivide,
+            "postscale_factor": predivide,
+            "process_set": process_set,
+        }
 
     @torch.no_grad()
     def prepare(self, params: list[Any], sparse_only: bool) -> None:
@@ -187,10 +208,13 @@ class Distributed(torch.optim.Optimizer):
             self.synchronize()
             losses.append((loss, self._exchange.reduce_loss(loss)))
             return losses[-1][1]
+
         result = super().step(synchronized)
         if not losses:
-            raise UsageError(f"{type(self).__name__}.step has not called its closure, so the "
-                             "gradients were not combined; call step() without one")
+            raise UsageError(
+                f"{type(self).__name__}.step has not called its closure, so the "
+                "gradients were not combined; call step() without one"
+            )
         return next((own for own, combined in losses if combined is result), result)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
@@ -207,10 +231,12 @@ class DistributedAdasum(Distributed):
         if self._exchange.process_set.size() == 1:
             return
         gradients = [p.grad for p in self._prepare_gradients()]
-        finite = all((x.coalesce().values() if x.is_sparse else x).isfinite().all()
-                     for x in gradients)
-        if mpi_ops.allreduce(torch.tensor(int(not finite)), op=mpi_ops.Sum,
-                           process_set=self._exchange.process_set):
+        finite = all(
+            (x.coalesce().values() if x.is_sparse else x).isfinite().all() for x in gradients
+        )
+        if mpi_ops.allreduce(
+            torch.tensor(int(not finite)), op=mpi_ops.Sum, process_set=self._exchange.process_set
+        ):
             for x in gradients:
                 x.mul_(torch.nan)
 

@@ -16,8 +16,11 @@ def _is_mpi_comm(value: Any) -> bool:
 
 
 def _is_rank_list(value: Any) -> bool:
-    return isinstance(value, Collection) and len(value) > 0 and all(
-        isinstance(each, Integral) for each in value)
+    return (
+        isinstance(value, Collection)
+        and len(value) > 0
+        and all(isinstance(each, Integral) for each in value)
+    )
 
 
 class ProcessSet:
@@ -51,8 +54,10 @@ class ProcessSet:
             world.current()  # says that `init` is missing
             self.open()
         if self._rounds is None:
-            raise UsageError(f"{self}: call add_process_set on all ranks first, and this only on "
-                             "the ranks that it holds")
+            raise UsageError(
+                f"{self}: call add_process_set on all ranks first, and this only on "
+                "the ranks that it holds"
+            )
         return self._rounds
 
     def open(self) -> None:
@@ -88,8 +93,10 @@ class ProcessSet:
         if self._ranks is None:
             return rank
         if rank not in self._ranks:
-            raise UsageError(f"rank {rank} is not in {self}: name one that is; on other ranks ask "
-                             "`included()` first")
+            raise UsageError(
+                f"rank {rank} is not in {self}: name one that is; on other ranks ask "
+                "`included()` first"
+            )
         return self._ranks.index(rank)
 
     def size(self) -> int:
@@ -121,8 +128,10 @@ def init(*arguments: Any, comm: Any = None, process_sets: Any = None) -> None:
     if process_sets is None or isinstance(process_sets, str):
         process_sets = ()
     if not isinstance(process_sets, Iterable):
-        raise UsageError(f"init({process_sets!r}): give an mpi4py communicator, a list of ranks "
-                         "or a list of ProcessSets")
+        raise UsageError(
+            f"init({process_sets!r}): give an mpi4py communicator, a list of ranks "
+            "or a list of ProcessSets"
+        )
     if _is_rank_list(comm):
         world.init_ranks([int(each) for each in comm])
     else:
@@ -155,8 +164,9 @@ def add_process_set(process_set: Any) -> ProcessSet:
     if len(set(ranks) & set(range(size()))) < len(ranks) or not ranks and made.mpi_comm is None:
         raise UsageError(f"{made}: give different ranks from 0 to {size() - 1}")
     made.open()
-    made.process_set_id = min(set(range(1, len(_known) + 2))
-                              - {each.process_set_id for each in _known})
+    made.process_set_id = min(
+        set(range(1, len(_known) + 2)) - {each.process_set_id for each in _known}
+    )
     _known.append(made)
     return made
 
@@ -197,8 +207,9 @@ def local_size() -> int:
 def cross_rank() -> int:
     """Return the number of this rank's node among those that have a rank of its local number."""
     comm = world.current()
-    return sorted({node for node in comm.nodes
-                   if comm.nodes.count(node) > comm.local_rank}).index(comm.node)
+    return sorted({node for node in comm.nodes if comm.nodes.count(node) > comm.local_rank}).index(
+        comm.node
+    )
 
 
 def cross_size() -> int:

@@ -17,18 +17,25 @@ def _place(process_set: ProcessSet, root: int) -> tuple[Any, int]:
 
 
 @translate_errors()
-def broadcast_parameters(params: Any, root_rank: int,
-                         process_set: ProcessSet = global_process_set) -> None:
+def broadcast_parameters(
+    params: Any, root_rank: int, process_set: ProcessSet = global_process_set
+) -> None:
     """Overwrite tensors with the root's. params: a state dict, or parameters, named or not."""
-    named = params.items() if isinstance(params, Mapping) else [
-        each if isinstance(each, tuple) else (place, each) for place, each in enumerate(params)]
+    named = (
+        params.items()
+        if isinstance(params, Mapping)
+        else [
+            each if isinstance(each, tuple) else (place, each) for place, each in enumerate(params)
+        ]
+    )
     comm, root = _place(process_set, root_rank)
     replicas.broadcast_named(named, comm, root)
 
 
 @translate_errors()
-def broadcast_optimizer_state(optimizer: Any, root_rank: int, model: Any = None,
-                              process_set: ProcessSet = global_process_set) -> None:
+def broadcast_optimizer_state(
+    optimizer: Any, root_rank: int, model: Any = None, process_set: ProcessSet = global_process_set
+) -> None:
     """Give every rank the root's state and hyper-parameters of an optimizer.
 
     model: not needed. Horovod uses it for a step on zero gradients, which is not taken here.
@@ -40,16 +47,21 @@ def broadcast_optimizer_state(optimizer: Any, root_rank: int, model: Any = None,
 
 
 @translate_errors()
-def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None,
-                     process_set: ProcessSet = global_process_set) -> Any:
+def broadcast_object(
+    obj: Any,
+    root_rank: int = 0,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
     """Return the root's object on every rank."""
     comm, root = _place(process_set, root_rank)
     return comm.broadcast_object(obj, root)
 
 
 @translate_errors()
-def allgather_object(obj: Any, name: str | None = None,
-                     process_set: ProcessSet = global_process_set) -> list[Any]:
+def allgather_object(
+    obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> list[Any]:
     """Return the objects of all ranks."""
     comm = process_set.rounds.group.circle.comm
     return list(comm.all_gather_object(obj))

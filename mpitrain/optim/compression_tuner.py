@@ -20,12 +20,12 @@ import torch
 
 from mpitrain.gradients.bucket_assignment import prices
 
-AFTER = 8         # steps, when the buckets have been planned
+AFTER = 8  # steps, when the buckets have been planned
 NBYTES = 1 << 20  # of the message
-SETTLED = 80      # steps, after which no layout of buckets is tried any more
-TURN = 4          # steps with or without; the first is not timed
+SETTLED = 80  # steps, after which no layout of buckets is tried any more
+TURN = 4  # steps with or without; the first is not timed
 TURNS = 12
-GAIN = 1.03       # times as fast steps must be, for less is chance
+GAIN = 1.03  # times as fast steps must be, for less is chance
 
 
 class Worth:
@@ -34,8 +34,14 @@ class Worth:
     agree(tensor): the largest of all ranks, in place. name: of the compressor, for people.
     """
 
-    def __init__(self, dense: Callable[[Any], Any], coded: Callable[[Any], Any],
-                 agree: Callable[[torch.Tensor], None], device: torch.device, name: str) -> None:
+    def __init__(
+        self,
+        dense: Callable[[Any], Any],
+        coded: Callable[[Any], Any],
+        agree: Callable[[torch.Tensor], None],
+        device: torch.device,
+        name: str,
+    ) -> None:
         self.gain = 0.0  # how many times sooner a message is there coded than dense; 0: not known
         self._ways = dense, coded
         self._agree = agree
@@ -48,14 +54,18 @@ class Worth:
         self._steps += 1
         if self._steps != AFTER:
             return
-        dense, coded = (prices.measured(start, self._agree, NBYTES, (NBYTES,),
-                                        device=self._device)(NBYTES) for start in self._ways)
+        dense, coded = (
+            prices.measured(start, self._agree, NBYTES, (NBYTES,), device=self._device)(NBYTES)
+            for start in self._ways
+        )
         self.gain = dense / coded
         if self.gain < 1 and tells:
-            warnings.warn(f"compressor={self._name} does not pay here: gradients take "
-                          f"{1 / self.gain:.1f} times as long as without it, for between these "
-                          "ranks they are copied faster than they are encoded; leave it out",
-                          stacklevel=4)
+            warnings.warn(
+                f"compressor={self._name} does not pay here: gradients take "
+                f"{1 / self.gain:.1f} times as long as without it, for between these "
+                "ranks they are copied faster than they are encoded; leave it out",
+                stacklevel=4,
+            )
 
 
 class Tried:

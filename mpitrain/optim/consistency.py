@@ -23,10 +23,17 @@ class Agreement:
     params: its parameters, called `names`.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, params: Sequence[torch.nn.Parameter],
-                 names: Sequence[str], comm: Any, companions: Companions) -> None:
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        params: Sequence[torch.nn.Parameter],
+        names: Sequence[str],
+        comm: Any,
+        companions: Companions,
+    ) -> None:
         self._hyperparameters = Hyperparameters(
-            optimizer, lambda found: replicas.compare(found, comm, f": {REMEDY}"))
+            optimizer, lambda found: replicas.compare(found, comm, f": {REMEDY}")
+        )
         self._drift = Drift(params, names, comm)
         self._comm, self._companions = comm, companions
 
@@ -48,8 +55,11 @@ class Agreement:
         alone = gradients.attendance.joining or rounds.local  # a GradScaler of its own, or none
         scaler = self._companions.active_scaler()
         scaler = None if alone else scaler
-        told = (self._hyperparameters.tell(scaler, "", rounds.asked.groups) if rounds.local else
-                self._hyperparameters.tell(scaler, gradients.places.format))
+        told = (
+            self._hyperparameters.tell(scaler, "", rounds.asked.groups)
+            if rounds.local
+            else self._hyperparameters.tell(scaler, gradients.places.format)
+        )
         if step == 0:
             return beside(told, self._comm)
         readable = gradients.keeper is None and rounds.level  # all parameters, equal on all ranks

@@ -19,17 +19,21 @@ import torch
 from mpitrain.optim.hyperparameters import Also, Told
 from mpitrain.utils.user_code import warn
 
-EVERY = 8    # steps
-FAR = 1e-3   # of the mean weight: more than rounding, which may differ between processors
+EVERY = 8  # steps
+FAR = 1e-3  # of the mean weight: more than rounding, which may differ between processors
 
 
 class Drift:
     """Looks at `params`, called `names`, of the ranks of `comm`, until it has warned."""
 
-    def __init__(self, params: Sequence[torch.nn.Parameter], names: Sequence[str],
-                 comm: Any) -> None:
-        self._params = [(name, p) for name, p in zip(names, params, strict=True)
-                        if p.is_floating_point() and p.numel() and p.is_cpu]
+    def __init__(
+        self, params: Sequence[torch.nn.Parameter], names: Sequence[str], comm: Any
+    ) -> None:
+        self._params = [
+            (name, p)
+            for name, p in zip(names, params, strict=True)
+            if p.is_floating_point() and p.numel() and p.is_cpu
+        ]
         self._comm = comm
         self._looks = 0
 
@@ -48,9 +52,14 @@ class Drift:
         param = dict(self._params)[name]
         told = self._comm.all_gather_object((weight, param.detach().abs().mean().item()))
         first, limit = told[0][0], FAR * max(size for _, size in told)
-        other = next((rank for rank, (theirs, _) in enumerate(told)
-                      if not (abs(theirs - first) <= limit or isnan(theirs) and isnan(first))),
-                     None)
+        other = next(
+            (
+                rank
+                for rank, (theirs, _) in enumerate(told)
+                if not (abs(theirs - first) <= limit or isnan(theirs) and isnan(first))
+            ),
+            None,
+        )
         if other is None:
             return
         self._params = []
@@ -60,7 +69,8 @@ class Drift:
             f"the ranks have different models: a weight of {name!r} is {first:.6g} on rank 0 "
             f"and {told[other][0]:.6g} on rank {other}. The program changes weights or gradients "
             "in another way on each rank: by random numbers of its own, say, or it has loaded "
-            "something on one rank only. check_every=1 ends the run where it begins")
+            "something on one rank only. check_every=1 ends the run where it begins"
+        )
 
 
 def _unravel(place: int, shape: Sequence[int]) -> list[int]:

@@ -18,9 +18,11 @@ import torch
 
 from mpitrain.errors import NotInThisVersion
 
-REMEDY = ("the ranks make different models from here on. Do the same to model and optimizer on all "
-          "ranks; what a scheduler goes by, a validation loss say, is the same on all after "
-          "comm.all_reduce(torch.tensor(loss), op='mean')")
+REMEDY = (
+    "the ranks make different models from here on. Do the same to model and optimizer on all "
+    "ranks; what a scheduler goes by, a validation loss say, is the same on all after "
+    "comm.all_reduce(torch.tensor(loss), op='mean')"
+)
 SCALE, FORMAT = "the scale of the GradScaler", "the memory format of the model"
 
 
@@ -40,7 +42,7 @@ class Also(NamedTuple):
     """What was told, and something else that the ranks compare with it."""
 
     told: Told | Also
-    mark: int                  # a digest of the other thing
+    mark: int  # a digest of the other thing
     judge: Callable[[], None]  # collective: says what is to be said of it
 
     @property
@@ -57,8 +59,9 @@ class Also(NamedTuple):
 class Hyperparameters:
     """The hyper-parameters of `optimizer`; differ: see `Told`."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer,
-                 differ: Callable[[list[tuple[str, str]]], None]) -> None:
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, differ: Callable[[list[tuple[str, str]]], None]
+    ) -> None:
         self._optimizer = optimizer
         self._differ = differ
         self._told = Told(0, [], differ)
@@ -80,8 +83,7 @@ class Hyperparameters:
         self._hashes = [0] * len(self._subjects)
         self._changing: set[int] = set()  # those that can change and be the same object
 
-    def tell(self, scaler: Any, memory_format: str,
-             asked: Sequence[dict[str, Any]] = ()) -> Told:
+    def tell(self, scaler: Any, memory_format: str, asked: Sequence[dict[str, Any]] = ()) -> Told:
         """Return what this rank has stepped with. Called by the optimizer's step(); local.
 
         scaler: the GradScaler whose scale is compared, or None. memory_format: of the model.
@@ -98,8 +100,9 @@ class Hyperparameters:
             if value is not before or place in self._changing:
                 self._note(place, value)
         self._seen = seen
-        self._told = Told(sum(self._hashes), list(zip(self._subjects, self._values, strict=True)),
-                          self._differ)
+        self._told = Told(
+            sum(self._hashes), list(zip(self._subjects, self._values, strict=True)), self._differ
+        )
         return self._told
 
     @property
@@ -116,15 +119,18 @@ class Hyperparameters:
         if members == self._members:
             return
         if not set(chain(*members)) <= self._numbers.keys():
-            raise NotInThisVersion("the torch optimizer has parameters that it had not when it was "
-                                   "wrapped, and their gradients are each rank's own: add them "
-                                   "before, or make a DistributedOptimizer of their own for them")
+            raise NotInThisVersion(
+                "the torch optimizer has parameters that it had not when it was "
+                "wrapped, and their gradients are each rank's own: add them "
+                "before, or make a DistributedOptimizer of their own for them"
+            )
         self._members = members
         self._begin()
 
     def _note(self, place: int, value: Any) -> None:
-        (self._changing.add if isinstance(value, (torch.Tensor, list))
-         else self._changing.discard)(place)
+        (self._changing.add if isinstance(value, (torch.Tensor, list)) else self._changing.discard)(
+            place
+        )
         self._values[place] = value = _plain(value)
         self._hashes[place] = crc32(f"{place} {value!r}".encode())
 

@@ -17,8 +17,9 @@ from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
 
 
-def checked(unknown: Iterable[str], optimizer: Any, model: Any, wrapper: type,
-            **options: Any) -> dict[str, Any]:
+def checked(
+    unknown: Iterable[str], optimizer: Any, model: Any, wrapper: type, **options: Any
+) -> dict[str, Any]:
     """Return `options`; raise UsageError for the first that is wrong, without communicating.
 
     unknown: names that are no option. wrapper: what is not wrapped again.
@@ -37,15 +38,19 @@ def checked(unknown: Iterable[str], optimizer: Any, model: Any, wrapper: type,
     check_choice("buffers", options["buffers"], ("broadcast", "mean", "local"))
     size = options["bucket_bytes"]
     if size != "auto" and (isinstance(size, bool) or not isinstance(size, int) or size <= 0):
-        raise UsageError(f"bucket_bytes={size!r}: a bucket holds at least one parameter; "
-                         "leave it out for the tuned value")
+        raise UsageError(
+            f"bucket_bytes={size!r}: a bucket holds at least one parameter; "
+            "leave it out for the tuned value"
+        )
     every = options["check_every"]
     if not isinstance(every, int) or every < 0:
         raise UsageError(f"check_every={every!r}: give a number of steps, or 0 for never")
     _check_pairs(options, optimizer)
     if options["shard_state"] not in (None, False, options["schedule"] == "dear"):
-        raise UsageError(f"shard_state={options['shard_state']!r}: True only with schedule='dear', "
-                         "False to keep the state whole on every rank there; else leave it out")
+        raise UsageError(
+            f"shard_state={options['shard_state']!r}: True only with schedule='dear', "
+            "False to keep the state whole on every rank there; else leave it out"
+        )
     return options
 
 
@@ -56,26 +61,35 @@ def check_storage(model: torch.nn.Module) -> None:
             raise UsageError(
                 f"parameter {name!r} is a {type(param).__name__} on {param.device} without "
                 "ordinary storage: DistributedOptimizer needs the whole model on every rank. With "
-                "FSDP2 or tensor parallelism, use the torch optimizer without wrapping it")
+                "FSDP2 or tensor parallelism, use the torch optimizer without wrapping it"
+            )
 
 
 def _check_pairs(options: dict[str, Any], optimizer: Any) -> None:
     """Raise for what cannot go together, with the nearest that can."""
     schedule, synchronizer = options["schedule"], options["synchronizer"]
     if synchronizer is not None and schedule in ("priority", "dear"):
-        raise UsageError(f"schedule={schedule!r} with synchronizer={synchronizer!r}: it updates "
-                         "while gradients travel, and none do; leave out schedule")
+        raise UsageError(
+            f"schedule={schedule!r} with synchronizer={synchronizer!r}: it updates "
+            "while gradients travel, and none do; leave out schedule"
+        )
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
     for code in compressors.all_of(options["compressor"]):
         if momentum and getattr(code, "momentum", 0):
-            raise UsageError(f"compressor={code!r} with an optimizer of momentum {momentum}: it "
-                             "would count twice; give the optimizer momentum=0")
+            raise UsageError(
+                f"compressor={code!r} with an optimizer of momentum {momentum}: it "
+                "would count twice; give the optimizer momentum=0"
+            )
         moves = synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
         if moves and not getattr(code, "moves", True):
-            raise UsageError(f"compressor={code!r} with synchronizer={synchronizer!r}: it is for "
-                             "gradients, and parameters travel; choose compressor='ef_sign' or "
-                             "'top_k'")
+            raise UsageError(
+                f"compressor={code!r} with synchronizer={synchronizer!r}: it is for "
+                "gradients, and parameters travel; choose compressor='ef_sign' or "
+                "'top_k'"
+            )
         if schedule == "dear" and not (code.talk is two_step and getattr(code, "moves", True)):
-            raise UsageError(f"schedule='dear' with compressor={code!r}: each rank keeps a piece "
-                             "of the sum, and these messages are not summed in pieces; choose "
-                             "schedule='wait_free', or a compressor like 'int8'")
+            raise UsageError(
+                f"schedule='dear' with compressor={code!r}: each rank keeps a piece "
+                "of the sum, and these messages are not summed in pieces; choose "
+                "schedule='wait_free', or a compressor like 'int8'"
+            )

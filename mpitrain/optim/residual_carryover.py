@@ -20,10 +20,12 @@ from torch.autograd.graph import get_gradient_edge
 
 Key = tuple[str, int]  # what is owed, and the number of the parameter
 Rest = dict[tuple[str, str], dict[int, torch.Tensor]]  # by what it is, the note, the parameter
-WORDS = {"factor": "low-rank factors (compressor='power_sgd' keeps them)",
-         "momentum": "momentum of gradients (compressor='dgc' keeps it)",
-         "outer momentum": "outer momentum (synchronizer='diloco' keeps it)",
-         "": "residuals (a compressor with error feedback, such as 'top_k', keeps them)"}
+WORDS = {
+    "factor": "low-rank factors (compressor='power_sgd' keeps them)",
+    "momentum": "momentum of gradients (compressor='dgc' keeps it)",
+    "outer momentum": "outer momentum (synchronizer='diloco' keeps it)",
+    "": "residuals (a compressor with error feedback, such as 'top_k', keeps them)",
+}
 NOTHING = torch.empty(0, device="cpu")  # in the place of what this rank has paid
 
 
@@ -70,6 +72,7 @@ class Debts:
                 self._nodes.pop(key, None)
             self.drop()
             return result
+
         return paid
 
     def _owe(self, keys: Iterable[Key]) -> None:
@@ -125,12 +128,16 @@ def _before(param: torch.Tensor, change: WeakMethod[Any], key: Key) -> Any:
         call, (grad,) = change(), grads
         changed = call(key, grad) if call is not None and grad is not None else None
         return None if changed is None else (changed,)
+
     node.register_prehook(asked)
     return node
 
 
-def parted(held: Mapping[str, Mapping[str, torch.Tensor]], names: Sequence[str],
-           goes_on: Callable[[str, str, int], bool]) -> tuple[dict[str, dict[str, Any]], Rest]:
+def parted(
+    held: Mapping[str, Mapping[str, torch.Tensor]],
+    names: Sequence[str],
+    goes_on: Callable[[str, str, int], bool],
+) -> tuple[dict[str, dict[str, Any]], Rest]:
     """Part what a checkpoint holds: (what a method goes on with, the rest that is not zero). Pure.
 
     held: {what: {name: tensor}}, as `Kept.named` and `Notes.named` have the names of `names`.

@@ -50,9 +50,16 @@ class Method:
     Collective, for the lanes that it makes.
     """
 
-    def __init__(self, comm: Any, model: torch.nn.Module, optimizer: torch.optim.Optimizer,
-                 names: Sequence[str], options: Mapping[str, Any], companions: Companions,
-                 feed: Callable[[bool], None]) -> None:
+    def __init__(
+        self,
+        comm: Any,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        names: Sequence[str],
+        options: Mapping[str, Any],
+        companions: Companions,
+        feed: Callable[[bool], None],
+    ) -> None:
         if hasattr(options["synchronizer"], "check"):
             options["synchronizer"].check(comm.size, options["compressor"])
         params = [param for group in optimizer.param_groups for param in group["params"]]
@@ -90,13 +97,23 @@ class Method:
             self._combine(options, optimizer, plain, feed)
         code = usual(self.codes, params)
         if code is not None and not self._nodes and comm.control.timed:
-            self._worth = Tried(code.use, self._largest) if isinstance(code, Auto) else Worth(
-                plain.start, self.transport.start, self._largest, params[0].device, repr(code))
+            self._worth = (
+                Tried(code.use, self._largest)
+                if isinstance(code, Auto)
+                else Worth(
+                    plain.start, self.transport.start, self._largest, params[0].device, repr(code)
+                )
+            )
         for lane in (self.lane, *self._beside, *self.lanes):
             comm.control.apart(lane.lane)
 
-    def _combine(self, options: Mapping[str, Any], optimizer: torch.optim.Optimizer, plain: BSP,
-                 feed: Callable[[bool], None]) -> None:
+    def _combine(
+        self,
+        options: Mapping[str, Any],
+        optimizer: torch.optim.Optimizer,
+        plain: BSP,
+        feed: Callable[[bool], None],
+    ) -> None:
         """Make what carries messages, and the rounds. Collective."""
         comm, params, names = self._comm, self._params, self._names
         compressor, synchronizer = options["compressor"], options["synchronizer"]
@@ -108,23 +125,39 @@ class Method:
             dense = BSP(self._all, options["algorithm"])
         if compressor is not None and comm.size > 1:
             self.codes = compressors.codes(compressor, params, names)
-            messages = [comm.lane(f"messages {number}")
-                        for number in range(1, 1 + phases(self.codes.values(), comm.size))]
+            messages = [
+                comm.lane(f"messages {number}")
+                for number in range(1, 1 + phases(self.codes.values(), comm.size))
+            ]
             self.lanes += messages
-        talks, seat = (Talks(messages, self._meter, patient=synchronizer is not None),
-                       Seat(comm.rank, comm.size))
+        talks, seat = (
+            Talks(messages, self._meter, patient=synchronizer is not None),
+            Seat(comm.rank, comm.size),
+        )
         self._end_talks = talks.end
 
         def carry(*scale: Callable[[], float]) -> Coded:
             return Coded(dense, talks, seat, usual(self.codes, params), self._meter, *scale)
+
         if comm.size > 1 and not self._nodes:
             self.transport = carry(self._scale)
             self._kept.append(("gradients", self.transport.kept))
         if synchronizer is not None:
-            self.rounds = synchronizer.rounds(Tools(
-                comm, optimizer, params, self.codes, buffers, self._meter,
-                partial(self._feed, feed), partial(self._carrying, carry), self._keep, self._lane,
-                self._companions))
+            self.rounds = synchronizer.rounds(
+                Tools(
+                    comm,
+                    optimizer,
+                    params,
+                    self.codes,
+                    buffers,
+                    self._meter,
+                    partial(self._feed, feed),
+                    partial(self._carrying, carry),
+                    self._keep,
+                    self._lane,
+                    self._companions,
+                )
+            )
 
     @property
     def feeds(self) -> bool:
@@ -173,11 +206,18 @@ class Method:
 
     def check_scale(self, scale: Any) -> None:
         """Raise if losses are scaled and nobody has said by what. scale: that of the last step."""
-        if scale is not None and self._companions.scaler is None and any(
-                code.feedback or getattr(code, "absolute", False) for code in self.codes.values()):
-            raise UsageError("this compressor must know by what GradScaler multiplies gradients, "
-                             "for what it keeps or sends is without that: pass it, "
-                             "DistributedOptimizer(..., scaler=scaler)")
+        if (
+            scale is not None
+            and self._companions.scaler is None
+            and any(
+                code.feedback or getattr(code, "absolute", False) for code in self.codes.values()
+            )
+        ):
+            raise UsageError(
+                "this compressor must know by what GradScaler multiplies gradients, "
+                "for what it keeps or sends is without that: pass it, "
+                "DistributedOptimizer(..., scaler=scaler)"
+            )
 
     def _largest(self, values: torch.Tensor) -> None:
         self.lane.all_reduce(values, op="max", what="prices").wait()
@@ -243,10 +283,15 @@ class Method:
         meter = self._meter
         sent = meter.sent if self._kept or self.rounds.local else meter.dense
         residuals = [kept.norm() for what, kept in self._kept if what in RESIDUALS]
-        return Traffic(int(sent), int(meter.dense), meter.seconds,
-                       sum(norm ** 2 for norm in residuals) ** 0.5, self.rounds.drift,
-                       self._worth.gain if self._worth else 0.0,
-                       self.rounds.clerk.late if self.rounds.clerk else 0)
+        return Traffic(
+            int(sent),
+            int(meter.dense),
+            meter.seconds,
+            sum(norm**2 for norm in residuals) ** 0.5,
+            self.rounds.drift,
+            self._worth.gain if self._worth else 0.0,
+            self.rounds.clerk.late if self.rounds.clerk else 0,
+        )
 
     def due(self, every: int) -> bool:
         """Say whether `every` steps have been made since it last was, and all have one model."""
@@ -267,6 +312,7 @@ class Method:
 
         def mean(flat: torch.Tensor) -> None:
             self._all.all_reduce(flat, what="what is kept").wait()
+
         for what, kept in self._kept:
             if what in RESIDUALS:
                 kept.level(mean)
@@ -280,8 +326,10 @@ class Method:
         found: dict[str, Any] = {}
         if isinstance(self.rounds, Apart):  # which may not have asked for it yet
             found = {what: dict(tensors) for what, tensors in self._loaded.items()}
-        for what, tensors in (*((what, kept.named(self._names)) for what, kept in self._kept),
-                              *self._debts.named(self._names).items()):
+        for what, tensors in (
+            *((what, kept.named(self._names)) for what, kept in self._kept),
+            *self._debts.named(self._names).items(),
+        ):
             found.setdefault(what, {}).update(tensors)
         return {"rounds": self.rounds.state(), "kept": found}
 
@@ -302,43 +350,65 @@ class Method:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's `state`, with the names that it is keyed by. Local."""
         if not self.rounds.resumable:
-            warn("optimizer.state_dict() lacks the updates that this synchronizer has in flight: "
-                 "call optimizer.synchronize() on all ranks first, or save with mt.Checkpoints")
+            warn(
+                "optimizer.state_dict() lacks the updates that this synchronizer has in flight: "
+                "call optimizer.synchronize() on all ranks first, or save with mt.Checkpoints"
+            )
         state = self.state()
-        own = self._comm.size > 1 and not self._averaged and (
-            not self.rounds.level or any(tensors.keys() - {TURN} for what, tensors
-                                         in state["kept"].items() if what in RESIDUALS))
-        return {**state, "names": list(self._names),
-                "owner": [self._comm.rank, self._comm.size] if own else None}
+        own = (
+            self._comm.size > 1
+            and not self._averaged
+            and (
+                not self.rounds.level
+                or any(
+                    tensors.keys() - {TURN}
+                    for what, tensors in state["kept"].items()
+                    if what in RESIDUALS
+                )
+            )
+        )
+        return {
+            **state,
+            "names": list(self._names),
+            "owner": [self._comm.rank, self._comm.size] if own else None,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a copy of what `state_dict` returned. Parameters match by position, as in torch."""
         names = dict(zip(state["names"], self._names, strict=False))
         state = copy.deepcopy(state)  # its tensors may be views of the buffers that are loaded
-        kept = {what: {_renamed(key, names): tensor for key, tensor in tensors.items()}
-                for what, tensors in state["kept"].items()}
+        kept = {
+            what: {_renamed(key, names): tensor for key, tensor in tensors.items()}
+            for what, tensors in state["kept"].items()
+        }
         dropped = self.load({**state, "kept": kept})
         self._averaged = state["owner"] is None
         rank, size = self._comm.rank, self._comm.size
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
         if state["owner"] not in (None, [rank, size]) and rank < 2:
-            warn("rank {} of {} loads the state_dict() of rank {} of {}, so the residuals and "
-                 "local steps of the other ranks are lost: save one on each rank, or call "
-                 "full_state_dict() on all ranks and save that".format(rank, size, *state["owner"]))
+            warn(
+                "rank {} of {} loads the state_dict() of rank {} of {}, so the residuals and "
+                "local steps of the other ranks are lost: save one on each rank, or call "
+                "full_state_dict() on all ranks and save that".format(rank, size, *state["owner"])
+            )
 
     def _goes_on(self, what: str, note: str, index: int) -> bool:
         """Say whether the method goes on with what it was, of one parameter. note: see `Notes`."""
         if what == "gradients":
             here = isinstance(self.transport, Coded) and (
-                self._sends_gradients or not self.rounds.local)
+                self._sends_gradients or not self.rounds.local
+            )
         else:
             here = isinstance(self.rounds, Apart) and what in self._keeps
         if what not in RESIDUALS:
             return here
         code: Any = self.codes.get(index)
-        return here and code is not None and (
-            note in getattr(code, "notes", ()) if note else code.feedback)
+        return (
+            here
+            and code is not None
+            and (note in getattr(code, "notes", ()) if note else code.feedback)
+        )
 
 
 def _renamed(key: str, names: Mapping[str, str]) -> str:

@@ -35,8 +35,9 @@ def note(run_dir: str, rank: int) -> None:
         return
     files = {multiprocessing.util.get_temp_dir(): 0}
     with contextlib.suppress(OSError):  # a system without /proc
-        files |= {path: int(inode)
-                  for inode, path in _MAPPED.findall(Path("/proc/self/maps").read_text())}
+        files |= {
+            path: int(inode) for inode, path in _MAPPED.findall(Path("/proc/self/maps").read_text())
+        }
     made = Path(run_dir, f".made.{rank}")
     with contextlib.suppress(OSError):
         made.write_text(json.dumps({"host": os.uname().nodename, "files": files}))

@@ -8,8 +8,10 @@ from collections.abc import Callable
 from typing import NoReturn
 
 AGAIN = 79  # exit code of a worker process that has begun to run the program again
-GUARD = ("a worker process started by forkserver or spawn (of a DataLoader, say) imports the "
-         "program again: put what it does below `if __name__ == '__main__':`")
+GUARD = (
+    "a worker process started by forkserver or spawn (of a DataLoader, say) imports the "
+    "program again: put what it does below `if __name__ == '__main__':`"
+)
 _fail: Callable[[Exception], NoReturn] | None = None  # what `start` does with such an error
 _linger: Callable[[BaseException | None], None] | None = None  # see `before_unfinalized_exit`
 

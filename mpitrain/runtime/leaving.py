@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-_process: list[Any] = []     # of a rank that is a process
+_process: list[Any] = []  # of a rank that is a process
 _thread = threading.local()  # likewise of one that is a thread, see `together`
 
 

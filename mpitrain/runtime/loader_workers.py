@@ -48,9 +48,11 @@ def prepare(launch_name: str | None) -> None:
     if hazard := rdma.fork_hazard():
         _default_to_forkserver()
         if launch.identity().rank == 0:
-            _notice = (f"worker processes start from a forkserver, because fork() is unsafe here: "
-                       f"{hazard}. They import the program again and do not see its later state; "
-                       "torch.distributed is not initialized in them, so give the dataset its rank")
+            _notice = (
+                f"worker processes start from a forkserver, because fork() is unsafe here: "
+                f"{hazard}. They import the program again and do not see its later state; "
+                "torch.distributed is not initialized in them, so give the dataset its rank"
+            )
 
 
 def _default_to_forkserver() -> None:
@@ -64,8 +66,11 @@ def _default_to_forkserver() -> None:
 def explain(error: BaseException) -> BaseException:
     """Return the error to report: a UsageError if loader workers ran the program again."""
     loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if any(getattr(worker, "exitcode", None) == exit_hooks.AGAIN
-           for loader in loaders for worker in getattr(loader, "_workers", None) or ()):
+    if any(
+        getattr(worker, "exitcode", None) == exit_hooks.AGAIN
+        for loader in loaders
+        for worker in getattr(loader, "_workers", None) or ()
+    ):
         return UsageError(exit_hooks.GUARD).with_traceback(error.__traceback__)
     return error
 
@@ -90,12 +95,16 @@ def _by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> 
     try:
         cloudpickle: Any = importlib.import_module("cloudpickle")
     except ImportError:
-        raise UsageError(f"{sent}; install cloudpickle (pip install cloudpickle), which can send "
-                         "functions and classes from within others") from None
+        raise UsageError(
+            f"{sent}; install cloudpickle (pip install cloudpickle), which can send "
+            "functions and classes from within others"
+        ) from None
 
     class Pickler(cloudpickle.Pickler):
-        dispatch_table = {**cloudpickle.Pickler.dispatch_table,
-                          **reduction.ForkingPickler(io.BytesIO()).dispatch_table}
+        dispatch_table = {
+            **cloudpickle.Pickler.dispatch_table,
+            **reduction.ForkingPickler(io.BytesIO()).dispatch_table,
+        }
 
         def reducer_override(self, one: Any) -> Any:
             if _has_name(one):
@@ -109,8 +118,10 @@ def _by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> 
     try:
         Pickler(file, protocol).dump(value)
     except UNSENT as other:
-        raise UsageError(f"{sent if str(other) == str(error) else f'{sent}; {other}'}; let the "
-                         "worker make that itself, when it needs it first") from other
+        raise UsageError(
+            f"{sent if str(other) == str(error) else f'{sent}; {other}'}; let the "
+            "worker make that itself, when it needs it first"
+        ) from other
 
 
 class _ModuleGlobals:
@@ -132,8 +143,9 @@ def _globals_of(name: str) -> dict[str, Any]:
     module = importlib.import_module(name)
     if name == "__main__":  # multiprocessing's holds only a copy of the script's globals
         values = list(vars(module).values())
-        members = [member for value in values if isinstance(value, type)
-                   for member in vars(value).values()]
+        members = [
+            member for value in values if isinstance(value, type) for member in vars(value).values()
+        ]
         for value in (*values, *members):
             function = inspect.unwrap(value) if type(value) in FUNCTIONS else None
             if isinstance(function, types.FunctionType) and function.__module__ == "__mp_main__":

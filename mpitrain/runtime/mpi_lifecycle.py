@@ -39,20 +39,30 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
     def explain(waited: float) -> str:
         cause = rdma.memlock_warning() or (
             "either another rank has not called mpitrain.init() (raise the timeout if it needs "
-            "longer), or the nodes cannot reach each other (see the MPI's own messages)")
+            "longer), or the nodes cannot reach each other (see the MPI's own messages)"
+        )
         return f"MPI_Init has not returned after {waited:g} s; {cause}"
 
     warn_after = min(environment.warn_after, seconds)
-    with (_after(warn_after, lambda: warn(rank, explain(warn_after))),
-          _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank))):
-        _call(MPI, "MPI_Init_thread", None, None, getattr(MPI, f"THREAD_{level.upper()}"),
-              ctypes.byref(ctypes.c_int()))
+    with (
+        _after(warn_after, lambda: warn(rank, explain(warn_after))),
+        _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)),
+    ):
+        _call(
+            MPI,
+            "MPI_Init_thread",
+            None,
+            None,
+            getattr(MPI, f"THREAD_{level.upper()}"),
+            ctypes.byref(ctypes.c_int()),
+        )
     before_finalize(MPI, lambda: _await_all(MPI, False))
 
 
 @cache
 def before_finalize(MPI: ModuleType, function: Callable[[], object]) -> None:
     """Have MPI_Finalize begin with `function`, whoever calls it. The last registered runs first."""
+
     def delete(*_: object) -> None:
         function()
 
@@ -93,8 +103,11 @@ def _await_all(MPI: ModuleType, failed: bool) -> bool | None:
     seconds, start = config.environment().timeout, time.monotonic()
     while not request.Test():
         if time.monotonic() - start > seconds:  # a rank whose MPI mpi4py has started never comes
-            warn(MPI.COMM_WORLD.Get_rank(), f"another rank still runs {seconds:g} s after this one "
-                 "has finished; waiting for it in MPI_Finalize, without a deadline")
+            warn(
+                MPI.COMM_WORLD.Get_rank(),
+                f"another rank still runs {seconds:g} s after this one "
+                "has finished; waiting for it in MPI_Finalize, without a deadline",
+            )
             return None
         time.sleep(0.001)
     return bool(_failed[0])
@@ -125,8 +138,11 @@ def drain_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # no open file
             stream.flush()
-            while (not stream.seekable() and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero
-                   and time.monotonic() < deadline):
+            while (
+                not stream.seekable()
+                and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero
+                and time.monotonic() < deadline
+            ):
                 time.sleep(0.005)
 
 

@@ -18,7 +18,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, MutableMapping
 
-LONGEST = 1000   # bytes of a request: Slurm takes 1024 (MAX_READLINE in its plugin mpi/pmi2)
+LONGEST = 1000  # bytes of a request: Slurm takes 1024 (MAX_READLINE in its plugin mpi/pmi2)
 PARTS = b"parts:"  # a value that begins so is the first of several; MPICH's are of hex digits
 _installed: list[subprocess.Popen[bytes]] = []
 
@@ -32,9 +32,14 @@ def install(variables: Mapping[str, str] = os.environ) -> None:
         return
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        _installed.append(subprocess.Popen([sys.executable, "-I", "-S", __file__],
-                                           stdin=theirs.fileno(), stdout=slurm,
-                                           stderr=subprocess.DEVNULL))
+        _installed.append(
+            subprocess.Popen(
+                [sys.executable, "-I", "-S", __file__],
+                stdin=theirs.fileno(),
+                stdout=slurm,
+                stderr=subprocess.DEVNULL,
+            )
+        )
         os.dup2(ours.fileno(), slurm)
 
 
@@ -77,7 +82,7 @@ def _put(server: socket.socket, request: bytes) -> bytes:
     size = LONGEST - len(head) - 30
     count = -(-len(value) // size)
     for part in reversed(range(1, count)):
-        _ask(server, b"%b+%d value=%b\n" % (head, part, value[part * size:(part + 1) * size]))
+        _ask(server, b"%b+%d value=%b\n" % (head, part, value[part * size : (part + 1) * size]))
     return _ask(server, b"%b value=%b%d:%b\n" % (head, PARTS, count, value[:size]))
 
 
@@ -87,8 +92,10 @@ def _get(server: socket.socket, request: bytes) -> bytes:
     if not value.startswith(PARTS):
         return head + found + value
     count, first = value.removeprefix(PARTS).split(b":", 1)
-    rest = [_ask(server, b"%b+%d\n" % (request[:-1], part)).partition(b" value=")[2]
-            for part in range(1, int(count))]
+    rest = [
+        _ask(server, b"%b+%d\n" % (request[:-1], part)).partition(b" value=")[2]
+        for part in range(1, int(count))
+    ]
     return head + found + b"".join(part[:-1] for part in [first, *rest]) + b"\n"
 
 

@@ -61,8 +61,10 @@ class ASP:
         if self.servers > size:
             raise UsageError(f"{self!r} on {size} ranks: servers are ranks; choose at most {size}")
         if self.servers and compressor is not None:
-            raise UsageError(f"{self!r} with compressor={compressor!r}: some servers take updates "
-                             "as they are; leave out servers, then all ranks serve")
+            raise UsageError(
+                f"{self!r} with compressor={compressor!r}: some servers take updates "
+                "as they are; leave out servers, then all ranks serve"
+            )
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
@@ -100,16 +102,16 @@ class Served:
         self._tools, self._age, self._compensation = tools, option.age, option.compensation
         self._flights = Flights(tools)
         self._servers = Servers(tools, option.servers) if option.servers else None
-        self._moved = False                  # whether this rank has made an update in this step
-        self._missed = 0                     # updates of others since its gradients were computed
-        self._calls = 0                      # of step(), on this rank
+        self._moved = False  # whether this rank has made an update in this step
+        self._missed = 0  # updates of others since its gradients were computed
+        self._calls = 0  # of step(), on this rank
         # shared with the clerk, under its `news`:
-        self._out: Flight | None = None      # updates that have not left
-        self._count = 0                      # how many they are
-        self._in: Flight | None = None       # how far others have moved the model
-        self._theirs = 0                     # by how many updates
-        self._ranks = tools.comm.size              # that have batches
-        self._rest = 0                       # updates that do not make up a step yet
+        self._out: Flight | None = None  # updates that have not left
+        self._count = 0  # how many they are
+        self._in: Flight | None = None  # how far others have moved the model
+        self._theirs = 0  # by how many updates
+        self._ranks = tools.comm.size  # that have batches
+        self._rest = 0  # updates that do not make up a step yet
 
     # -- the rank --------------------------------------------------------------------------------
 
@@ -232,8 +234,7 @@ class Served:
     def _act(self, table: list[Said]) -> bool:
         """Add up the updates of all ranks if there are enough."""
         given = [int(row.given) for row in table]
-        if not any(given) or max(given) < SOON and not all(
-                given[rank] for rank in training(table)):
+        if not any(given) or max(given) < SOON and not all(given[rank] for rank in training(table)):
             return False
         with self.clerk.news:
             self._ranks = max(1, sum(row.place != DONE for row in table))

@@ -26,7 +26,7 @@ class Rule(Protocol):
     """What becomes of the mean move, which the arena of a Replica holds."""
 
     levels: bool  # whether all ranks have the same parameters after `land`
-    keeps: bool   # whether `land` needs what this rank has sent
+    keeps: bool  # whether `land` needs what this rank has sent
 
     def land(self, replica: Replica, mine: Flats | None) -> None:
         """Set the parameters after a round."""
@@ -55,11 +55,11 @@ class Share:
 
     def __init__(self, replica: Replica, transport: Any, rule: Rule) -> None:
         self.replica, self.rule = replica, rule
-        self.left = 0          # steps until the mean is used; 0: nothing is under way
+        self.left = 0  # steps until the mean is used; 0: nothing is under way
         self.drift = 0.0
         self._transport = transport
         self._mine: Flats | None = None
-        self._length = 0.0     # of this rank's move
+        self._length = 0.0  # of this rank's move
 
     def send(self, factor: float, keeps: bool) -> None:
         """Submit how far this rank has moved. factor: see `Averaging._factor`."""
@@ -87,7 +87,7 @@ class Share:
             part.work.wait(block=True)
             part.work = None
         common = self.replica.length()
-        self.drift = max(self._length ** 2 - common ** 2, 0.0) ** 0.5 / common if common else 0.0
+        self.drift = max(self._length**2 - common**2, 0.0) ** 0.5 / common if common else 0.0
         mine, self._mine, self.left = self._mine, None, 0
         return mine
 
@@ -103,14 +103,21 @@ class Averaging:
     alike = loose = False
     clerk = None
 
-    def __init__(self, tools: Tools, pace: Pace, rule: Callable[[], Rule] = Plain, parts: int = 1,
-                 delay: int = 0, moments: int = 0) -> None:
+    def __init__(
+        self,
+        tools: Tools,
+        pace: Pace,
+        rule: Callable[[], Rule] = Plain,
+        parts: int = 1,
+        delay: int = 0,
+        moments: int = 0,
+    ) -> None:
         self.level, self.over = True, False
         self.exchange = 0.0
         self._tools, self._pace, self._rule = tools, pace, rule
         self._parts, self._delay, self._moments = parts, delay, moments
         self._shares: list[Share] = []
-        self._age = 0        # steps of the round under way
+        self._age = 0  # steps of the round under way
         self._rounds = 0
         self._common = False  # whether the ranks are known to have the same common point
         self._loaded: dict[int, Any] = {}  # the common point of a state saved within a round
@@ -130,8 +137,11 @@ class Averaging:
         if not self._shares:
             params = self._tools.params
             for order in dealt(params, trained(params), self._parts):
-                self._shares.append(Share(Replica(params, self._tools.codes, order),
-                                          self._tools.carry(), self._rule()))
+                self._shares.append(
+                    Share(
+                        Replica(params, self._tools.codes, order), self._tools.carry(), self._rule()
+                    )
+                )
         for share in self._shares:
             share.replica.hold_at(self._loaded)
         self._common, self._loaded = False, {}
@@ -199,8 +209,10 @@ class Averaging:
         if not self.level:
             state["age"] = self._age
             state["anchors"] = self._loaded or {
-                index: anchor for share in self._shares
-                for index, anchor in share.replica.anchors_by_index().items()}
+                index: anchor
+                for share in self._shares
+                for index, anchor in share.replica.anchors_by_index().items()
+            }
         return state
 
     def load(self, state: dict[str, Any]) -> None:
@@ -229,8 +241,9 @@ class Averaging:
             return
         tools.meter.send(level([params[i] for i in new], tools.comm), 2)
         last = self._shares[-1]
-        replica = Replica(params, tools.codes,
-                          [*(slot.index for slot in last.replica.arena.slots), *new])
+        replica = Replica(
+            params, tools.codes, [*(slot.index for slot in last.replica.arena.slots), *new]
+        )
         replica.hold_at(last.replica.anchors_by_index())
         last.replica = replica
 

@@ -21,21 +21,21 @@ import torch
 from mpitrain.runtime.leaving import at_end
 from mpitrain.synchronizers.rounds import Tools
 
-ROUND = 64                      # steps of the fastest rank between two control words
+ROUND = 64  # steps of the fastest rank between two control words
 TRAINS, MEETS, DONE = range(3)  # where a rank is; done: it has no batch left
 SOONEST, LATEST = 0.0005, 0.02  # seconds between two tables
-FIRST, NEXT = 0.5, 0.02         # of the time between the last two acts, until the next may be due
-LONGEST = 0.2                   # seconds until the first table after an act
+FIRST, NEXT = 0.5, 0.02  # of the time between the last two acts, until the next may be due
+LONGEST = 0.2  # seconds until the first table after an act
 
 
 class Said(NamedTuple):
     """What one rank's clerk tells."""
 
-    place: float             # TRAINS, MEETS or DONE
-    given: float             # how many times the rank has handed in something that has not left
-    steps: float             # how many steps it has made
-    wish: float              # whether all are to meet soon
-    late: float              # whether the time of grace is over, by this clerk's clock
+    place: float  # TRAINS, MEETS or DONE
+    given: float  # how many times the rank has handed in something that has not left
+    steps: float  # how many steps it has made
+    wish: float  # whether all are to meet soon
+    late: float  # whether the time of grace is over, by this clerk's clock
     more: tuple[float, ...]  # what the way adds
 
 
@@ -47,21 +47,26 @@ class Clerk:
     while it waits.
     """
 
-    def __init__(self, tools: Tools, say: Callable[[int], Said],
-                 act: Callable[[list[Said]], bool], use: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        tools: Tools,
+        say: Callable[[int], Said],
+        act: Callable[[list[Said]], bool],
+        use: Callable[[], None],
+    ) -> None:
         self.news = threading.Condition()  # guards what the rank and its clerk share
-        self.due = False                   # whether the ranks are to meet for the control word
-        self.made = 0                      # steps that the model has made, see `taken`
-        self.late = 0                      # what this rank has handed in too late
+        self.due = False  # whether the ranks are to meet for the control word
+        self.made = 0  # steps that the model has made, see `taken`
+        self.late = 0  # what this rank has handed in too late
         self._lane, self._arrivals = tools.lane("clerks"), tools.lane("arrivals")
         self._rank, self._size = tools.comm.rank, tools.comm.size
         self._say, self._act, self._use = say, act, use
         self._place = TRAINS
         self._called = threading.Event()  # the rank has news for it
-        self._brought = False              # it has news for the rank, under `news`
+        self._brought = False  # it has news for the rank, under `news`
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
-        self._apart = 0.0                  # seconds between two acts, as far as is known
+        self._apart = 0.0  # seconds between two acts, as far as is known
         at_end(weakref.WeakMethod(self.end))
 
     def taken(self) -> int:
@@ -131,7 +136,8 @@ class Clerk:
                     said = self._say(self._place)
                 table = self._tell(said)
                 if all(row.place != TRAINS for row in table) and not any(
-                        row.given for row in table):
+                    row.given for row in table
+                ):
                     break
                 most = max(row.steps for row in table)
                 first = most if first < 0 else first
@@ -145,8 +151,9 @@ class Clerk:
                         self._called.wait(min(FIRST * self._apart, LONGEST))
                 else:
                     # the last rank to come is known at once if the clerks of others listen by then
-                    self._called.wait(SOONEST if said.given else
-                                      min(max(NEXT * self._apart, SOONEST), LATEST))
+                    self._called.wait(
+                        SOONEST if said.given else min(max(NEXT * self._apart, SOONEST), LATEST)
+                    )
         except BaseException as error:  # the rank is to raise it
             self._error = error
         with self.news:
@@ -160,8 +167,10 @@ class Clerk:
         table = torch.zeros(self._size, len(row), dtype=torch.float64, device="cpu")
         table[self._rank] = torch.tensor(row, dtype=torch.float64)
         self._lane.all_reduce(table.view(-1), op="sum", what="who is there").wait()
-        return [Said(place, given, steps, wish, late, tuple(more))
-                for place, given, steps, wish, late, *more in table.tolist()]
+        return [
+            Said(place, given, steps, wish, late, tuple(more))
+            for place, given, steps, wish, late, *more in table.tolist()
+        ]
 
 
 def training(table: Sequence[Said]) -> list[int]:

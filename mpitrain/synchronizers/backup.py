@@ -25,8 +25,8 @@ from mpitrain.synchronizers.local_base import Apart
 from mpitrain.synchronizers.rank_status import Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
-BEHIND = 8   # steps: how far a rank may be behind the others, which then wait; it keeps the means
-SLOW = 2     # times in a row that a rank was late: from then on nobody waits for it
+BEHIND = 8  # steps: how far a rank may be behind the others, which then wait; it keeps the means
+SLOW = 2  # times in a row that a rank was late: from then on nobody waits for it
 
 
 @dataclass(frozen=True)
@@ -58,16 +58,19 @@ class Backup:
     def __post_init__(self) -> None:
         checks.steps(self, start=0)
         if type(self.ranks) is not int or self.ranks < 1:
-            raise UsageError(f"Backup(ranks={self.ranks!r}): give how many ranks may be missing, "
-                             "at least 1")
+            raise UsageError(
+                f"Backup(ranks={self.ranks!r}): give how many ranks may be missing, at least 1"
+            )
         checks.between(self, grace=(0.0, inf))
         check_choice("late", self.late, ("next", "drop"))
 
     def check(self, size: int, compressor: Any) -> None:
         """Raise UsageError if it cannot work between `size` ranks."""
         if 1 < size <= self.ranks:
-            raise UsageError(f"Backup(ranks={self.ranks}) on {size} ranks: nobody would be left to "
-                             f"wait for; give at most {size - 1}")
+            raise UsageError(
+                f"Backup(ranks={self.ranks}) on {size} ranks: nobody would be left to "
+                f"wait for; give at most {size - 1}"
+            )
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
@@ -87,9 +90,9 @@ class Mean:
 class Partial:
     """The Way of it, see `apart`. A rank hands its gradients to its clerk, and gets back means.
 
-        clerks       mean 1      mean 2      mean 3      mean 4
-        fast ranks   1: step     2: step     3: step     4: step
-        slow rank                            1: step step step      its gradients are in mean 3
+    clerks       mean 1      mean 2      mean 3      mean 4
+    fast ranks   1: step     2: step     3: step     4: step
+    slow rank                            1: step step step      its gradients are in mean 3
     """
 
     alike = loose = False
@@ -102,17 +105,17 @@ class Partial:
         self._tools, self._option = tools, option
         self._flights = Flights(tools)
         self._fresh = False
-        self._calls = 0                       # of step(), on this rank
+        self._calls = 0  # of step(), on this rank
         # shared with the clerk, under its `news`:
         self._given: Flight | None = None
-        self._missed = False                  # whether a step has gone on without that
+        self._missed = False  # whether a step has gone on without that
         self._numbers = rates.told(tools.optimizer)
         self._means: deque[Mean] = deque()
-        self._enough = 0.0                    # when enough ranks were there; 0: they are not
+        self._enough = 0.0  # when enough ranks were there; 0: they are not
         self._timely = set(range(tools.comm.size))  # who was there for the last mean
-        self._late = [0] * tools.comm.size          # times in a row, of each rank
-        self._step = 0.0                      # seconds of the last step
-        self._since = time.monotonic()        # the last mean
+        self._late = [0] * tools.comm.size  # times in a row, of each rank
+        self._step = 0.0  # seconds of the last step
+        self._since = time.monotonic()  # the last mean
 
     # -- the rank --------------------------------------------------------------------------------
 
@@ -206,8 +209,14 @@ class Partial:
     def _say(self, place: int) -> Said:
         control = self._tools.comm.control
         spent = time.monotonic() - self._enough if self._enough and self._step else -1.0
-        return Said(place, self._given is not None, self._calls, control.stop or control.save,
-                    spent >= self._option.grace * self._step, self._numbers)
+        return Said(
+            place,
+            self._given is not None,
+            self._calls,
+            control.stop or control.save,
+            spent >= self._option.grace * self._step,
+            self._numbers,
+        )
 
     def _act(self, table: list[Said]) -> bool:
         """Make a mean if enough ranks are there."""
@@ -236,8 +245,9 @@ class Partial:
         self._hand_out(flight, mine, sum(row.place != DONE for row in table), table[leader].more)
         return True
 
-    def _hand_out(self, flight: Flight, mine: bool, active: int,
-                  numbers: tuple[float, ...]) -> None:
+    def _hand_out(
+        self, flight: Flight, mine: bool, active: int, numbers: tuple[float, ...]
+    ) -> None:
         """Let the rank have the mean. mine: its own gradients are in it."""
         size, came = self._tools.comm.size, float(flight.told[0])
         # who comes alone, for the others have gone to a meeting, is not to count for them

@@ -20,34 +20,45 @@ def number(option: Any, what: str, **least: int) -> None:
     for name, lowest in least.items():
         value = getattr(option, name)
         if isinstance(value, bool) or not isinstance(value, int) or value < lowest:
-            raise UsageError(f"{type(option).__name__}({name}={value!r}): give a number of {what}, "
-                             f"at least {lowest}")
+            raise UsageError(
+                f"{type(option).__name__}({name}={value!r}): give a number of {what}, "
+                f"at least {lowest}"
+            )
 
 
 def between(option: Any, **spans: tuple[float, float]) -> None:
     """Check that fields of `option` are numbers from low to below high."""
     for name, (low, high) in spans.items():
         value = getattr(option, name)
-        if isinstance(value, bool) or not isinstance(value, (int, float)) or not (
-                low <= value < high):
-            raise UsageError(f"{type(option).__name__}({name}={value!r}): give a number from {low} "
-                             f"to below {high}")
+        if (
+            isinstance(value, bool)
+            or not isinstance(value, (int, float))
+            or not (low <= value < high)
+        ):
+            raise UsageError(
+                f"{type(option).__name__}({name}={value!r}): give a number from {low} "
+                f"to below {high}"
+            )
 
 
 def between_nodes(option: Any) -> None:
     """Check the field `between`: who trains by itself between two meetings."""
     check_choice("between", option.between, ("ranks", "nodes"))
     if option.between == "nodes" and option.start:
-        raise UsageError(f"{type(option).__name__}(start={option.start}, between='nodes'): the "
-                         "first steps are averaged within nodes, too; leave out one of them")
+        raise UsageError(
+            f"{type(option).__name__}(start={option.start}, between='nodes'): the "
+            "first steps are averaged within nodes, too; leave out one of them"
+        )
 
 
 def takes_one_gradient(option: Any, optimizer: torch.optim.Optimizer) -> None:
     """Check that a step of the optimizer can be made from dense gradients that are handed to it."""
     if isinstance(optimizer, (torch.optim.LBFGS, torch.optim.SparseAdam)):
-        raise UsageError(f"synchronizer={option!r} with {type(optimizer).__name__}: it is handed "
-                         "one dense gradient a step, which is not what this optimizer takes; leave "
-                         "out synchronizer")
+        raise UsageError(
+            f"synchronizer={option!r} with {type(optimizer).__name__}: it is handed "
+            "one dense gradient a step, which is not what this optimizer takes; leave "
+            "out synchronizer"
+        )
 
 
 def one_place(option: Any, comm: Any) -> bool:

@@ -35,15 +35,20 @@ class CoCoD:
         if self.delay is not None:
             checks.steps(self, delay=1)
             if self.delay > self.every:
-                raise UsageError(f"CoCoD(delay={self.delay}): a mean must have arrived before the "
-                                 f"next leaves, {self.every} steps later")
+                raise UsageError(
+                    f"CoCoD(delay={self.delay}): a mean must have arrived before the "
+                    f"next leaves, {self.every} steps later"
+                )
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Averaging(tools, Pace(self.every), Added,
-                                      delay=self.delay or self.every), self.start)
+        return Apart(
+            tools,
+            Averaging(tools, Pace(self.every), Added, delay=self.delay or self.every),
+            self.start,
+        )
 
 
 class Added:

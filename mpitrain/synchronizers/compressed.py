@@ -22,9 +22,9 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers.halves import Halves, code_of
 
 PROBED = 1 << 30  # the step that a price probe is of: after every warm-up
-EVERY = 8         # steps between two looks at what is left behind, among the first
-FIRST = 64        # steps; then there are so many between two
-ENOUGH = 6        # points after which something is said: 3 for a look at which more was left than
+EVERY = 8  # steps between two looks at what is left behind, among the first
+FIRST = 64  # steps; then there are so many between two
+ENOUGH = 6  # points after which something is said: 3 for a look at which more was left than
 #                   there had been, 1 where nothing was sent
 
 
@@ -35,8 +35,15 @@ class Coded:
     scale(): by what losses are multiplied; what is kept is in units of gradients without it.
     """
 
-    def __init__(self, plain: Any, talks: Any, seat: Seat, usual: Any, meter: Any,
-                 scale: Callable[[], float] = lambda: 1.0) -> None:
+    def __init__(
+        self,
+        plain: Any,
+        talks: Any,
+        seat: Seat,
+        usual: Any,
+        meter: Any,
+        scale: Callable[[], float] = lambda: 1.0,
+    ) -> None:
         self.algorithm = plain.algorithm
         self.kept = Kept(lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback)
         self._plain = plain
@@ -56,9 +63,11 @@ class Coded:
         self.kept.begin(arena, adds)
         for code in (kind[2] for kind in arena.flats if self.kept.again and kind != "flags"):
             if getattr(code, "once", False):
-                raise UsageError(f"compressor={code!r} takes all gradients of a step at once, and "
-                                 "this backward adds to those of another: put all but the last "
-                                 "into `with optimizer.no_sync():`")
+                raise UsageError(
+                    f"compressor={code!r} takes all gradients of a step at once, and "
+                    "this backward adds to those of another: put all but the last "
+                    "into `with optimizer.no_sync():`"
+                )
 
     def start(self, part: Any) -> Any:
         """Submit `part`; return its Work."""
@@ -81,8 +90,9 @@ class Coded:
             self._meter.send(part.span.nbytes, 1)
             return self._plain.scatter(part)
         _arrive(part)
-        return self._talks.begin(self._talk(code, part, partial(scattered, bounds=part.bounds)),
-                                 part.what)
+        return self._talks.begin(
+            self._talk(code, part, partial(scattered, bounds=part.bounds)), part.what
+        )
 
     def hold(self, parts: Sequence[Any]) -> None:
         """Remember the parameters in `parts`, whose chunks are about to be updated. Local."""
@@ -108,8 +118,9 @@ class Coded:
         self._halves.owed.clear()
 
     def _turned(self, part: Any) -> Seat:
-        return self._seat._replace(turn=self.kept.turn, place=part.span.storage_offset(),
-                                   scale=self._scale())
+        return self._seat._replace(
+            turn=self.kept.turn, place=part.span.storage_offset(), scale=self._scale()
+        )
 
     def _probed_half(self, part: Any, half: Any) -> Any:
         """Submit half an exchange for its price."""
@@ -121,10 +132,14 @@ class Coded:
         return self._talks.begin(half(code, span, None, [], seat, bounds), part.what, counts=False)
 
     def _probe(self, code: Any, span: torch.Tensor) -> Talk:
-        rows = max(number for number in range(1, int(span.numel() ** 0.5) + 1)
-                   if span.numel() % number == 0)
-        yield from code.talk(code, span, None, [Run(0, span.numel(), rows)],
-                             self._seat._replace(turn=PROBED))
+        rows = max(
+            number
+            for number in range(1, int(span.numel() ** 0.5) + 1)
+            if span.numel() % number == 0
+        )
+        yield from code.talk(
+            code, span, None, [Run(0, span.numel(), rows)], self._seat._replace(turn=PROBED)
+        )
 
     def turn(self) -> None:
         """Let what is under way go on, if it comes in several phases. Collective."""
@@ -135,8 +150,10 @@ class Coded:
         span = part.span
         values = span.to(WIDE[span.dtype]) if span.dtype in WIDE else span
         seat = self._turned(part)
-        runs = [Run(lo, hi, _rows(slot.view), self.kept.notes.of(slot.index), slot.used)
-                for slot, lo, hi in _slots(part)]
+        runs = [
+            Run(lo, hi, _rows(slot.view), self.kept.notes.of(slot.index), slot.used)
+            for slot, lo, hi in _slots(part)
+        ]
         if hasattr(code, "prepare"):
             code.prepare(values, runs, seat)
         if code.feedback:
@@ -146,15 +163,22 @@ class Coded:
         if values is not span:
             span.copy_(values)
 
-    def _owing(self, talk: Any, kind: Any, span: torch.Tensor, values: torch.Tensor,
-               runs: Sequence[Run], seat: Seat) -> Talk:
+    def _owing(
+        self,
+        talk: Any,
+        kind: Any,
+        span: torch.Tensor,
+        values: torch.Tensor,
+        runs: Sequence[Run],
+        seat: Seat,
+    ) -> Talk:
         """Add what is owed, and note what is left behind of all."""
         owed, left = self.kept.spans(kind, span)
         idle = [run for run in runs if not run.used]
-        still = [owed[run.begin:run.end].clone() for run in idle]
+        still = [owed[run.begin : run.end].clone() for run in idle]
         values.add_(owed, alpha=seat.scale)
         for run in idle:  # where nobody has a gradient there will be no update to pay into
-            values[run.begin:run.end] = 0
+            values[run.begin : run.end] = 0
         look = (seat.turn + 1) % (EVERY if seat.turn < FIRST else FIRST) == 0
         length = torch.linalg.vector_norm(values) if look else None
         yield from talk(values, left, runs, seat)
@@ -163,7 +187,7 @@ class Coded:
         if seat.scale != 1:
             left.div_(seat.scale)
         for run, rest in zip(idle, still, strict=True):
-            left[run.begin:run.end].add_(rest)
+            left[run.begin : run.end].add_(rest)
 
     def _look(self, code: Any, length: float, left: float) -> None:
         """Say so, once, if time and again as much is left behind as there was, or more."""
@@ -173,7 +197,9 @@ class Coded:
             warnings.warn(
                 f"compressor={code!r} leaves behind {left / length:.3g} times what it is given, "
                 "which is added to the next gradients and grows without end: let it send more "
-                "(levels, share, a lower threshold), or give one without feedback", stacklevel=2)
+                "(levels, share, a lower threshold), or give one without feedback",
+                stacklevel=2,
+            )
 
 
 def _arrive(part: Any) -> None:

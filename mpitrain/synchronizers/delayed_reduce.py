@@ -27,8 +27,10 @@ class Flight:
     def __init__(self, replica: Replica, flats: Flats, count: int) -> None:
         self.replica, self.flats = replica, flats
         self.views = replica.views_of(flats)
-        self.parts = [Part(part.index, part.bucket, _same(flats, part), part.what)
-                      for part in replica.arena.parts]
+        self.parts = [
+            Part(part.index, part.bucket, _same(flats, part), part.what)
+            for part in replica.arena.parts
+        ]
         self.told = torch.zeros(count + 1, device="cpu")  # who trained; who had what parameter
         self.used = [True] * len(self.views)  # whether this rank has something for each of them
         self.work: Any = None  # of `told`
@@ -94,8 +96,10 @@ class Flights:
         level: they have just met. Raises UsageError if they have not.
         """
         if self.outgrown and not level:
-            raise UsageError("parameters are trained that were frozen, while other ranks are at "
-                             "another step: call opt.synchronize() on all ranks before that")
+            raise UsageError(
+                "parameters are trained that were frozen, while other ranks are at "
+                "another step: call opt.synchronize() on all ranks before that"
+            )
         return self.outgrown
 
     def lay_out(self) -> None:
@@ -104,16 +108,18 @@ class Flights:
             return
         known = [slot.index for slot in self._replica.arena.slots] if self._replica else []
         self._transport = self._transport or self._tools.carry()
-        self._replica = Replica(self._tools.params, self._tools.codes,
-                                sorted([*known, *self._unplaced()]))
+        self._replica = Replica(
+            self._tools.params, self._tools.codes, sorted([*known, *self._unplaced()])
+        )
         self._free = [self._flight(self._replica.arena.flats)]
 
     def blank(self) -> Flight:
         """Return a flight to be filled, wholly."""
         if self._free:
             return self._free.pop()
-        return self._flight({kind: torch.zeros_like(flat)
-                             for kind, flat in self.replica.arena.flats.items()})
+        return self._flight(
+            {kind: torch.zeros_like(flat) for kind, flat in self.replica.arena.flats.items()}
+        )
 
     def _flight(self, flats: Flats) -> Flight:
         return Flight(self.replica, flats, len(self._tools.params))
@@ -152,22 +158,27 @@ def check_one_at_a_time(option: Any, compressor: Any) -> None:
     """Raise UsageError if several messages under way are too many for the compressor."""
     for code in all_of(compressor):
         if code.feedback:
-            raise UsageError(f"synchronizer={option!r} with compressor={code!r}: what it leaves "
-                             "behind is known when a message has arrived, and the next has left by "
-                             "then; choose compressor='int8', or synchronizer=Stale(steps=1)")
+            raise UsageError(
+                f"synchronizer={option!r} with compressor={code!r}: what it leaves "
+                "behind is known when a message has arrived, and the next has left by "
+                "then; choose compressor='int8', or synchronizer=Stale(steps=1)"
+            )
 
 
 def _same(flats: Flats, part: Any) -> torch.Tensor:
     """Return the place of `part` in `flats`."""
     kind = "flags" if part.bucket.kind is None else part.bucket.kind
     lo = part.span.storage_offset()
-    return flats[kind][lo:lo + part.span.numel()]
+    return flats[kind][lo : lo + part.span.numel()]
 
 
 def fill(flight: Flight, tensors: Sequence[torch.Tensor | None]) -> None:
     """Write one of `tensors` into each place of the flight, zeros where there is none."""
-    found = [(view, tensor) for view, tensor in zip(flight.views, tensors, strict=True)
-             if tensor is not None]
+    found = [
+        (view, tensor)
+        for view, tensor in zip(flight.views, tensors, strict=True)
+        if tensor is not None
+    ]
     for view, tensor in zip(flight.views, tensors, strict=True):
         if tensor is None:
             view.zero_()
@@ -180,8 +191,13 @@ def load(flight: Flight, params: Sequence[torch.Tensor], fresh: bool) -> None:
     """Fill the flight with this rank's gradients; with zeros unless they are `fresh`."""
     slots = flight.replica.arena.slots
     grads = [params[slot.index].grad if fresh else None for slot in slots]
-    fill(flight, [grad.to_dense() if grad is not None and grad.layout is not torch.strided
-                  else grad for grad in grads])
+    fill(
+        flight,
+        [
+            grad.to_dense() if grad is not None and grad.layout is not torch.strided else grad
+            for grad in grads
+        ],
+    )
     flight.used = [grad is not None for grad in grads]
     told = [float(fresh)] + [0.0] * len(params)
     for slot, grad in zip(slots, grads, strict=True):
@@ -197,8 +213,9 @@ def evaluated(closure: Callable[[], Any] | None) -> Any:
         return closure()
 
 
-def step_with(flight: Flight, factor: float, optimizer: torch.optim.Optimizer,
-              params: Sequence[torch.Tensor]) -> None:
+def step_with(
+    flight: Flight, factor: float, optimizer: torch.optim.Optimizer, params: Sequence[torch.Tensor]
+) -> None:
     """Update the parameters with `factor` times the gradients that have arrived.
 
     p.grad is this rank's own before and after.

@@ -55,16 +55,22 @@ class DiLoCo:
         checks.between_nodes(self)
         checks.between(self, lr=(0, inf), momentum=(0, 1), mixing=(0, 1))
         if self.every % self.fragments:
-            raise UsageError(f"DiLoCo(every={self.every}, fragments={self.fragments}): each "
-                             "fragment has its turn after as many steps, so `every` must be a "
-                             f"multiple of `fragments`, such as "
-                             f"{-(-self.every // self.fragments) * self.fragments}")
+            raise UsageError(
+                f"DiLoCo(every={self.every}, fragments={self.fragments}): each "
+                "fragment has its turn after as many steps, so `every` must be a "
+                f"multiple of `fragments`, such as "
+                f"{-(-self.every // self.fragments) * self.fragments}"
+            )
         if self.delay and self.delay >= self.every // self.fragments:
-            raise UsageError(f"DiLoCo(delay={self.delay}): a fragment must have arrived before the "
-                             f"next leaves, {self.every // self.fragments} steps later")
+            raise UsageError(
+                f"DiLoCo(delay={self.delay}): a fragment must have arrived before the "
+                f"next leaves, {self.every // self.fragments} steps later"
+            )
         if self.mixing and not self.delay:
-            raise UsageError(f"DiLoCo(mixing={self.mixing}): what a rank keeps of its own are the "
-                             "steps that it made meanwhile; give delay, too, such as 1")
+            raise UsageError(
+                f"DiLoCo(mixing={self.mixing}): what a rank keeps of its own are the "
+                "steps that it made meanwhile; give delay, too, such as 1"
+            )
 
     @property
     def keeps(self) -> tuple[str, ...]:
@@ -73,10 +79,13 @@ class DiLoCo:
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
+
         def outer() -> Outer:
             return Outer(self.lr, self.momentum, self.nesterov, self.mixing, tools.keep)
-        return Apart(tools, Averaging(tools, Pace(self.every), outer, self.fragments, self.delay),
-                     self.start)
+
+        return Apart(
+            tools, Averaging(tools, Pace(self.every), outer, self.fragments, self.delay), self.start
+        )
 
 
 class Outer:
@@ -85,8 +94,14 @@ class Outer:
     levels = True
     keeps = False
 
-    def __init__(self, lr: float, momentum: float, nesterov: bool, mixing: float,
-                 keep: Callable[[str, Any], None]) -> None:
+    def __init__(
+        self,
+        lr: float,
+        momentum: float,
+        nesterov: bool,
+        mixing: float,
+        keep: Callable[[str, Any], None],
+    ) -> None:
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._mixing = mixing
         self._velocity = Kept(lambda kind: kind != "flags")

@@ -39,8 +39,11 @@ class EASGD:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Averaging(tools, Pace(self.every),
-                                      lambda: Spring(self.pull, tools.comm.size)), self.start)
+        return Apart(
+            tools,
+            Averaging(tools, Pace(self.every), lambda: Spring(self.pull, tools.comm.size)),
+            self.start,
+        )
 
 
 class Spring:

@@ -54,20 +54,26 @@ class Gossip:
         if self.consensus is not None:
             checks.between(self, consensus=(0.0001, 1.0001))
         if not (self.waits or self.overlap):
-            raise UsageError("Gossip(waits=False, overlap=False): without overlap it waits for "
-                             "each message; leave out one of them")
+            raise UsageError(
+                "Gossip(waits=False, overlap=False): without overlap it waits for "
+                "each message; leave out one of them"
+            )
         if isinstance(self.graph, str):
             check_choice("graph", self.graph, topology.TABLE)
             return
         try:
             links = [(int(a), int(b)) for a, b in self.graph]
         except (TypeError, ValueError):
-            raise UsageError(f"Gossip(graph={self.graph!r}): give one of "
-                             f"{', '.join(topology.TABLE)},"
-                             " or a list of (sender, receiver)") from None
+            raise UsageError(
+                f"Gossip(graph={self.graph!r}): give one of "
+                f"{', '.join(topology.TABLE)},"
+                " or a list of (sender, receiver)"
+            ) from None
         if len(set(links)) < len(links) or any(a == b or min(a, b) < 0 for a, b in links):
-            raise UsageError(f"Gossip(graph={self.graph!r}): a link is there once, and goes from a "
-                             "rank to another, from 0 on")
+            raise UsageError(
+                f"Gossip(graph={self.graph!r}): a link is there once, and goes from a "
+                "rank to another, from 0 on"
+            )
         object.__setattr__(self, "graph", tuple(links))
 
     def edges(self, size: int, turn: int) -> list[topology.Edge]:
@@ -90,32 +96,52 @@ class Gossip:
         """Raise UsageError if it cannot work between `size` ranks, or with the compressor."""
         if not isinstance(self.graph, str) and size > 1:
             if max(map(max, self.graph), default=inf) >= size:
-                raise UsageError(f"Gossip(graph={self.graph!r}): of {size} ranks the last is "
-                                 f"{size - 1}")
+                raise UsageError(
+                    f"Gossip(graph={self.graph!r}): of {size} ranks the last is {size - 1}"
+                )
             if self.gap(size) < 1e-9:
-                raise UsageError(f"Gossip(graph={self.graph!r}): not all of {size} ranks hear of "
-                                 "each other; add links until there is a way from each to each")
+                raise UsageError(
+                    f"Gossip(graph={self.graph!r}): not all of {size} ranks hear of "
+                    "each other; add links until there is a way from each to each"
+                )
         codes: list[Any] = list(all_of(compressor))
         for code in codes:
             if not all(hasattr(code, name) for name in ("length", "encode", "sum")):
-                raise UsageError(f"Gossip(graph={self.graph!r}) with compressor={code!r}: it takes "
-                                 "all ranks at once, and here a few talk; choose 'int8' or 'top_k'")
+                raise UsageError(
+                    f"Gossip(graph={self.graph!r}) with compressor={code!r}: it takes "
+                    "all ranks at once, and here a few talk; choose 'int8' or 'top_k'"
+                )
             if lost(code) >= 1:
-                raise UsageError(f"Gossip(graph={self.graph!r}) with compressor={code!r}: its "
-                                 "messages have more noise than news, which would never settle; "
-                                 "choose compressor='int8' or 'ef_sign'")
+                raise UsageError(
+                    f"Gossip(graph={self.graph!r}) with compressor={code!r}: its "
+                    "messages have more noise than news, which would never settle; "
+                    "choose compressor='int8' or 'ef_sign'"
+                )
         if compressor is None:
             return
         if self.graph == "pairs" or any(topology.balances(self.edges(size, 0), size)):
-            raise UsageError(f"Gossip(graph={self.graph!r}) with compressor={compressor!r}: what "
-                             "travels are changes since the last message to the same rank, which "
-                             "needs the same peers again and links in both directions; choose "
-                             "graph='one_peer'")
+            raise UsageError(
+                f"Gossip(graph={self.graph!r}) with compressor={compressor!r}: what "
+                "travels are changes since the last message to the same rank, which "
+                "needs the same peers again and links in both directions; choose "
+                "graph='one_peer'"
+            )
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
         size = tools.comm.size
         if size == 1:
             return EveryStep()
-        return Apart(tools, Mixing(tools, partial(self.edges, size), self.period(size), self.every,
-                                   self.overlap, self.consensus, self.waits), self.start)
+        return Apart(
+            tools,
+            Mixing(
+                tools,
+                partial(self.edges, size),
+                self.period(size),
+                self.every,
+                self.overlap,
+                self.consensus,
+                self.waits,
+            ),
+            self.start,
+        )

@@ -33,12 +33,12 @@ from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.replica import Flats, Replica, trained
 from mpitrain.synchronizers.rounds import Tools
 
-ROUND = 16   # exchanges between two control words, for which all ranks wait
-APART = 64   # steps between two, where ranks do not wait for their peers
+ROUND = 16  # exchanges between two control words, for which all ranks wait
+APART = 64  # steps between two, where ranks do not wait for their peers
 WORD, GROWN = OTHER + 1, OTHER + 2  # events: all meet for it; parameters are trained that were not
 LOSES = 0.1  # of what it is given, squared: a compressor that loses more sends only the outlines,
-FEW = 0.04   # and ranks go so much of the way to the others: with one number in a hundred, twice as
-             # much already parts 8 ranks on an exponential graph
+FEW = 0.04  # and ranks go so much of the way to the others: with one number in a hundred, twice as
+# much already parts 8 ranks on an exponential graph
 
 
 class Mixing:
@@ -50,8 +50,16 @@ class Mixing:
     alike = False
     clerk = None
 
-    def __init__(self, tools: Tools, edges: Callable[[int], list[topology.Edge]], period: int,
-                 every: int, overlap: bool, consensus: float | None, waits: bool) -> None:
+    def __init__(
+        self,
+        tools: Tools,
+        edges: Callable[[int], list[topology.Edge]],
+        period: int,
+        every: int,
+        overlap: bool,
+        consensus: float | None,
+        waits: bool,
+    ) -> None:
         self.level, self.over = True, False
         self.drift = self.exchange = 0.0
         self._tools, self._edges, self._period = tools, edges, period
@@ -62,21 +70,22 @@ class Mixing:
         self._counts = tools.lane("exchanges") if self.loose else None
         self._steps = 0
         self._replica: Replica | None = None
-        self._age = self._count = 0                # steps since the last exchange; exchanges
-        self._letters: list[Letter] = []           # under way
+        self._age = self._count = 0  # steps since the last exchange; exchanges
+        self._letters: list[Letter] = []  # under way
         self._room: dict[tuple[int, int], torch.Tensor] = {}  # of dense ones, by turn and part
         self._known: dict[tuple[str, int, int], torch.Tensor] = {}  # by way, peer and part
         balances = topology.balances(edges(0), self._size)
         self._balances = balances if any(balances) else []
         self._weights = torch.ones(self._size, dtype=torch.float64)  # of push-sum
-        self._owed: Flats = {}                     # the sum less the model, likewise
+        self._owed: Flats = {}  # the sum less the model, likewise
 
     # -- what `Apart` asks -----------------------------------------------------------------------
 
     def hold(self) -> None:
         """Note where all ranks are: what pairs know of each other begins there."""
-        self._replica = self._replica or Replica(self._tools.params, self._tools.codes,
-                                                 trained(self._tools.params))
+        self._replica = self._replica or Replica(
+            self._tools.params, self._tools.codes, trained(self._tools.params)
+        )
         self._begin(self._replica)
 
     def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
@@ -183,22 +192,29 @@ class Mixing:
 
     def _unplaced(self) -> set[int]:
         """Return the parameters that are trained and were frozen before."""
-        return set(trained(self._tools.params)) - {
-            slot.index for slot in self._held().arena.slots}
+        return set(trained(self._tools.params)) - {slot.index for slot in self._held().arena.slots}
 
     def _follows_unfrozen(self) -> bool:
         """Take in parameters that were frozen before; return whether there are. On all ranks."""
         old, params, new = self._held(), self._tools.params, self._unplaced()
         if new:
-            self._replica = Replica(params, self._tools.codes, sorted(
-                {slot.index for slot in old.arena.slots} | new))
+            self._replica = Replica(
+                params, self._tools.codes, sorted({slot.index for slot in old.arena.slots} | new)
+            )
             if self._owed:
-                owed = dict(zip([slot.index for slot in old.arena.slots],
-                                old.views_of(self._owed), strict=True))
-                self._owed = {kind: torch.zeros_like(flat)
-                              for kind, flat in self._replica.arena.flats.items()}
-                for slot, view in zip(self._replica.arena.slots,
-                                      self._replica.views_of(self._owed), strict=True):
+                owed = dict(
+                    zip(
+                        [slot.index for slot in old.arena.slots],
+                        old.views_of(self._owed),
+                        strict=True,
+                    )
+                )
+                self._owed = {
+                    kind: torch.zeros_like(flat) for kind, flat in self._replica.arena.flats.items()
+                }
+                for slot, view in zip(
+                    self._replica.arena.slots, self._replica.views_of(self._owed), strict=True
+                ):
                     if slot.index in owed:
                         view.copy_(owed[slot.index])
         return bool(new)
@@ -207,8 +223,9 @@ class Mixing:
         """All ranks have the same parameters."""
         self._weights.fill_(1.0)
         if self._balances:
-            self._owed = {kind: torch.zeros_like(flat)
-                          for kind, flat in replica.arena.flats.items()}
+            self._owed = {
+                kind: torch.zeros_like(flat) for kind, flat in replica.arena.flats.items()
+            }
         self._known.clear()
         if not self._tools.codes:
             return
@@ -233,16 +250,25 @@ class Mixing:
                 if code is None:
                     both, known = self._twice(number, part), None
                 else:
-                    known = (self._known["to", to, part.index],
-                             self._known["from", source, part.index])
-                    both = written(code, part, known[0],
-                                   Seat(self._rank, self._size, self._count))
+                    known = (
+                        self._known["to", to, part.index],
+                        self._known["from", source, part.index],
+                    )
+                    both = written(code, part, known[0], Seat(self._rank, self._size, self._count))
                 work = self._lane.swap(both, to, source, what=part.what)
                 if to != self._rank:
                     self._tools.meter.message(both.nbytes // 2)
                 gives = turn.weight[to] if to != self._rank else 0.0
-                self._letters.append(Letter(part, both, work, turn.weight[self._rank],
-                                            gives if known else turn.weight[self._rank], known))
+                self._letters.append(
+                    Letter(
+                        part,
+                        both,
+                        work,
+                        turn.weight[self._rank],
+                        gives if known else turn.weight[self._rank],
+                        known,
+                    )
+                )
         self._count += 1
 
     def _twice(self, turn: int, part: Any) -> torch.Tensor:
@@ -265,7 +291,7 @@ class Mixing:
         for part, both, work, weight, gives, known in self._letters:
             work.wait(block=True)
             if known is not None:
-                read(code_of(part), part, both[both.numel() // 2:], known[1])
+                read(code_of(part), part, both[both.numel() // 2 :], known[1])
                 weight, gives = (each * self._step_of(part) for each in (weight, gives))
             mine, theirs = known or both.chunk(2)
             if looks and weight:

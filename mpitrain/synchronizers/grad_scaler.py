@@ -32,8 +32,13 @@ class Scales:
         self._companions = companions
         self._scaler: Callable[[], Any] = lambda: None
 
-    def update(self, step: Callable[[Any], Any], closure: Any, params: Iterable[torch.Tensor],
-               handed: dict[str, Any]) -> Any:
+    def update(
+        self,
+        step: Callable[[Any], Any],
+        closure: Any,
+        params: Iterable[torch.Tensor],
+        handed: dict[str, Any],
+    ) -> Any:
         """Call step(closure) with gradients in their own units, or not at all. Local.
 
         handed: the attributes that GradScaler has given the optimizer.
@@ -42,8 +47,11 @@ class Scales:
             return step(closure)
         scaler = self._companions.active_scaler()
         if self._companions.scaler is None and self._scaler() is None:
-            warn("searching the call stack for the GradScaler is deprecated: pass scaler=scaler to "
-                 "DistributedOptimizer", DeprecationWarning)
+            warn(
+                "searching the call stack for the GradScaler is deprecated: pass scaler=scaler to "
+                "DistributedOptimizer",
+                DeprecationWarning,
+            )
         self._scaler = weakref.ref(scaler) if scaler is not None else self._scaler
         if handed["found_inf"].item():
             return None
@@ -59,8 +67,11 @@ class Scales:
         scaler = self._scaler()
         if scaler is None or scaler._scale is None:
             return 0.0, 0.0, 0.0
-        return (scaler._scale.item(), scaler._growth_tracker.item(),
-                max((found.item() for found in _found(scaler)), default=0.0))
+        return (
+            scaler._scale.item(),
+            scaler._growth_tracker.item(),
+            max((found.item() for found in _found(scaler)), default=0.0),
+        )
 
     def agree(self, rows: list[Row]) -> None:
         """Take the scale that all go on with. Local; the same on every rank."""
@@ -68,8 +79,10 @@ class Scales:
         if scaler is None or scaler._scale is None or not scales:
             return
         if scaler._per_optimizer_states:  # else there are no such losses
-            _scaled[scaler] = (scaler._per_optimizer_states,
-                               _scale_of_losses(scaler, scaler._scale.item()))
+            _scaled[scaler] = (
+                scaler._per_optimizer_states,
+                _scale_of_losses(scaler, scaler._scale.item()),
+            )
         scaler._scale.fill_(min(scales))
         scaler._growth_tracker.fill_(int(min(row.growing for row in rows if row.scale)))
         if any(row.overflow for row in rows):
@@ -87,5 +100,8 @@ def _scale_of_losses(scaler: Any, now: float) -> float:
 
 def _found(scaler: Any) -> list[torch.Tensor]:
     """Return where `scaler` has noted overflows since its last update."""
-    return [found for state in scaler._per_optimizer_states.values()
-            for found in state["found_inf_per_device"].values()]
+    return [
+        found
+        for state in scaler._per_optimizer_states.values()
+        for found in state["found_inf_per_device"].values()
+    ]

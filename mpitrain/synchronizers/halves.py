@@ -33,7 +33,7 @@ class Halves:
     """Those of one transport."""
 
     def __init__(self, seat: Seat) -> None:
-        self.owed: dict[Any, torch.Tensor] = {}   # by part, of this rank's chunk
+        self.owed: dict[Any, torch.Tensor] = {}  # by part, of this rank's chunk
         self._held: dict[Any, torch.Tensor] = {}  # what all ranks have of it, before an update
         self._seat = seat
 
@@ -56,7 +56,7 @@ class Halves:
             if values is not span:
                 span.copy_(values)
             return
-        lo, hi = part.bounds[seat.rank:seat.rank + 2]
+        lo, hi = part.bounds[seat.rank : seat.rank + 2]
         exact = span[lo:hi].to(wide, copy=True)
         if part in self.owed:
             exact.add_(self.owed[part])
@@ -69,6 +69,6 @@ class Halves:
             self.owed[part] = exact.sub_(span[lo:hi])
 
     def _chunk(self, part: Any) -> torch.Tensor:
-        lo, hi = part.bounds[self._seat.rank:self._seat.rank + 2]
+        lo, hi = part.bounds[self._seat.rank : self._seat.rank + 2]
         chunk: torch.Tensor = part.span[lo:hi]
         return chunk

@@ -16,10 +16,10 @@ class Letter(NamedTuple):
     """What travels of one part: this rank's and, as long, the peer's."""
 
     part: Any
-    both: torch.Tensor       # (2 n,), numbers or the bytes of a message
+    both: torch.Tensor  # (2 n,), numbers or the bytes of a message
     work: Any
-    weight: float            # of what arrives; 0: nothing does
-    gives: float             # of what the rank itself has sent, which it has so much less of
+    weight: float  # of what arrives; 0: nothing does
+    gives: float  # of what the rank itself has sent, which it has so much less of
     known: tuple[torch.Tensor, torch.Tensor] | None  # what the peer knows of us, and we of it
 
 
@@ -40,7 +40,7 @@ def written(code: Any, part: Any, known: torch.Tensor, seat: Seat) -> torch.Tens
     both = torch.zeros(2 * sum(lengths), dtype=torch.uint8, device=change.device)
     for message, (lo, hi) in zip(both.split([*lengths, sum(lengths)]), tensors, strict=False):
         code.encode(change[lo:hi], message, None)
-    read(code, part, both[:sum(lengths)], known)
+    read(code, part, both[: sum(lengths)], known)
     return both
 
 

@@ -38,9 +38,9 @@ LONG = 0.1  # of the seconds after which ranks give up waiting: then rounds coun
 class Way(Protocol):
     """What ranks do together while they go their own ways."""
 
-    level: bool       # whether all have one model now
-    over: bool        # whether the last step ended a round
-    exchange: float   # seconds that the last exchange took
+    level: bool  # whether all have one model now
+    over: bool  # whether the last step ended a round
+    exchange: float  # seconds that the last exchange took
 
     @property
     def clerk(self) -> Clerk | None:
@@ -93,20 +93,21 @@ class Apart:
     loss(): the last loss, which the ranks tell each other if the way goes by it.
     """
 
-    def __init__(self, tools: Tools, way: Way, start: int = 0,
-                 loss: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self, tools: Tools, way: Way, start: int = 0, loss: Callable[[], float] | None = None
+    ) -> None:
         self.local = start == 0
         self.scales = Scales(tools.companions)
         self.asked = Asked(tools.optimizer)
         self._tools, self._way, self._start = tools, way, start
         self._loss = loss or float  # which is 0.0
         self._steps = 0
-        self._held = False      # whether the way knows where all began
-        self.stays = False      # whether the ranks stay together for now
-        self._joined = False    # within `join`
+        self._held = False  # whether the way knows where all began
+        self.stays = False  # whether the ranks stay together for now
+        self._joined = False  # within `join`
         self._register = Register(tools.lane("meetings"), tools.comm.rank, tools.comm.size)
-        self._since = 0         # steps since the last event
-        self._seconds = 0.0     # what one of them took
+        self._since = 0  # steps since the last event
+        self._seconds = 0.0  # what one of them took
         self._then = time.perf_counter()
         self._warned = False
         self._busy = contextlib.ExitStack()  # what excuses this rank with those that wait
@@ -149,8 +150,9 @@ class Apart:
         """
         self.begin()
         with self.asked.stepping():
-            return self.scales.update(lambda closure: self._way.update(step, closure), closure,
-                                      self._tools.params, handed)
+            return self.scales.update(
+                lambda closure: self._way.update(step, closure), closure, self._tools.params, handed
+            )
 
     def step(self) -> bool:
         """Count the step, and do what is due; return whether a round has ended. Collective."""
@@ -185,8 +187,10 @@ class Apart:
     def join(self, word: Callable[[], Any]) -> Iterator[None]:
         """Run the body; then do what the others do until all have ended theirs. Collective."""
         if self._way.loose:
-            raise UsageError("opt.join() with Gossip(waits=False): who is done with its batches "
-                             "follows the others, which must be at the same place; leave out waits")
+            raise UsageError(
+                "opt.join() with Gossip(waits=False): who is done with its batches "
+                "follows the others, which must be at the same place; leave out waits"
+            )
         self._joined = True
         try:
             yield
@@ -229,9 +233,19 @@ class Apart:
             self._seconds = (time.perf_counter() - self._then) / self._since
         if self.clerk is not None:
             self.clerk.gather(done=event == NOTHING)
-        rows = self._register.tell(Row(
-            event, event != NOTHING, not self._way.level, self._steps, float(self._loss()),
-            self._seconds, self._way.exchange, *self.scales.told()), self.clerk is not None)
+        rows = self._register.tell(
+            Row(
+                event,
+                event != NOTHING,
+                not self._way.level,
+                self._steps,
+                float(self._loss()),
+                self._seconds,
+                self._way.exchange,
+                *self.scales.told(),
+            ),
+            self.clerk is not None,
+        )
         self.scales.agree(rows)
         if self.clerk is not None and event_of(rows) == ROUND:
             self.clerk.begin()
@@ -244,9 +258,12 @@ class Apart:
             self._busy.enter_context(comm.announce("a round of its own steps"))
         if seconds > NOTICE and comm.rank == 0 and not self._warned:
             self._warned = True
-            warnings.warn(f"ranks train by themselves for {seconds:.0f} s at a time, and a wish to "
-                          "save and stop takes effect when they meet: if the batch system gives "
-                          "less notice before its time limit, take shorter rounds", stacklevel=6)
+            warnings.warn(
+                f"ranks train by themselves for {seconds:.0f} s at a time, and a wish to "
+                "save and stop takes effect when they meet: if the batch system gives "
+                "less notice before its time limit, take shorter rounds",
+                stacklevel=6,
+            )
         self._since, self._then = 0, time.perf_counter()
 
     def _finish(self, rows: list[Row]) -> None:

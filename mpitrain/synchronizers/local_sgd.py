@@ -48,11 +48,14 @@ class LocalSGD:
         if self.waiting is not None:
             checks.between(self, waiting=(0.001, 1))
         if self.loss is not None and not callable(self.loss):
-            raise UsageError(f"LocalSGD(loss={self.loss!r}): give a function without arguments "
-                             "that returns the last loss, as a number")
+            raise UsageError(
+                f"LocalSGD(loss={self.loss!r}): give a function without arguments "
+                "that returns the last loss, as a number"
+            )
         if (self.grow > 0) + (self.waiting is not None) + (self.loss is not None) > 1:
-            raise UsageError("LocalSGD: grow, waiting and loss each choose how long a round is; "
-                             "give one of them")
+            raise UsageError(
+                "LocalSGD: grow, waiting and loss each choose how long a round is; give one of them"
+            )
 
     def rounds(self, tools: Tools) -> Rounds:
         """Return what the optimizer asks from step to step."""
@@ -60,5 +63,4 @@ class LocalSGD:
         if self.every == 1 and fixed or checks.one_place(self, tools.comm):
             return EveryStep()
         pace = Pace(self.every, self.grow, self.waiting, self.loss)
-        return Apart(tools, Averaging(tools, pace, moments=self.moments), self.start,
-                     self.loss)
+        return Apart(tools, Averaging(tools, pace, moments=self.moments), self.start, self.loss)

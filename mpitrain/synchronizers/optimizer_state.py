@@ -23,20 +23,41 @@ def level_state(optimizer: torch.optim.Optimizer, comm: Any) -> int:
     no mean (a list, a table of whole numbers), all take what the first rank has that holds any.
     """
     params = [param for group in optimizer.param_groups for param in group["params"]]
-    states = {number: optimizer.state[param] for number, param in enumerate(params)
-              if optimizer.state.get(param)}
+    states = {
+        number: optimizer.state[param]
+        for number, param in enumerate(params)
+        if optimizer.state.get(param)
+    }
     everywhere = comm.all_gather_object({number: _form(held) for number, held in states.items()})
-    first = {number: rank for rank, forms in reversed(list(enumerate(everywhere)))
-             for number in forms}
-    alike = {number for number, form in everywhere[0].items()
-             if form and all(forms.get(number) == form for forms in everywhere)}
+    first = {
+        number: rank for rank, forms in reversed(list(enumerate(everywhere))) for number in forms
+    }
+    alike = {
+        number
+        for number, form in everywhere[0].items()
+        if form and all(forms.get(number) == form for forms in everywhere)
+    }
     for root in sorted({rank for number, rank in first.items() if number not in alike}):
-        theirs = broadcast_tree({number: held for number, held in states.items()
-                                 if number not in alike and first[number] == root}, comm, root)
+        theirs = broadcast_tree(
+            {
+                number: held
+                for number, held in states.items()
+                if number not in alike and first[number] == root
+            },
+            comm,
+            root,
+        )
         for number, held in theirs.items() if comm.rank != root else ():
             optimizer.state[params[number]] = tree_map(partial(_beside, params[number]), held)
-    return level([value for number in sorted(alike) for _, value in sorted(
-        states[number].items(), key=_first) if _has_mean(value)], comm)
+    return level(
+        [
+            value
+            for number in sorted(alike)
+            for _, value in sorted(states[number].items(), key=_first)
+            if _has_mean(value)
+        ],
+        comm,
+    )
 
 
 @torch.no_grad()
@@ -52,8 +73,13 @@ def level(tensors: Sequence[torch.Tensor], comm: Any) -> int:
 
 def _form(held: dict[Any, Any]) -> list[tuple[str, str]]:
     """Return names and shapes of what is held of a parameter; nothing if some has no mean."""
-    if any(isinstance(value, (dict, list, tuple)) or isinstance(value, torch.Tensor)
-           and value.numel() > 1 and not _has_mean(value) for value in held.values()):
+    if any(
+        isinstance(value, (dict, list, tuple))
+        or isinstance(value, torch.Tensor)
+        and value.numel() > 1
+        and not _has_mean(value)
+        for value in held.values()
+    ):
         return []
     return sorted((str(key), str(getattr(value, "shape", ""))) for key, value in held.items())
 

@@ -30,9 +30,13 @@ def cuts(length: int, size: int, ranks: Sequence[int]) -> tuple[int, ...]:
     """
     parts = [ranks.index(rank) if rank in ranks else None for rank in range(size)]
     count = len(ranks)
-    return (0, *accumulate(0 if part is None else
-                           length * (part + 1) // count - length * part // count
-                           for part in parts))
+    return (
+        0,
+        *accumulate(
+            0 if part is None else length * (part + 1) // count - length * part // count
+            for part in parts
+        ),
+    )
 
 
 class Servers:

@@ -23,8 +23,13 @@ class Pace:
     loss: a function that returns the last loss.
     """
 
-    def __init__(self, every: int, grow: int = 0, waiting: float | None = None,
-                 loss: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self,
+        every: int,
+        grow: int = 0,
+        waiting: float | None = None,
+        loss: Callable[[], float] | None = None,
+    ) -> None:
         self.every = self._first = every
         self.loss = loss
         self._grow, self._waiting = grow, waiting
@@ -43,8 +48,9 @@ class Pace:
                 self.every = by_loss(self._first, self._loss, loss)
         if self._waiting is not None and self._rounds == PROBES:
             # who came last has waited for nobody: its exchange is the shortest
-            self.every = by_time(min(row.exchange for row in rows), max(row.step for row in rows),
-                                 self._waiting)
+            self.every = by_time(
+                min(row.exchange for row in rows), max(row.step for row in rows), self._waiting
+            )
 
     def state(self) -> dict[str, Any]:
         """Return where it stands: plain values."""

@@ -21,16 +21,16 @@ NOTHING, FINISH, ROUND, OTHER = range(4)  # what comes next; from OTHER on it is
 class Row(NamedTuple):
     """What one rank tells."""
 
-    event: float = NOTHING   # what it does next; nothing by itself, if it is done
-    trains: float = 0.0      # whether it still has batches
-    moved: float = 0.0       # whether it has trained since the last meeting
-    steps: float = 0.0       # how many it has made in all
-    loss: float = 0.0        # the last, if the program tells it
-    step: float = 0.0        # seconds of a step of its own, in the round
-    exchange: float = 0.0    # seconds that the last exchange took
-    scale: float = 0.0       # by what a GradScaler multiplies losses; 0: there is none
-    growing: float = 0.0     # its steps without an overflow
-    overflow: float = 0.0    # whether the last step had one
+    event: float = NOTHING  # what it does next; nothing by itself, if it is done
+    trains: float = 0.0  # whether it still has batches
+    moved: float = 0.0  # whether it has trained since the last meeting
+    steps: float = 0.0  # how many it has made in all
+    loss: float = 0.0  # the last, if the program tells it
+    step: float = 0.0  # seconds of a step of its own, in the round
+    exchange: float = 0.0  # seconds that the last exchange took
+    scale: float = 0.0  # by what a GradScaler multiplies losses; 0: there is none
+    growing: float = 0.0  # its steps without an overflow
+    overflow: float = 0.0  # whether the last step had one
 
 
 class Register:
@@ -50,9 +50,11 @@ class Register:
         rows = [Row(*row) for row in table.tolist()]
         events = {row.event: rank for rank, row in enumerate(rows) if row.event != NOTHING}
         if len(events) > 1 and not (apart and parted(rows)):
-            raise UsageError(f"ranks {sorted(events.values())} are at different places between two "
-                             "meetings: all call step(), synchronize() and save in the same order; "
-                             "where they have other numbers of batches, train within opt.join()")
+            raise UsageError(
+                f"ranks {sorted(events.values())} are at different places between two "
+                "meetings: all call step(), synchronize() and save in the same order; "
+                "where they have other numbers of batches, train within opt.join()"
+            )
         return rows
 
 

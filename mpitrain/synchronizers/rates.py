@@ -17,8 +17,12 @@ from mpitrain.synchronizers.rounds import Tools
 
 def told(optimizer: torch.optim.Optimizer) -> tuple[float, ...]:
     """Return the numbers of all parameter groups."""
-    return tuple(number for group in optimizer.param_groups for key in _keys(optimizer, group)
-                 for number in _numbers(group[key]))
+    return tuple(
+        number
+        for group in optimizer.param_groups
+        for key in _keys(optimizer, group)
+        for number in _numbers(group[key])
+    )
 
 
 class Asked:
@@ -31,7 +35,7 @@ class Asked:
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.groups: list[dict[str, Any]] = []  # until the first step: none
         self._optimizer = optimizer
-        self._left: list[dict[str, Any]] = []   # by the last step
+        self._left: list[dict[str, Any]] = []  # by the last step
 
     @contextlib.contextmanager
     def stepping(self) -> Iterator[None]:
@@ -40,8 +44,13 @@ class Asked:
         if len(groups) != len(self.groups):
             self.groups, self._left = [{} for _ in groups], [{} for _ in groups]
         for group, mine, left in zip(groups, self.groups, self._left, strict=True):
-            mine.update({key: value for key, value in group.items()
-                         if key not in left or value is not left[key]})
+            mine.update(
+                {
+                    key: value
+                    for key, value in group.items()
+                    if key not in left or value is not left[key]
+                }
+            )
         yield
         self._left = [dict(group) for group in groups]
 

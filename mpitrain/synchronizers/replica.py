@@ -19,7 +19,7 @@ from mpitrain.compressors.exchange import WIDE
 from mpitrain.gradients.arena import Arena
 
 PART_BYTES = 25 << 20  # of what travels at once
-PIECE = 1 << 16        # numbers whose squares are summed in float32: 20 times as fast as in float64
+PIECE = 1 << 16  # numbers whose squares are summed in float32: 20 times as fast as in float64
 Flats = dict[Any, torch.Tensor]
 
 
@@ -29,10 +29,15 @@ class Replica:
     codes: {index: compressor} of those that do not travel dense.
     """
 
-    def __init__(self, params: Sequence[torch.Tensor], codes: Mapping[int, Any],
-                 order: Sequence[int]) -> None:
-        shapes = {i: params[i] if params[i].dtype not in WIDE else
-                  torch.empty_like(params[i], dtype=WIDE[params[i].dtype]) for i in order}
+    def __init__(
+        self, params: Sequence[torch.Tensor], codes: Mapping[int, Any], order: Sequence[int]
+    ) -> None:
+        shapes = {
+            i: params[i]
+            if params[i].dtype not in WIDE
+            else torch.empty_like(params[i], dtype=WIDE[params[i].dtype])
+            for i in order
+        }
         self.arena = Arena(shapes, order, PART_BYTES, codes=codes)  # of what has moved
         self._views = [slot.view for slot in self.arena.slots]
         self._mine = [params[slot.index] for slot in self.arena.slots]
@@ -50,18 +55,25 @@ class Replica:
 
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
         """Return views of the common point, by the index of the parameter."""
-        return {slot.index: anchor
-                for slot, anchor in zip(self.arena.slots, self._anchored, strict=True)}
+        return {
+            slot.index: anchor
+            for slot, anchor in zip(self.arena.slots, self._anchored, strict=True)
+        }
 
     def views_of(self, flats: Flats) -> list[torch.Tensor]:
         """Return the parameters' places in `flats`, which are laid out like the arena."""
-        return [torch.as_strided(flats[kind], view.size(), view.stride(), view.storage_offset())
-                for kind, view in zip(self.arena.kinds, self._views, strict=True)]
+        return [
+            torch.as_strided(flats[kind], view.size(), view.stride(), view.storage_offset())
+            for kind, view in zip(self.arena.kinds, self._views, strict=True)
+        ]
 
     def frozen(self) -> list[torch.Tensor]:
         """Return the places in the arena of parameters that training does not move any more."""
-        return [view for view, param in zip(self._views, self._mine, strict=True)
-                if not param.requires_grad]
+        return [
+            view
+            for view, param in zip(self._views, self._mine, strict=True)
+            if not param.requires_grad
+        ]
 
     @torch.no_grad()
     def hold(self) -> None:
@@ -113,11 +125,17 @@ class Replica:
     @torch.no_grad()
     def shift(self, flats: Flats, factor: float) -> None:
         """Add `factor` times `flats` to the parameters; once to those that share their memory."""
-        pairs = {param.data_ptr(): (param, view)
-                 for param, view in zip(self._mine, self.views_of(flats), strict=True)}.values()
+        pairs = {
+            param.data_ptr(): (param, view)
+            for param, view in zip(self._mine, self.views_of(flats), strict=True)
+        }.values()
         if not self._rounded:
-            _each(torch._foreach_add_, [param for param, _ in pairs], [view for _, view in pairs],
-                  alpha=factor)
+            _each(
+                torch._foreach_add_,
+                [param for param, _ in pairs],
+                [view for _, view in pairs],
+                alpha=factor,
+            )
             return
         for param, view in pairs:  # rounded once
             param.copy_(param.to(view.dtype).add_(view, alpha=factor))
@@ -133,13 +151,17 @@ class Replica:
 
     def length(self) -> float:
         """Return the length of what the arena holds, as one vector."""
-        lengths = [torch.stack(torch._foreach_norm(flat.split(PIECE))).double().norm().item()
-                   for flat in self.arena.flats.values() if flat.numel()]
-        return sum(length ** 2 for length in lengths) ** 0.5
+        lengths = [
+            torch.stack(torch._foreach_norm(flat.split(PIECE))).double().norm().item()
+            for flat in self.arena.flats.values()
+            if flat.numel()
+        ]
+        return sum(length**2 for length in lengths) ** 0.5
 
 
-def _each(change: Callable[..., None], tensors: Sequence[torch.Tensor], *others: Any,
-          **options: Any) -> None:
+def _each(
+    change: Callable[..., None], tensors: Sequence[torch.Tensor], *others: Any, **options: Any
+) -> None:
     """Change each of `tensors`. There are none while all parameters are frozen."""
     if tensors:
         change(tensors, *others, **options)
@@ -147,8 +169,11 @@ def _each(change: Callable[..., None], tensors: Sequence[torch.Tensor], *others:
 
 def trained(params: Sequence[torch.Tensor]) -> list[int]:
     """Return which of `params` training can move now: not those that are frozen."""
-    return [i for i, param in enumerate(params)
-            if param.requires_grad and (param.is_floating_point() or param.is_complex())]
+    return [
+        i
+        for i, param in enumerate(params)
+        if param.requires_grad and (param.is_floating_point() or param.is_complex())
+    ]
 
 
 def dealt(params: Sequence[torch.Tensor], order: Sequence[int], hands: int) -> list[list[int]]:

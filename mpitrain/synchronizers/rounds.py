@@ -17,17 +17,17 @@ import torch
 class Tools(NamedTuple):
     """What a synchronizer makes its Rounds of."""
 
-    comm: Any                            # the Communicator
-    optimizer: torch.optim.Optimizer     # the wrapped one
-    params: Sequence[torch.Tensor]       # all that it trains
-    codes: dict[int, Any]                # {index: compressor} of those that do not travel dense
-    buffers: Any                         # those of the model, which follow
-    meter: Any                           # counts what is sent
-    feed: Callable[[bool], None]         # say whether gradients are to travel to all ranks
-    carry: Callable[[], Any]             # return a new transport for moves
-    keep: Callable[[str, Any], None]     # take a Kept into checkpoints, by what it is
-    lane: Callable[[str], Any]           # return a lane of the method's own. Collective
-    companions: Any                      # the schedulers and the scaler
+    comm: Any  # the Communicator
+    optimizer: torch.optim.Optimizer  # the wrapped one
+    params: Sequence[torch.Tensor]  # all that it trains
+    codes: dict[int, Any]  # {index: compressor} of those that do not travel dense
+    buffers: Any  # those of the model, which follow
+    meter: Any  # counts what is sent
+    feed: Callable[[bool], None]  # say whether gradients are to travel to all ranks
+    carry: Callable[[], Any]  # return a new transport for moves
+    keep: Callable[[str, Any], None]  # take a Kept into checkpoints, by what it is
+    lane: Callable[[str], Any]  # return a lane of the method's own. Collective
+    companions: Any  # the schedulers and the scaler
 
 
 class Rounds(Protocol):

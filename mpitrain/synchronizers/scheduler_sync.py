@@ -46,8 +46,10 @@ class Companions:
             if item is None or any(item is other for other in self._registered()):
                 continue
             if not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
-                raise UsageError(f"register_state({item!r:.60}): pass objects with state_dict() "
-                                 "and load_state_dict(), such as a scheduler or a GradScaler")
+                raise UsageError(
+                    f"register_state({item!r:.60}): pass objects with state_dict() "
+                    "and load_state_dict(), such as a scheduler or a GradScaler"
+                )
             self._references.append(_reference(item))
             if self._scaler is None and isinstance(item, GradScaler):
                 self._scaler = item
@@ -68,13 +70,18 @@ class Companions:
 
     def state(self) -> tuple[list[Any], list[Any]]:
         """Return the options of each parameter group, and (class name, state) of each object."""
-        options = [{key: value for key, value in group.items() if key != "params"}
-                   for group in self._optimizer.param_groups]
+        options = [
+            {key: value for key, value in group.items() if key != "params"}
+            for group in self._optimizer.param_groups
+        ]
         objects = self._all()
         if any("initial_lr" in group for group in options) and all(
-                isinstance(item, GradScaler) for item in objects):
-            warn("the optimizer has a scheduler that is not registered, so ranks that made fewer "
-                 f"steps cannot catch up with its schedule: {REGISTER}")
+            isinstance(item, GradScaler) for item in objects
+        ):
+            warn(
+                "the optimizer has a scheduler that is not registered, so ranks that made fewer "
+                f"steps cannot catch up with its schedule: {REGISTER}"
+            )
         return options, [(_name(item), _picklable(item.state_dict())) for item in objects]
 
     def load(self, options: list[Any], states: list[Any]) -> None:
@@ -85,8 +92,10 @@ class Companions:
                 if state:
                     item.load_state_dict(state)
         else:
-            warn(f"this rank has {[_name(item) for item in objects]} and cannot load the state of "
-                 f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks")
+            warn(
+                f"this rank has {[_name(item) for item in objects]} and cannot load the state of "
+                f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks"
+            )
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
 
@@ -96,11 +105,16 @@ class Companions:
     def _all(self) -> list[Any]:
         registered = self._registered()
         candidates = [self._unregistered()] if self.complete else _search_heap(self._optimizer)
-        found = [item for item in candidates
-                 if item is not None and not any(item is other for other in registered)]
+        found = [
+            item
+            for item in candidates
+            if item is not None and not any(item is other for other in registered)
+        ]
         if found:
-            warn(f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}",
-                 DeprecationWarning)
+            warn(
+                f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}",
+                DeprecationWarning,
+            )
         return registered + found
 
 
@@ -127,6 +141,7 @@ def _picklable(state: dict[str, Any]) -> dict[str, Any] | None:
 
 # -- deprecated fallbacks; do not extend -----------------------------------------------------------
 
+
 def _search_heap(optimizer: torch.optim.Optimizer) -> list[Any]:
     """Return the schedulers of `optimizer` and all scalers, in the same order on all ranks.
 
@@ -140,8 +155,15 @@ def _search_heap(optimizer: torch.optim.Optimizer) -> list[Any]:
         classes += [subclass for subclass in subclasses if subclass not in classes]
     found = [item for item in gc.get_referrers(*classes) if issubclass(type(item), kinds)]
     groups = optimizer.param_groups  # shared with its wrappers
-    return sorted((item for item in found if not isinstance(item, LRScheduler)
-                   or getattr(item.optimizer, "param_groups", None) is groups), key=_name)
+    return sorted(
+        (
+            item
+            for item in found
+            if not isinstance(item, LRScheduler)
+            or getattr(item.optimizer, "param_groups", None) is groups
+        ),
+        key=_name,
+    )
 
 
 def _calling_scaler() -> GradScaler | None:

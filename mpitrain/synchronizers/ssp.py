@@ -71,9 +71,9 @@ class Bounded:
         self.exchange = 0.0
         self._tools, self._bound = tools, bound
         self._flights = Flights(tools)
-        self._own: deque[Flats] = deque()   # this rank's updates in what is under way
+        self._own: deque[Flats] = deque()  # this rank's updates in what is under way
         self._count = 0
-        self._moved = False                 # whether this rank has made an update in this step
+        self._moved = False  # whether this rank has made an update in this step
 
     def hold(self) -> None:
         """Note where all ranks are."""
@@ -147,8 +147,9 @@ class Bounded:
     def _send(self) -> None:
         """Send how far this rank has moved in the step."""
         flight, anchors = self._flights.blank(), self._flights.replica.anchors
-        fill(flight, [self._tools.params[slot.index].detach()
-                      for slot in flight.replica.arena.slots])
+        fill(
+            flight, [self._tools.params[slot.index].detach() for slot in flight.replica.arena.slots]
+        )
         for kind, flat in flight.flats.items():
             flat.sub_(anchors[kind])
             anchors[kind].add_(flat, alpha=1 / self._tools.comm.size)

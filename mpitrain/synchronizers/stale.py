@@ -62,9 +62,9 @@ class Stale:
 class Delayed:
     """The Way of it, see `apart`.
 
-        step        1     2     3     4       steps=2
-        sends       g1    g2    g3    g4
-        uses                    g1    g2      g3 and g4 at the end
+    step        1     2     3     4       steps=2
+    sends       g1    g2    g3    g4
+    uses                    g1    g2      g3 and g4 at the end
     """
 
     loose = False
@@ -77,8 +77,8 @@ class Delayed:
         self._tools, self._steps = tools, steps
         self._flights = Flights(tools)
         self._count = 0
-        self._fresh = False    # whether this rank has gradients of this step
-        self._behind = False   # whether it has left out updates, within `join`
+        self._fresh = False  # whether this rank has gradients of this step
+        self._behind = False  # whether it has left out updates, within `join`
 
     @property
     def alike(self) -> bool:

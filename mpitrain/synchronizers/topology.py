@@ -51,7 +51,7 @@ def ring(size: int, turn: int, seed: int = 0) -> list[Edge]:
 
 def exponential(size: int, turn: int, seed: int = 0) -> list[Edge]:
     """Return the edges to the ranks at powers of two."""
-    return _shifted(size, [2 ** power for power in range((size - 1).bit_length())])
+    return _shifted(size, [2**power for power in range((size - 1).bit_length())])
 
 
 def one_peer(size: int, turn: int, seed: int = 0) -> list[Edge]:
@@ -71,12 +71,20 @@ def pairs(size: int, turn: int, seed: int = 0) -> list[Edge]:
     """Return the edges of pairs drawn anew in each turn; of an odd number one rests."""
     order = list(range(size))
     Random(f"{seed} {turn}").shuffle(order)
-    return [Edge(a, b, 0.5) for one, other in zip(order[::2], order[1::2], strict=False)
-            for a, b in ((one, other), (other, one))]
+    return [
+        Edge(a, b, 0.5)
+        for one, other in zip(order[::2], order[1::2], strict=False)
+        for a, b in ((one, other), (other, one))
+    ]
 
 
 TABLE: Mapping[str, Callable[[int, int, int], list[Edge]]] = {
-    "one_peer": one_peer, "exponential": exponential, "ring": ring, "grid": grid, "pairs": pairs}
+    "one_peer": one_peer,
+    "exponential": exponential,
+    "ring": ring,
+    "grid": grid,
+    "pairs": pairs,
+}
 
 
 def given(links: Sequence[tuple[int, int]]) -> list[Edge]:
@@ -98,8 +106,11 @@ def metropolis(links: Iterable[tuple[int, int]]) -> list[Edge]:
 
 
 def _shifted(size: int, offsets: Sequence[int]) -> list[Edge]:
-    return [Edge(rank, (rank + offset) % size, 1 / (len(offsets) + 1))
-            for offset in offsets for rank in range(size)]
+    return [
+        Edge(rank, (rank + offset) % size, 1 / (len(offsets) + 1))
+        for offset in offsets
+        for rank in range(size)
+    ]
 
 
 def turns(edges: Iterable[Edge], size: int) -> list[Turn]:
@@ -107,17 +118,26 @@ def turns(edges: Iterable[Edge], size: int) -> list[Turn]:
     sending: list[dict[int, Edge]] = []
     receiving: list[dict[int, Edge]] = []
     for edge in sorted(edges, key=lambda edge: ((edge.receiver - edge.sender) % size, edge)):
-        place = next((place for place, (out, into) in enumerate(
-            zip(sending, receiving, strict=True))
-            if edge.sender not in out and edge.receiver not in into), len(sending))
+        place = next(
+            (
+                place
+                for place, (out, into) in enumerate(zip(sending, receiving, strict=True))
+                if edge.sender not in out and edge.receiver not in into
+            ),
+            len(sending),
+        )
         if place == len(sending):
             sending.append({})
             receiving.append({})
         sending[place][edge.sender] = receiving[place][edge.receiver] = edge
-    return [Turn(tuple(out[rank].receiver if rank in out else rank for rank in range(size)),
-                 tuple(into[rank].sender if rank in into else rank for rank in range(size)),
-                 tuple(into[rank].weight if rank in into else 0.0 for rank in range(size)))
-            for out, into in zip(sending, receiving, strict=True)]
+    return [
+        Turn(
+            tuple(out[rank].receiver if rank in out else rank for rank in range(size)),
+            tuple(into[rank].sender if rank in into else rank for rank in range(size)),
+            tuple(into[rank].weight if rank in into else 0.0 for rank in range(size)),
+        )
+        for out, into in zip(sending, receiving, strict=True)
+    ]
 
 
 def balances(edges: Iterable[Edge], size: int) -> list[float]:

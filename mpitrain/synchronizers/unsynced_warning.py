@@ -23,8 +23,10 @@ class OwnModel:
 
     def watch(self, model: torch.nn.Module, owner: Any) -> None:
         """Look at `model` for as long as `owner` lives. Local."""
-        for handle in (model.register_forward_pre_hook(self.evaluated),
-                       model.register_state_dict_pre_hook(self.saved)):
+        for handle in (
+            model.register_forward_pre_hook(self.evaluated),
+            model.register_state_dict_pre_hook(self.saved),
+        ):
             weakref.finalize(owner, handle.remove).atexit = False
 
     def evaluated(self, module: torch.nn.Module, args: Any) -> None:
@@ -42,9 +44,12 @@ class OwnModel:
         if rounds is None or rounds.level:
             return
         self.rounds = None
-        warnings.warn(f"the program {does} the model of one rank, which trains by itself since the "
-                      "ranks last met: call opt.synchronize() on all ranks before, and they have "
-                      "one model", stacklevel=5)
+        warnings.warn(
+            f"the program {does} the model of one rank, which trains by itself since the "
+            "ranks last met: call opt.synchronize() on all ranks before, and they have "
+            "one model",
+            stacklevel=5,
+        )
 
     def __getstate__(self) -> dict[str, Any]:
         return {"rounds": None}

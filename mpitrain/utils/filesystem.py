@@ -15,8 +15,9 @@ from mpitrain.utils.lookups import Lookups
 
 # Types on which concurrent writes to different bytes of one page all survive: local ones have one
 # page cache, and the parallel ones keep their clients' caches coherent with locks.
-COHERENT = frozenset({"btrfs", "ext2", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs",
-                      "gpfs", "lustre"})
+COHERENT = frozenset(
+    {"btrfs", "ext2", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs", "gpfs", "lustre"}
+)
 STALE_REOPENS = 3
 
 

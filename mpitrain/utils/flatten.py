@@ -31,14 +31,15 @@ def join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     return torch.cat([memory_of(tensor).reshape(-1) for tensor in tensors])
 
 
-def split(flat: torch.Tensor, tensors: Iterable[torch.Tensor]
-          ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+def split(
+    flat: torch.Tensor, tensors: Iterable[torch.Tensor]
+) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Yield (what to write to, its values in `flat`) for each of the tensors that were joined."""
     offset = 0
     for tensor in tensors:
         memory = memory_of(tensor)
         count = memory.numel()
-        yield memory, flat[offset:offset + count].view(memory.shape)
+        yield memory, flat[offset : offset + count].view(memory.shape)
         offset += count
 
 

@@ -10,21 +10,25 @@ from typing import NamedTuple
 
 DEVICES = Path("/sys/class/infiniband")
 SLINGSHOT_DEVICES = Path("/sys/class/cxi")
-IBV_FORK_UNNEEDED = 2    # infiniband/verbs.h: the kernel copies pinned pages at a fork
-MADV_DOFORK = 11         # asm-generic/mman-common.h
+IBV_FORK_UNNEEDED = 2  # infiniband/verbs.h: the kernel copies pinned pages at a fork
+MADV_DOFORK = 11  # asm-generic/mman-common.h
 MIN_MEMLOCK = 128 << 20  # bytes, as UCX's documentation recommends
-CAP_IPC_LOCK = 14        # linux/capability.h: exempt from the limit
-ARPHRD_INFINIBAND = 32   # linux/if_arp.h: an interface for IP over InfiniBand
-COUNTER_DELAY = 0.03     # seconds: the kernel caches port counters for 10 ms
-MAX_SEGMENT = 1 << 16    # bytes of one TCP segment
+CAP_IPC_LOCK = 14  # linux/capability.h: exempt from the limit
+ARPHRD_INFINIBAND = 32  # linux/if_arp.h: an interface for IP over InfiniBand
+COUNTER_DELAY = 0.03  # seconds: the kernel caches port counters for 10 ms
+MAX_SEGMENT = 1 << 16  # bytes of one TCP segment
 # Counters of sent data with their unit in bytes; the first that a port has is used. Soft-RoCE
 # counts only packets, which are taken to be of the largest size.
 COUNTERS = {"counters/port_xmit_data": 4, "hw_counters/tx_bytes": 1, "hw_counters/sent_pkts": 4096}
-MEMLOCK_REMEDY = ("ask for `ulimit -l unlimited` on the compute nodes (limits.conf, or "
-                  "LimitMEMLOCK for slurmd); if they have it, submit with --propagate=NONE")
-TCP_REMEDY = ("use the site's MPI, or select the port (UCX_NET_DEVICES; for Open MPI also "
-              "OMPI_MCA_pml=ucx); if its UCX was built without --enable-mt, set "
-              "MPITRAIN_THREAD_LEVEL=serialized")
+MEMLOCK_REMEDY = (
+    "ask for `ulimit -l unlimited` on the compute nodes (limits.conf, or "
+    "LimitMEMLOCK for slurmd); if they have it, submit with --propagate=NONE"
+)
+TCP_REMEDY = (
+    "use the site's MPI, or select the port (UCX_NET_DEVICES; for Open MPI also "
+    "OMPI_MCA_pml=ucx); if its UCX was built without --enable-mt, set "
+    "MPITRAIN_THREAD_LEVEL=serialized"
+)
 
 
 class Traffic(NamedTuple):
@@ -80,8 +84,10 @@ def low_memlock() -> str:
     capabilities = _read(Path("/proc/self/status")).partition("CapEff:")[2].split()
     if capabilities and int(capabilities[0], 16) >> CAP_IPC_LOCK & 1:
         return ""
-    return (f"locked memory is limited to {limit >> 10} KiB (ulimit -l), and RDMA over "
-            f"{', '.join(ports)} can hang or fail below {MIN_MEMLOCK >> 10} KiB")
+    return (
+        f"locked memory is limited to {limit >> 10} KiB (ulimit -l), and RDMA over "
+        f"{', '.join(ports)} can hang or fail below {MIN_MEMLOCK >> 10} KiB"
+    )
 
 
 def memlock_warning() -> str:
@@ -101,8 +107,10 @@ def fork_hazard() -> str:
         return "Slingshot does not support access to pinned memory from a child"
     ports = active_ports()
     if ports and not _kernel_copies_on_fork():
-        return (f"the RDMA port {', '.join(ports)} is active, and libibverbs does not report that "
-                "the kernel copies pinned pages")
+        return (
+            f"the RDMA port {', '.join(ports)} is active, and libibverbs does not report that "
+            "the kernel copies pinned pages"
+        )
     return ""
 
 
@@ -126,8 +134,10 @@ def _kernel_copies_on_fork() -> bool:
     except OSError:
         return False
     try:
-        return (hasattr(verbs, "ibv_is_fork_initialized")
-                and verbs.ibv_is_fork_initialized() == IBV_FORK_UNNEEDED)
+        return (
+            hasattr(verbs, "ibv_is_fork_initialized")
+            and verbs.ibv_is_fork_initialized() == IBV_FORK_UNNEEDED
+        )
     finally:  # an MPI with its own copy of the library would otherwise get this one
         ctypes.CDLL(None).dlclose(ctypes.c_void_p(verbs._handle))
 
@@ -148,8 +158,11 @@ def _rdma_bytes() -> int | None:
 
 
 def _tcp_segments() -> int:
-    rows = [line.split() for line in _read(Path("/proc/net/snmp")).splitlines()
-            if line.startswith("Tcp:")]
+    rows = [
+        line.split()
+        for line in _read(Path("/proc/net/snmp")).splitlines()
+        if line.startswith("Tcp:")
+    ]
     return int(dict(zip(*rows, strict=False)).get("OutSegs", 0))
 
 

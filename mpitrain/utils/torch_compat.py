@@ -20,8 +20,13 @@ from torch.nn.modules.batchnorm import _BatchNorm as AnyBatchNorm
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-__all__ = ["AnyBatchNorm", "TorchDispatchMode", "temporarily_clear_interpreter_stack",
-           "tree_leaves", "tree_map"]
+__all__ = [
+    "AnyBatchNorm",
+    "TorchDispatchMode",
+    "temporarily_clear_interpreter_stack",
+    "tree_leaves",
+    "tree_map",
+]
 
 ATTRIBUTES = {  # what has them: their names
     "step of an optimizer's class": ("hooked", "__wrapped__"),
@@ -30,8 +35,14 @@ ATTRIBUTES = {  # what has them: their names
     "chain of schedulers": ("_schedulers",),
     "loop over a DataLoader": ("_num_yielded", "_sampler_iter", "_next_data", "_dataset"),
     "compiled module": ("_compiled_call_impl",),
-    "module": ("__getstate__", "_forward_hooks", "_forward_pre_hooks", "_parameters", "_buffers",
-               "_modules"),
+    "module": (
+        "__getstate__",
+        "_forward_hooks",
+        "_forward_pre_hooks",
+        "_parameters",
+        "_buffers",
+        "_modules",
+    ),
     "scaler": ("_scale", "_growth_tracker", "_per_optimizer_states"),
     "module of meeting places": ("_rendezvous_handlers",),
     "view": ("_use_count", "_base", "_version"),
@@ -39,7 +50,7 @@ ATTRIBUTES = {  # what has them: their names
 
 # -- autograd --------------------------------------------------------------------------------------
 
-current_task = torch._C._current_graph_task_id      # of the backward under way, -1: of none
+current_task = torch._C._current_graph_task_id  # of the backward under way, -1: of none
 at_end_of_backward = torch.autograd.Variable._execution_engine.queue_callback
 RUN_BACKWARD = torch.autograd.graph._engine_run_backward.__code__
 SCALED_STEP = torch.amp.GradScaler._maybe_opt_step.__code__
@@ -47,7 +58,7 @@ SCALER_STEP = torch.amp.GradScaler.step.__code__
 
 # -- memory ----------------------------------------------------------------------------------------
 
-users_of = torch._C._storage_Use_Count              # how many tensors use a storage, by its _cdata
+users_of = torch._C._storage_Use_Count  # how many tensors use a storage, by its _cdata
 storage_at = torch._C._construct_storage_from_data_pointer
 
 # -- tensors of classes of our own -----------------------------------------------------------------
@@ -76,7 +87,7 @@ def top_dispatch_mode() -> Any:
 compiler_of_frames = torch._C._dynamo.eval_frame.get_eval_frame_callback
 
 
-uncompiled = torch._disable_dynamo                  # torch.compiler.disable, which loads nothing
+uncompiled = torch._disable_dynamo  # torch.compiler.disable, which loads nothing
 
 
 def leave_alone(code: CodeType) -> None:

@@ -23,8 +23,8 @@ from mpitrain.runtime.leaving import apart
 
 BUCKET = 8 << 20  # bytes
 MOST = 100 << 20  # bytes of a long model that stand for all
-EVERY = 2         # steps between meetings: with one, local SGD sends gradients
-FIRST = 2         # rounds, in which memory is laid out
+EVERY = 2  # steps between meetings: with one, local SGD sends gradients
+FIRST = 2  # rounds, in which memory is laid out
 ROUNDS = 5
 
 
@@ -37,8 +37,9 @@ class Echo(Meeting):
         """Return this thread's CPU time, without that for the answers of the others."""
         return time.thread_time() - self._spent
 
-    def submit(self, key: Any, rank: int, call: Any, value: Any,
-               combine: Callable[[Sequence[Any]], None]) -> Work:
+    def submit(
+        self, key: Any, rank: int, call: Any, value: Any, combine: Callable[[Sequence[Any]], None]
+    ) -> Work:
         """Return a Work that has ended."""
         begun = time.thread_time()
         verb = call if call == "object" else call[0].split()[0]
@@ -71,8 +72,10 @@ class Rehearsal:
         self._profile = profile._replace(layers=tuple(reversed(layers)))
         self._size = size
         draw = torch.Generator().manual_seed(0)
-        self._gradients = [torch.randn(models.shape(layer.nbytes // 4), generator=draw)
-                           for layer in self._profile.layers]
+        self._gradients = [
+            torch.randn(models.shape(layer.nbytes // 4), generator=draw)
+            for layer in self._profile.layers
+        ]
 
     def backward(self, code: Any = None) -> float:
         """Return the CPU time of a backward whose gradients are packed by `code`, or not at all."""
@@ -92,9 +95,14 @@ class Rehearsal:
         echo = Echo(self._size, False, 1)
         moments = []
         with apart():
-            optimizer = DistributedOptimizer(Still(model.parameters(), {}), model,
-                                             threaded.Comm(echo, 0), schedule="wait_free",
-                                             bucket_bytes=BUCKET, **options)
+            optimizer = DistributedOptimizer(
+                Still(model.parameters(), {}),
+                model,
+                threaded.Comm(echo, 0),
+                schedule="wait_free",
+                bucket_bytes=BUCKET,
+                **options,
+            )
             for _ in range(FIRST + ROUNDS):
                 optimizer.zero_grad()
                 begun = echo.clock()

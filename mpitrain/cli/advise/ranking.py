@@ -21,16 +21,21 @@ USUAL = Speeds()
 class Row(NamedTuple):
     """One method on so many ranks."""
 
-    arguments: str     # for mt.DistributedOptimizer
-    seconds: float     # of a step
-    waiting: float     # share of it in which the model does not compute
-    sent: float        # bytes of one rank in a step
-    least: float       # see `known`
+    arguments: str  # for mt.DistributedOptimizer
+    seconds: float  # of a step
+    waiting: float  # share of it in which the model does not compute
+    sent: float  # bytes of one rank in a step
+    least: float  # see `known`
     training: str
 
 
-def rows(profile: Any, methods: Mapping[str, dict[str, Any]], ranks: Ranks, speeds: Speeds = USUAL,
-         slow: float = 1.0) -> list[Row]:
+def rows(
+    profile: Any,
+    methods: Mapping[str, dict[str, Any]],
+    ranks: Ranks,
+    speeds: Speeds = USUAL,
+    slow: float = 1.0,
+) -> list[Row]:
     """Return a Row for each schedule, wait-free first, and for each of the methods.
 
     methods: {as people type it: its options}, see `compare.names`. speeds: of a core. slow: how
@@ -41,17 +46,48 @@ def rows(profile: Any, methods: Mapping[str, dict[str, Any]], ranks: Ranks, spee
     found = []
 
     def add(arguments: str, step: step_model.Step, what: constants.Known) -> None:
-        found.append(Row(arguments, step.seconds, max(0.0, 1 - computing / step.seconds),
-                         step.sent, what.least, what.training))
+        found.append(
+            Row(
+                arguments,
+                step.seconds,
+                max(0.0, 1 - computing / step.seconds),
+                step.sent,
+                what.least,
+                what.training,
+            )
+        )
+
     for name, what in constants.SCHEDULES.items():
-        add(f'schedule="{name}"', unequal.step(partial(
-            step_model.plain, schedule=name, ranks=ranks, ahead=ahead),
-            profile, None, ranks.size, slow), what)
+        add(
+            f'schedule="{name}"',
+            unequal.step(
+                partial(step_model.plain, schedule=name, ranks=ranks, ahead=ahead),
+                profile,
+                None,
+                ranks.size,
+                slow,
+            ),
+            what,
+        )
     for method, options in methods.items():
         what = constants.of(method)
-        add(arguments(method), unequal.step(partial(
-            step_model.step, options=options, ranks=ranks, speed=speeds.rate(method, ranks.size),
-            ahead=ahead), profile, options.get("synchronizer"), ranks.size, slow), what)
+        add(
+            arguments(method),
+            unequal.step(
+                partial(
+                    step_model.step,
+                    options=options,
+                    ranks=ranks,
+                    speed=speeds.rate(method, ranks.size),
+                    ahead=ahead,
+                ),
+                profile,
+                options.get("synchronizer"),
+                ranks.size,
+                slow,
+            ),
+            what,
+        )
     return found
 
 
@@ -80,10 +116,17 @@ def check(method: str, options: Mapping[str, Any]) -> None:
     """Raise UsageError for what no clock tells, or what DistributedOptimizer refuses."""
     code = options.get("compressor")
     if isinstance(code, compressors.TABLE["threshold"]):
-        raise UsageError(f"method {method!r}: how many gradients are above a size only training "
-                         "tells; take top_k with their share, such as 'top_k(share=0.01)'")
+        raise UsageError(
+            f"method {method!r}: how many gradients are above a size only training "
+            "tells; take top_k with their share, such as 'top_k(share=0.01)'"
+        )
     synchronizer = options.get("synchronizer")
-    if (synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
-            and not getattr(code, "moves", True)):
-        raise UsageError(f"method {method!r}: this compressor is for gradients, and parameters "
-                         "travel; choose ef_sign or top_k")
+    if (
+        synchronizer is not None
+        and not getattr(synchronizer, "sends_gradients", False)
+        and not getattr(code, "moves", True)
+    ):
+        raise UsageError(
+            f"method {method!r}: this compressor is for gradients, and parameters "
+            "travel; choose ef_sign or top_k"
+        )

@@ -18,7 +18,7 @@ from mpitrain.cli.perfmodel import constants
 from mpitrain.errors import UsageError
 
 HERE = "here"
-USUAL = "bf16"     # whose speed may be given for all
+USUAL = "bf16"  # whose speed may be given for all
 COPIED = 16 << 20  # bytes of a copy
 MEETING = ("local_sgd", "diloco", "cocod", "easgd", "gossip")  # others are judged by a copy
 
@@ -62,8 +62,9 @@ def given(text: str, methods: Iterable[str], profile: Any, size: int) -> Speeds:
         return here(methods, profile, size)
     number = float(text) if text.replace(".", "", 1).isdigit() else 0.0
     if not number:
-        raise UsageError(f"--encode={text!r}: give GB/s, such as "
-                         f"{constants.COMPRESSORS[USUAL].speed}, or {HERE}")
+        raise UsageError(
+            f"--encode={text!r}: give GB/s, such as {constants.COMPRESSORS[USUAL].speed}, or {HERE}"
+        )
     pace = number / constants.COMPRESSORS[USUAL].speed
     return Speeds({USUAL: number}, pace * constants.COPY / 1e9)
 
@@ -86,8 +87,10 @@ def here(methods: Iterable[str], profile: Any, size: int) -> Speeds:
             seconds[word] = rank.meeting(method_spec.options(word)["synchronizer"])
         gc.collect()  # an optimizer refers to itself, and holds the model several times
     gigabytes = rank.nbytes / 1e9  # nothing takes less than their copy: that would be noise
-    return Speeds({word: gigabytes / max(taken, gigabytes / copies)
-                   for word, taken in seconds.items()}, copies)
+    return Speeds(
+        {word: gigabytes / max(taken, gigabytes / copies) for word, taken in seconds.items()},
+        copies,
+    )
 
 
 def _timed(call: Callable[[torch.Tensor], Any], argument: torch.Tensor) -> float:

@@ -19,9 +19,9 @@ from mpitrain.cli.reports.steps import PROGRAM, common, length, minus, splits, u
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.dtypes import DTYPES
 
-STEPS = 50        # the last ones count: the first ones try out buckets
-PIECE = 1 << 20   # bytes of what is taken for one gradient, at least
-PIECES = 100      # of all, about
+STEPS = 50  # the last ones count: the first ones try out buckets
+PIECE = 1 << 20  # bytes of what is taken for one gradient, at least
+PIECES = 100  # of all, about
 CALL = re.compile(r"(?:all_reduce|reduce_scatter) \w+ (?P<dtype>\w+) x (?P<count>\d+)")
 PACKED = re.compile(r"messages \d+$")  # lanes of compressors
 
@@ -45,20 +45,25 @@ def profile(folder: str) -> Profile:
     packed = any(PACKED.search(span.about.get("lane", "")) for span in rank.spans)
     seen = [step for step in _steps(rank) if step.backward and step.nbytes and not packed]
     if not seen:
-        raise UsageError(f"--profile={folder!r}: no gradients travelled as they are; trace a run "
-                         "on 2 ranks without compressor and synchronizer, or measure the layers: "
-                         "mpitrain simulate measure mine.csv train.py")
+        raise UsageError(
+            f"--profile={folder!r}: no gradients travelled as they are; trace a run "
+            "on 2 ranks without compressor and synchronizer, or measure the layers: "
+            "mpitrain simulate measure mine.csv train.py"
+        )
     seen = [step for step in seen if step.nbytes == seen[-1].nbytes]
-    forward, backward, rest = (median(getattr(step, name) for step in seen)
-                               for name in ("forward", "backward", "rest"))
+    forward, backward, rest = (
+        median(getattr(step, name) for step in seen) for name in ("forward", "backward", "rest")
+    )
     ready = {name: median(step.ready[name] for step in seen) for name in seen[-1].nbytes}
     layers = _layers(ready, seen[-1].nbytes, forward, backward)
-    return Profile("the traced run", f"{len(seen)} steps",
-                   (Layer("the rest", 0, rest, 0.0), *reversed(layers)))
+    return Profile(
+        "the traced run", f"{len(seen)} steps", (Layer("the rest", 0, rest, 0.0), *reversed(layers))
+    )
 
 
-def _layers(ready: dict[str, float], nbytes: dict[str, int], forward: float, backward: float
-            ) -> list[Layer]:
+def _layers(
+    ready: dict[str, float], nbytes: dict[str, int], forward: float, backward: float
+) -> list[Layer]:
     """Return what is taken for gradients, the first one ready first."""
     groups: list[list[float]] = []  # [moment, bytes]: what is full at one time is one group
     for name in sorted(ready, key=ready.__getitem__):
@@ -74,8 +79,14 @@ def _layers(ready: dict[str, float], nbytes: dict[str, int], forward: float, bac
         count = ceil(size / piece)
         for place in range(count):
             share = (moment - since) / count
-            layers.append(Layer(f"gradient {len(layers)}", int(size * (place + 1) / count)
-                                - int(size * place / count), forward * share / last, share))
+            layers.append(
+                Layer(
+                    f"gradient {len(layers)}",
+                    int(size * (place + 1) / count) - int(size * place / count),
+                    forward * share / last,
+                    share,
+                )
+            )
         since = moment
     layers.append(Layer("the end of backward", 0, 0.0, max(0.0, backward - since)))
     return layers
@@ -83,26 +94,39 @@ def _layers(ready: dict[str, float], nbytes: dict[str, int], forward: float, bac
 
 def _steps(rank: Any) -> list[Seen]:
     program = rank.on(PROGRAM)
-    spans = {name: union([(span.begin, span.end) for span in program if span.name == name])
-             for name in ("forward", "backward", "wait")}
+    spans = {
+        name: union([(span.begin, span.end) for span in program if span.name == name])
+        for name in ("forward", "backward", "wait")
+    }
     queued = [(event["name"], event["ts"] * 1e-6) for event in rank.events if event["ph"] == "b"]
-    sizes = [(span.name, span.begin, _nbytes(span.about.get("call", ""))) for span in rank.spans
-             if span.about.get("lane", "").endswith("buckets") and span.name.startswith("bucket ")]
+    sizes = [
+        (span.name, span.begin, _nbytes(span.about.get("call", "")))
+        for span in rank.spans
+        if span.about.get("lane", "").endswith("buckets") and span.name.startswith("bucket ")
+    ]
     found = []
     for step, split in list(zip(rank.on("steps"), splits(rank), strict=True))[-STEPS:]:
         whole = [(step.begin, step.end)]
-        forward, backward = (minus(common(whole, spans[name]), spans["wait"])
-                             for name in ("forward", "backward"))
+        forward, backward = (
+            minus(common(whole, spans[name]), spans["wait"]) for name in ("forward", "backward")
+        )
         computed = length(backward)
-        nbytes = {name: size for name, begin, size in sizes
-                  if step.begin <= begin < step.end and size}
+        nbytes = {
+            name: size for name, begin, size in sizes if step.begin <= begin < step.end and size
+        }
         end = backward[-1][1] if backward else step.begin
         ready = {name: begin for name, begin, size in sizes if step.begin <= begin < step.end}
         ready |= {name: moment for name, moment in queued if step.begin <= moment < step.end}
         rest = split.total - split.exposed - split.checkpoint - length(forward) - computed
-        found.append(Seen(length(forward), computed, max(0.0, rest),
-                          {name: max(0.0, computed - max(0.0, end - ready[name]))
-                           for name in nbytes}, nbytes))
+        found.append(
+            Seen(
+                length(forward),
+                computed,
+                max(0.0, rest),
+                {name: max(0.0, computed - max(0.0, end - ready[name])) for name in nbytes},
+                nbytes,
+            )
+        )
     return found
 
 

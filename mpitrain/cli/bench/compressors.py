@@ -25,9 +25,11 @@ COLUMNS = ("encode", f"sum of {RANKS}", "decode", "all")
 def check(argv: Sequence[str]) -> Any:
     """Return the options. Raises UsageError."""
     parser = argparse.ArgumentParser(
-        "mpitrain bench codes", description="GB/s of float32 values that one thread can encode, "
+        "mpitrain bench codes",
+        description="GB/s of float32 values that one thread can encode, "
         f"sum from {RANKS} messages, and decode, and of all that a rank of {RANKS} computes for "
-        "their mean; beside a copy")
+        "their mean; beside a copy",
+    )
     parser.add_argument("--methods", default=",".join(TABLE), help="default: %(default)s")
     parser.add_argument("--sizes", default="32M", help="bytes of the values, default %(default)s")
     chosen = parser.parse_args(argv[1:])
@@ -48,9 +50,13 @@ def main(argv: Sequence[str]) -> int:
     for nbytes in chosen.sizes:
         values = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(0))
         for name, speeds in measured(values, chosen.codes).items():
-            print(f"{name:<20} {short(nbytes):>8} " + " ".join(
-                f"{speeds[column]:9.3g}" if column in speeds else " " * 9
-                for column in COLUMNS).rstrip(), flush=True)
+            print(
+                f"{name:<20} {short(nbytes):>8} "
+                + " ".join(
+                    f"{speeds[column]:9.3g}" if column in speeds else " " * 9 for column in COLUMNS
+                ).rstrip(),
+                flush=True,
+            )
     return 0
 
 
@@ -58,19 +64,28 @@ def measured(values: torch.Tensor, codes: dict[str, Any]) -> dict[str, dict[str,
     """Return the speeds of a copy and of each code: medians of rounds that take turns."""
     out = torch.zeros_like(values)
     calls: dict[str, dict[str, Callable[[], Any]]] = {
-        "copy": {COLUMNS[0]: lambda: out.copy_(values)}}
+        "copy": {COLUMNS[0]: lambda: out.copy_(values)}
+    }
     for name, code in codes.items():
         calls[name] = _calls(code, values, out)
     seconds: dict[tuple[str, str], list[float]] = {
-        (name, column): [] for name, row in calls.items() for column in row}
+        (name, column): [] for name, row in calls.items() for column in row
+    }
     for _ in range(ROUNDS):
         for (name, column), spent in seconds.items():
             begun = time.perf_counter()
             own = calls[name][column]()
             spent.append(own if isinstance(own, float) else time.perf_counter() - begun)
-    return {name: {column: values.nbytes * (RANKS if column == COLUMNS[1] else 1)
-                   / median(seconds[name, column]) / 1e9 for column in row}
-            for name, row in calls.items()}
+    return {
+        name: {
+            column: values.nbytes
+            * (RANKS if column == COLUMNS[1] else 1)
+            / median(seconds[name, column])
+            / 1e9
+            for column in row
+        }
+        for name, row in calls.items()
+    }
 
 
 def _calls(code: Any, values: torch.Tensor, out: torch.Tensor) -> dict[str, Callable[[], Any]]:
@@ -81,9 +96,11 @@ def _calls(code: Any, values: torch.Tensor, out: torch.Tensor) -> dict[str, Call
         messages = torch.zeros(RANKS, code.length(values.numel()), dtype=torch.uint8)
         for message in messages:
             code.encode(values, message, left)
-        found |= {COLUMNS[0]: lambda: code.encode(values, messages[0], left),
-                  COLUMNS[1]: lambda: code.sum(messages, out),
-                  COLUMNS[2]: lambda: code.sum(messages[:1], out)}
+        found |= {
+            COLUMNS[0]: lambda: code.encode(values, messages[0], left),
+            COLUMNS[1]: lambda: code.sum(messages, out),
+            COLUMNS[2]: lambda: code.sum(messages[:1], out),
+        }
     return found
 
 
@@ -95,8 +112,9 @@ def _talk(code: Any, values: torch.Tensor, out: torch.Tensor, left: Any) -> floa
     return talked(code, out, left, [run], RANKS)
 
 
-def talked(code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run],
-           size: int) -> float:
+def talked(
+    code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run], size: int
+) -> float:
     """Let rank 0 of `size` talk to others that say what it does; return the seconds it computes."""
     talk, answer = code.talk(code, values, left, runs, Seat(0, size, LATE)), None
     seconds = 0.0

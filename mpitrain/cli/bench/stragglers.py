@@ -15,7 +15,7 @@ STEPS = 400  # of which `expected` takes the mean
 class Pauses(NamedTuple):
     """How often a rank is late, and how much."""
 
-    share: float    # of its steps
+    share: float  # of its steps
     seconds: float  # in each of them
 
 
@@ -28,8 +28,10 @@ def read(text: str) -> Pauses | None:
     except ValueError:
         share = milliseconds = -1.0
     if not (0 <= share <= 1 and 0 <= milliseconds < 60_000):
-        raise UsageError(f"--pauses={text!r}: give the share of steps and how many milliseconds "
-                         "longer they take, such as 0.2:50")
+        raise UsageError(
+            f"--pauses={text!r}: give the share of steps and how many milliseconds "
+            "longer they take, such as 0.2:50"
+        )
     return Pauses(share, milliseconds / 1000)
 
 
@@ -43,6 +45,7 @@ def late(loss: Callable[[Any], Any], pauses: Pauses | None, rank: int) -> Callab
         if draw.random() < pauses.share:
             time.sleep(pauses.seconds)
         return loss(model)
+
     return paused
 
 
@@ -68,15 +71,26 @@ def expected(pauses: Pauses, size: int, step: float, turn: int, ahead: int) -> f
     """Return the seconds of a step that otherwise takes `step`, in turns of so many steps. Pure."""
     draw = random.Random(0)
     turns = -(-STEPS // turn)
-    total = sum(seconds_of([[step + pauses.seconds * (draw.random() < pauses.share)
-                             for _ in range(turn)] for _ in range(size)], ahead)
-                for _ in range(turns))
+    total = sum(
+        seconds_of(
+            [
+                [step + pauses.seconds * (draw.random() < pauses.share) for _ in range(turn)]
+                for _ in range(size)
+            ],
+            ahead,
+        )
+        for _ in range(turns)
+    )
     return total / (turns * turn)
 
 
 def told(pauses: Pauses, size: int, step: float, turn: int) -> str:
     """Return what pauses alone make of a step, for ranks that may be ahead of each other."""
-    found = ", ".join(f"{ahead}: {1e3 * expected(pauses, size, step, turn, ahead):.1f}"
-                      for ahead in (0, 1, 2, 3, turn))
-    return ("ms a step with these pauses, if messages cost nothing and a rank may be so many steps "
-            f"ahead: {found}")
+    found = ", ".join(
+        f"{ahead}: {1e3 * expected(pauses, size, step, turn, ahead):.1f}"
+        for ahead in (0, 1, 2, 3, turn)
+    )
+    return (
+        "ms a step with these pauses, if messages cost nothing and a rank may be so many steps "
+        f"ahead: {found}"
+    )

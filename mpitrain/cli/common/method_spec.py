@@ -14,8 +14,11 @@ DENSE = "dense"  # gradients as they are, in every step: what the others are com
 
 def known() -> list[str]:
     """Return the names of all methods, dense first."""
-    return [DENSE, *compressors.TABLE,
-            *(name for name, kind in synchronizers.TABLE.items() if kind)]
+    return [
+        DENSE,
+        *compressors.TABLE,
+        *(name for name, kind in synchronizers.TABLE.items() if kind),
+    ]
 
 
 def options(method: str) -> dict[str, Any]:
@@ -27,8 +30,11 @@ def options(method: str) -> dict[str, Any]:
             raise UsageError(f"method {part!r}: {nearest(word, known())}")
         if word == DENSE:
             continue
-        option, table = (("compressor", compressors.TABLE) if word in compressors.TABLE
-                         else ("synchronizer", synchronizers.TABLE))
+        option, table = (
+            ("compressor", compressors.TABLE)
+            if word in compressors.TABLE
+            else ("synchronizer", synchronizers.TABLE)
+        )
         if option in found:
             raise UsageError(f"method {method!r} has two {option}s; give one")
         kind: Any = table[word]
@@ -46,8 +52,10 @@ def _arguments(part: str, given: str) -> tuple[list[Any], dict[str, Any]]:
         return [], {}
     try:
         call: Any = ast.parse(f"f({given}", mode="eval").body
-        return ([ast.literal_eval(value) for value in call.args],
-                {word.arg: ast.literal_eval(word.value) for word in call.keywords})
+        return (
+            [ast.literal_eval(value) for value in call.args],
+            {word.arg: ast.literal_eval(word.value) for word in call.keywords},
+        )
     except (SyntaxError, ValueError, AttributeError):
         raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
 

@@ -28,8 +28,10 @@ class Digits:
         try:
             datasets: Any = import_module("sklearn.datasets")
         except ImportError:
-            raise UsageError("--task digits needs scikit-learn, which has the pictures: "
-                             "pip install scikit-learn, or take --task text") from None
+            raise UsageError(
+                "--task digits needs scikit-learn, which has the pictures: "
+                "pip install scikit-learn, or take --task text"
+            ) from None
         data = datasets.load_digits()
         pictures = torch.as_tensor(data.images, dtype=torch.float32)[:, None] / 16
         digits = torch.as_tensor(data.target, dtype=torch.int64)
@@ -42,9 +44,15 @@ class Digits:
         """Return a new model."""
         torch.manual_seed(seed)
         return nn.Sequential(
-            nn.Conv2d(1, CHANNELS, 3, padding=1), nn.ReLU(),
-            nn.Conv2d(CHANNELS, 2 * CHANNELS, 3, stride=2, padding=1), nn.ReLU(), nn.Flatten(),
-            nn.Linear(2 * CHANNELS * 16, self._width), nn.ReLU(), nn.Linear(self._width, 10))
+            nn.Conv2d(1, CHANNELS, 3, padding=1),
+            nn.ReLU(),
+            nn.Conv2d(CHANNELS, 2 * CHANNELS, 3, stride=2, padding=1),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(2 * CHANNELS * 16, self._width),
+            nn.ReLU(),
+            nn.Linear(self._width, 10),
+        )
 
     def loss(self, model: Any, seed: int, step: int, rank: int) -> torch.Tensor:
         """Return the loss of a rank's batch: the same pictures for every method."""
@@ -58,5 +66,7 @@ class Digits:
         """Return the loss on the held-out pictures, and the share that is told right."""
         pictures, digits = self.held_out
         told = model(pictures)
-        return (nn.functional.cross_entropy(told, digits).item(),
-                (told.argmax(1) == digits).float().mean().item())
+        return (
+            nn.functional.cross_entropy(told, digits).item(),
+            (told.argmax(1) == digits).float().mean().item(),
+        )

@@ -16,7 +16,7 @@ from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.compare.train import Run, Task
 
 WORSE = 0.05  # of all samples told wrong in addition: as red as it gets
-TIMES = 10    # as long, or as many bytes: likewise
+TIMES = 10  # as long, or as many bytes: likewise
 
 
 class Panel(NamedTuple):
@@ -24,50 +24,98 @@ class Panel(NamedTuple):
 
     title: str
     cells: Mapping[str, Sequence[float]]  # {method: by numbers of ranks}; nan: not known
-    form: str                             # of a number
-    share: bool = False                   # more is better, and differences count; else ratios
+    form: str  # of a number
+    share: bool = False  # more is better, and differences count; else ratios
 
 
-def draw(found: Mapping[int, Mapping[str, list[Run]]],
-         seconds: Mapping[int, Mapping[str, Sequence[float]]], task: Task, chosen: Any) -> None:
+def draw(
+    found: Mapping[int, Mapping[str, list[Run]]],
+    seconds: Mapping[int, Mapping[str, Sequence[float]]],
+    task: Task,
+    chosen: Any,
+) -> None:
     """Draw into chosen.plot. found: {ranks: {method: its runs}}; seconds: {ranks: {link: of a step
     of each method}}.
     """
     names = list(next(iter(found.values())))
-    panels = [Panel("told right, %", {name: [right(runs[name]) for runs in found.values()]
-                                      for name in names}, "{:.1f}", share=True),
-              Panel("MB that a rank sends", {name: [runs[name][0].sent[-1] / 1e6
-                                                    for runs in found.values()]
-                                             for name in names}, "{:.3g}")]
-    panels += [Panel(f"seconds, {link}", {name: [chosen.steps * each[link][number]
-                                                 for each in seconds.values()]
-                                          for number, name in enumerate(names)}, "{:.3g}")
-               for link in next(iter(seconds.values()))]
+    panels = [
+        Panel(
+            "told right, %",
+            {name: [right(runs[name]) for runs in found.values()] for name in names},
+            "{:.1f}",
+            share=True,
+        ),
+        Panel(
+            "MB that a rank sends",
+            {name: [runs[name][0].sent[-1] / 1e6 for runs in found.values()] for name in names},
+            "{:.3g}",
+        ),
+    ]
+    panels += [
+        Panel(
+            f"seconds, {link}",
+            {
+                name: [chosen.steps * each[link][number] for each in seconds.values()]
+                for number, name in enumerate(names)
+            },
+            "{:.3g}",
+        )
+        for link in next(iter(seconds.values()))
+    ]
     first = names[0]
-    names.sort(key=lambda name: (panels[-1].cells[name][-1] if isfinite(panels[-1].cells[name][-1])
-                                 else float("inf")))
+    names.sort(
+        key=lambda name: (
+            panels[-1].cells[name][-1] if isfinite(panels[-1].cells[name][-1]) else float("inf")
+        )
+    )
     figure, places = pyplot("--plot").subplots(
-        1, len(panels), figsize=(1.6 + len(panels) * (0.9 + 0.55 * len(found)),
-                                 1.6 + 0.23 * len(names)), layout="constrained", squeeze=False)
+        1,
+        len(panels),
+        figsize=(1.6 + len(panels) * (0.9 + 0.55 * len(found)), 1.6 + 0.23 * len(names)),
+        layout="constrained",
+        squeeze=False,
+    )
     for place, panel in zip(places[0], panels, strict=True):
         table(place, panel, names, first, list(found))
     places[0][0].set_yticks(range(len(names)), names)
     for label in places[0][0].get_yticklabels():
         label.set_fontweight("bold" if label.get_text() == first else "normal")
-    finish(figure, chosen.plot, f"Blue: better than {first}. Red: worse. {chosen.steps} steps of "
-           f"{chosen.batch} samples on each rank; {task.about}.")
+    finish(
+        figure,
+        chosen.plot,
+        f"Blue: better than {first}. Red: worse. {chosen.steps} steps of "
+        f"{chosen.batch} samples on each rank; {task.about}.",
+    )
 
 
 def table(place: Any, panel: Panel, names: Sequence[str], first: str, sizes: Sequence[int]) -> None:
     """Draw one panel."""
-    place.imshow([[colour(value, its, panel.share) for value, its in
-                   zip(panel.cells[name], panel.cells[first], strict=True)] for name in names],
-                 cmap="RdBu", vmin=-1.4, vmax=1.4, aspect="auto")
+    place.imshow(
+        [
+            [
+                colour(value, its, panel.share)
+                for value, its in zip(panel.cells[name], panel.cells[first], strict=True)
+            ]
+            for name in names
+        ],
+        cmap="RdBu",
+        vmin=-1.4,
+        vmax=1.4,
+        aspect="auto",
+    )
     for row, name in enumerate(names):
         for column, value in enumerate(panel.cells[name]):
-            place.text(column, row, panel.form.format(100 * value if panel.share else value)
-                       if isfinite(value) else "-", ha="center", va="center", fontsize="small",
-                       fontweight="bold" if name == first else "normal")
+            place.text(
+                column,
+                row,
+                panel.form.format(100 * value if panel.share else value)
+                if isfinite(value)
+                else "-",
+                ha="center",
+                va="center",
+                fontsize="small",
+                fontweight="bold" if name == first else "normal",
+            )
     place.set(title=panel.title, xlabel="ranks")
     place.set_xticks(range(len(sizes)), map(str, sizes))
     place.set_yticks([])

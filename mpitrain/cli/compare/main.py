@@ -29,9 +29,9 @@ from mpitrain.cli.compare.train import Run, Task, trained
 class Found(NamedTuple):
     """What came of one number of ranks."""
 
-    runs: dict[str, list[Run]]       # by method
+    runs: dict[str, list[Run]]  # by method
     seconds: dict[str, list[float]]  # by link: of a step of each method
-    timed: dict[str, list[Run]]      # what is drawn against time: longer runs, if there are some
+    timed: dict[str, list[Run]]  # what is drawn against time: longer runs, if there are some
 
 
 def main(argv: Sequence[str]) -> int:
@@ -42,10 +42,15 @@ def main(argv: Sequence[str]) -> int:
         with Crew(runs, train) as crew:
             compare(crew, chosen)
     except KeyboardInterrupt:
-        print("\nmpitrain: interrupted; " + (
-            f"{chosen.runs} keeps what was trained: the same command goes on from there"
-            if chosen.runs else "--runs FILE keeps what was trained, for the next time"),
-            file=sys.stderr)
+        print(
+            "\nmpitrain: interrupted; "
+            + (
+                f"{chosen.runs} keeps what was trained: the same command goes on from there"
+                if chosen.runs
+                else "--runs FILE keeps what was trained, for the next time"
+            ),
+            file=sys.stderr,
+        )
         return 130
     return 0
 
@@ -55,17 +60,26 @@ def compare(crew: Crew, chosen: Any) -> None:
     task = TASKS[chosen.task](chosen.batch, chosen.sizes[0], chosen.width, chosen.context)
     if chosen.links:  # before the crew fills the cores: a step may be timed
         chosen.step = step_time.profile(chosen.profile, task)
-    crew.begin([asked(chosen, size, name, chosen.steps, seed) for size in chosen.sizes
-                for name in chosen.options for seed in range(chosen.seeds)])
+    crew.begin(
+        [
+            asked(chosen, size, name, chosen.steps, seed)
+            for size in chosen.sizes
+            for name in chosen.options
+            for seed in range(chosen.seeds)
+        ]
+    )
     found = {size: on(size, crew, chosen) for size in chosen.sizes}
     methods = {size: one.runs for size, one in found.items()}
     if len(found) > 1:
         print(tables.tables(methods, task.unit))
     if chosen.links:
-        print(f"\n# {chosen.steps} steps; {chosen.step.name} computes "
-              f"{1e3 * (chosen.step.forward + chosen.step.backward):.1f} ms in each")
-        print(tables.times(methods, {size: one.seconds for size, one in found.items()},
-                           chosen.steps))
+        print(
+            f"\n# {chosen.steps} steps; {chosen.step.name} computes "
+            f"{1e3 * (chosen.step.forward + chosen.step.backward):.1f} ms in each"
+        )
+        print(
+            tables.times(methods, {size: one.seconds for size, one in found.items()}, chosen.steps)
+        )
     if chosen.plot and len(chosen.options) > plots.FEW:
         grid.draw(methods, {size: one.seconds for size, one in found.items()}, task, chosen)
     elif chosen.plot:
@@ -74,18 +88,29 @@ def compare(crew: Crew, chosen: Any) -> None:
 
 def asked(chosen: Any, size: int, method: str, steps: int, seed: int) -> dict[str, Any]:
     """Return what a run is to be. Files of runs may be older than some options."""
-    return {"method": method, "steps": steps, "seed": seed, "ranks": size,
-            **{name: getattr(chosen, name) for name in ("batch", "width", "context", "rate")},
-            **({"task": chosen.task} if chosen.task != "text" else {}),
-            **({"slow": chosen.slow} if chosen.slow > 1 else {})}
+    return {
+        "method": method,
+        "steps": steps,
+        "seed": seed,
+        "ranks": size,
+        **{name: getattr(chosen, name) for name in ("batch", "width", "context", "rate")},
+        **({"task": chosen.task} if chosen.task != "text" else {}),
+        **({"slow": chosen.slow} if chosen.slow > 1 else {}),
+    }
 
 
 def train(run: dict[str, Any]) -> Run:
     """Make the run that was `asked` for."""
     task = made(run.get("task", "text"), run["batch"], run["ranks"], run["width"], run["context"])
-    return trained(task, method_spec.options(run["method"]), run["ranks"], run["steps"],
-                   run["seed"],
-                   run["rate"], run.get("slow", 1.0))
+    return trained(
+        task,
+        method_spec.options(run["method"]),
+        run["ranks"],
+        run["steps"],
+        run["seed"],
+        run["rate"],
+        run.get("slow", 1.0),
+    )
 
 
 @cache
@@ -105,11 +130,14 @@ def on(size: int, crew: Crew, chosen: Any) -> Found:
         if steps != chosen.steps:
             crew.begin(wanted)
         return [crew.get(one) for one in wanted]
+
     seeds = f"{chosen.seeds} seed{'s' * (chosen.seeds > 1)}"
-    crew.say(f"# {size} ranks in one process, {chosen.steps} steps of {chosen.batch} samples "
-             f"each, {seeds}; {task.unit} of held-out samples, least .. most\n"
-             f"{'method':<28} {'loss':>7} {'':16} {'to the first':>13} {'told right':>11} "
-             f"{'sent a step':>12} {'of dense':>9}")
+    crew.say(
+        f"# {size} ranks in one process, {chosen.steps} steps of {chosen.batch} samples "
+        f"each, {seeds}; {task.unit} of held-out samples, least .. most\n"
+        f"{'method':<28} {'loss':>7} {'':16} {'to the first':>13} {'told right':>11} "
+        f"{'sent a step':>12} {'of dense':>9}"
+    )
     found: dict[str, list[Run]] = {}
     for name in methods:
         found[name] = runs(name, chosen.steps)
@@ -117,16 +145,22 @@ def on(size: int, crew: Crew, chosen: Any) -> Found:
     for name, options in methods.items():
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
-            print(f"# {name}: ranks lose {100 * gap:.0f} % of their distance in an exchange "
-                  f"(spectral gap {gap:.3f})")
-    seconds = chosen.timed | (step_time.seconds(chosen.links, chosen.step, methods, size,
-                                              chosen.per_node, chosen.slow)
-                              if chosen.links else {})
+            print(
+                f"# {name}: ranks lose {100 * gap:.0f} % of their distance in an exchange "
+                f"(spectral gap {gap:.3f})"
+            )
+    seconds = chosen.timed | (
+        step_time.seconds(chosen.links, chosen.step, methods, size, chosen.per_node, chosen.slow)
+        if chosen.links
+        else {}
+    )
     if not (chosen.timed or chosen.as_good):
         return Found(found, seconds, found)
     target = mean(run.quality for run in next(iter(found.values())))
-    reached = {name: time_to_loss.until(target, chosen.steps, found[name],
-                                  partial(runs, name)) for name in methods}
+    reached = {
+        name: time_to_loss.until(target, chosen.steps, found[name], partial(runs, name))
+        for name in methods
+    }
     print(time_to_loss.table(reached, seconds))
     return Found(found, seconds, {name: one.runs for name, one in reached.items()})
 
@@ -136,6 +170,8 @@ def line(name: str, runs: list[Run], first: list[Run], steps: int) -> str:
     losses = [run.quality for run in runs]
     gaps = [run.quality - other.quality for run, other in zip(runs, first, strict=True)]
     sent, dense = runs[0].sent[-1], runs[0].dense
-    return (f"{name:<28} {mean(losses):7.3f} {f'{min(losses):.3f} .. {max(losses):.3f}':>16} "
-            f"{mean(gaps):+13.3f} {tables.percent([run.accuracy for run in runs]):>11} "
-            f"{short(int(sent / steps)):>12} {f'{100 * sent / dense:.1f} %' if dense else '-':>9}")
+    return (
+        f"{name:<28} {mean(losses):7.3f} {f'{min(losses):.3f} .. {max(losses):.3f}':>16} "
+        f"{mean(gaps):+13.3f} {tables.percent([run.accuracy for run in runs]):>11} "
+        f"{short(int(sent / steps)):>12} {f'{100 * sent / dense:.1f} %' if dense else '-':>9}"
+    )

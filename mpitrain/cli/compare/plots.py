@@ -14,44 +14,82 @@ from typing import Any
 from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.compare.train import Run, Task
 
-SMOOTH = 0.05   # of each new loss in the mean that is drawn
-SHOWN = 0.2     # of all steps, from which on the loss fits: the first ones dwarf the rest
-APART = 0.034   # least distance of two names, in heights of a panel
-FEW = 10        # colours; the next lines are dashed
+SMOOTH = 0.05  # of each new loss in the mean that is drawn
+SHOWN = 0.2  # of all steps, from which on the loss fits: the first ones dwarf the rest
+APART = 0.034  # least distance of two names, in heights of a panel
+FEW = 10  # colours; the next lines are dashed
 
 
 def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, chosen: Any) -> None:
-    """Draw into chosen.plot. found: {ranks: {method: its runs}}; last: what `main` has of the most.
-    """
+    """Draw into chosen.plot. found: {ranks: {method: its runs}}; last: what `main` has of the most."""
     plots = pyplot("--plot")
     count = 2 + len(last.seconds) + (len(found) > 1)
-    figure, places = plots.subplots(1, count, figsize=(1 + 4.4 * count, 5.5), layout="constrained",
-                                    squeeze=False)
+    figure, places = plots.subplots(
+        1, count, figsize=(1 + 4.4 * count, 5.5), layout="constrained", squeeze=False
+    )
     steps, nbytes, *others = places[0]
     lines = {name: curve(runs) for name, runs in last.runs.items()}
-    panel(steps, lines, {name: list(range(1, len(losses) + 1)) for name, losses in lines.items()},
-          "steps", "Loss by steps")
-    panel(nbytes, lines, {name: [sent / 1e6 for sent in runs[0].sent]
-                          for name, runs in last.runs.items()},
-          "MB that a rank has sent", "Loss by bytes", log=True)
+    panel(
+        steps,
+        lines,
+        {name: list(range(1, len(losses) + 1)) for name, losses in lines.items()},
+        "steps",
+        "Loss by steps",
+    )
+    panel(
+        nbytes,
+        lines,
+        {name: [sent / 1e6 for sent in runs[0].sent] for name, runs in last.runs.items()},
+        "MB that a rank has sent",
+        "Loss by bytes",
+        log=True,
+    )
     longer = {name: curve(runs) for name, runs in last.timed.items()}
     for place, (link, seconds) in zip(others, last.seconds.items(), strict=False):
-        panel(place, longer, {name: [took * (step + 1) for step in range(len(longer[name]))]
-                              for name, took in zip(longer, seconds, strict=True)},
-              "seconds", f"Loss by time: {link}", log=True)
+        panel(
+            place,
+            longer,
+            {
+                name: [took * (step + 1) for step in range(len(longer[name]))]
+                for name, took in zip(longer, seconds, strict=True)
+            },
+            "seconds",
+            f"Loss by time: {link}",
+            log=True,
+        )
     if len(found) > 1:
-        ends = {name: [mean(run.quality for run in runs[name]) for runs in found.values()]
-                for name in lines}
-        panel(others[-1], ends, {name: list(found) for name in lines}, "ranks",
-              "In the end, by ranks", log=True, all_of=True)
+        ends = {
+            name: [mean(run.quality for run in runs[name]) for runs in found.values()]
+            for name in lines
+        }
+        panel(
+            others[-1],
+            ends,
+            {name: list(found) for name in lines},
+            "ranks",
+            "In the end, by ranks",
+            log=True,
+            all_of=True,
+        )
         others[-1].set_xticks(list(found), map(str, found))
     steps.set_ylabel(f"{task.unit}, smoothed: lower is better")
-    finish(figure, chosen.plot, f"{chosen.sizes[-1]} ranks in one process, {chosen.batch} samples "
-           f"each a step, the same for every method; {task.about}.")
+    finish(
+        figure,
+        chosen.plot,
+        f"{chosen.sizes[-1]} ranks in one process, {chosen.batch} samples "
+        f"each a step, the same for every method; {task.about}.",
+    )
 
 
-def panel(place: Any, lines: Mapping[str, Sequence[float]], along: Mapping[str, Sequence[float]],
-          what: str, title: str, log: bool = False, all_of: bool = False) -> None:
+def panel(
+    place: Any,
+    lines: Mapping[str, Sequence[float]],
+    along: Mapping[str, Sequence[float]],
+    what: str,
+    title: str,
+    log: bool = False,
+    all_of: bool = False,
+) -> None:
     """Draw a line for each method, with its name at the end."""
     low, high = limits(lines, all_of)
     ends, seen = [], []
@@ -60,8 +98,13 @@ def panel(place: Any, lines: Mapping[str, Sequence[float]], along: Mapping[str, 
         if not points or isnan(points[-1][0]):
             continue
         colour = "black" if number == 0 else f"C{(number - 1) % FEW}"
-        place.plot(*zip(*points, strict=True), color=colour, linewidth=2.4 if number == 0 else 1.3,
-                   linestyle=("-", "--", ":")[number // (FEW + 1) % 3], zorder=3 - (number > 0))
+        place.plot(
+            *zip(*points, strict=True),
+            color=colour,
+            linewidth=2.4 if number == 0 else 1.3,
+            linestyle=("-", "--", ":")[number // (FEW + 1) % 3],
+            zorder=3 - (number > 0),
+        )
         place.plot(*points[-1], "o", color=colour, markersize=4)
         ends.append((points[-1][1], name, colour))
         seen += [x for x, y in points if y <= high]
@@ -72,8 +115,15 @@ def panel(place: Any, lines: Mapping[str, Sequence[float]], along: Mapping[str, 
     order = sorted(range(len(ends)), key=heights.__getitem__)
     for height, index in zip(spread([heights[index] for index in order]), order, strict=True):
         _, name, colour = ends[index]
-        place.text(1.02, height, name, color=colour, fontsize="small", va="center",
-                   transform=place.transAxes)
+        place.text(
+            1.02,
+            height,
+            name,
+            color=colour,
+            fontsize="small",
+            va="center",
+            transform=place.transAxes,
+        )
 
 
 def logarithmic(place: Any, seen: Sequence[float]) -> None:
@@ -89,10 +139,13 @@ def logarithmic(place: Any, seen: Sequence[float]) -> None:
 
 
 def limits(lines: Mapping[str, Sequence[float]], all_of: bool) -> tuple[float, float]:
-    """Return the least and the greatest loss to show: those of runs that went astray are left out.
-    """
-    late = [value for values in lines.values()
-            for value in values[0 if all_of else int(SHOWN * len(values)):] if isfinite(value)]
+    """Return the least and the greatest loss to show: those of runs that went astray are left out."""
+    late = [
+        value
+        for values in lines.values()
+        for value in values[0 if all_of else int(SHOWN * len(values)) :]
+        if isfinite(value)
+    ]
     first = next(iter(lines.values()))
     low, start = min(late, default=0.0), first[0 if all_of else int(SHOWN * len(first))]
     room = 4 * (median(late) - low) if all_of and late else (start - low) / 4

@@ -23,7 +23,7 @@ from mpitrain.runtime.progress import CLEAR, duration
 
 Asked = dict[str, Any]  # what a run is to be, as plain values
 WORTH = 10_000  # steps of ranks: less is trained before a second process has begun
-EVERY = 60      # seconds between two lines about the time left, where they cannot be rewritten
+EVERY = 60  # seconds between two lines about the time left, where they cannot be rewritten
 
 
 class Crew:
@@ -61,7 +61,8 @@ class Crew:
         if self._pool is None and (cores < 2 or work < WORTH):
             return
         self._pool = self._pool or ProcessPoolExecutor(
-            cores, multiprocessing.get_context("spawn"), alone)
+            cores, multiprocessing.get_context("spawn"), alone
+        )
         for one in missing:
             self._made[key(one)] = future = self._pool.submit(self._make, one)
             future.add_done_callback(partial(self._keep, one))
@@ -101,11 +102,18 @@ class Crew:
         if not self._live and now - self._shown < EVERY:
             return
         self._shown = now
-        left = (duration((now - self._begun) * (self._work / self._done - 1)) + " left"
-                if self._done else "")
+        left = (
+            duration((now - self._begun) * (self._work / self._done - 1)) + " left"
+            if self._done
+            else ""
+        )
         text = f"# {100 * self._done // self._work} % trained  {left}"
-        print(f"{CLEAR}{text}" if self._live else text, end="" if self._live else "\n",
-              file=sys.stderr, flush=True)
+        print(
+            f"{CLEAR}{text}" if self._live else text,
+            end="" if self._live else "\n",
+            file=sys.stderr,
+            flush=True,
+        )
         self._pending = self._live
 
     def _clear(self) -> None:
@@ -135,4 +143,5 @@ def alone() -> None:
     def follow() -> None:
         parent.join()
         os._exit(1)
+
     threading.Thread(target=follow, daemon=True).start()

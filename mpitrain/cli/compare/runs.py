@@ -25,8 +25,10 @@ class Runs:
             return
         if not self._path.exists():
             if not os.access(self._path.parent, os.W_OK):  # now, not when the first run is made
-                raise UsageError(f"--runs {path}: {str(self._path.parent)!r} is no folder to write "
-                                 "to; give a file in another one")
+                raise UsageError(
+                    f"--runs {path}: {str(self._path.parent)!r} is no folder to write "
+                    "to; give a file in another one"
+                )
             return
         try:
             *lines, cut = self._path.read_text().split("\n")
@@ -40,8 +42,9 @@ class Runs:
         except OSError as error:
             raise UsageError(f"--runs {path}: {error.strerror}; give another file") from None
         except (ValueError, TypeError) as error:
-            raise UsageError(f"--runs {path}: not written by this command ({error}); give another "
-                             "name") from None
+            raise UsageError(
+                f"--runs {path}: not written by this command ({error}); give another name"
+            ) from None
 
     def find(self, asked: dict[str, Any]) -> Run | None:
         """Return the run that was `asked` for, if it is there."""

@@ -18,8 +18,11 @@ import torch
 class Common:
     """The model that all ranks have, and its optimizer, made(parameters)."""
 
-    def __init__(self, model: torch.nn.Module,
-                 made: Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer]) -> None:
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        made: Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer],
+    ) -> None:
         self.params = list(copy.deepcopy(model).parameters())
         self._optimizer = made(self.params)
         self._lock = threading.Lock()
@@ -51,7 +54,7 @@ class Alike(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Take the parameters that all have after this step."""
-        group, = self.param_groups
+        (group,) = self.param_groups
         self._steps += 1
         self._common.step(self._steps, group["params"], group["lr"])
         for own, ours in zip(group["params"], self._common.params, strict=True):

@@ -34,23 +34,37 @@ def profile(name: str, task: Task) -> Any:
             adamw.zero_grad()
             task.loss(model, 0, step, 0).backward()
             adamw.step()
-    nbytes = {key: tensor.numel() * tensor.element_size()
-              for key, tensor in watch.parameters.items()}
+    nbytes = {
+        key: tensor.numel() * tensor.element_size() for key, tensor in watch.parameters.items()
+    }
     steady = sorted(watch.steps[WARM:], key=lambda step: max(step.ready.values()) - step.begun)
     found = layers(steady[:FASTEST], watch.names, nbytes)
     return profiles.Profile("this model", "", tuple(found))
 
 
-def seconds(texts: Sequence[str], step: Any, methods: Mapping[str, dict[str, Any]], size: int,
-            each: int, slow: float = 1.0) -> dict[str, list[float]]:
+def seconds(
+    texts: Sequence[str],
+    step: Any,
+    methods: Mapping[str, dict[str, Any]],
+    size: int,
+    each: int,
+    slow: float = 1.0,
+) -> dict[str, list[float]]:
     """Return {link: seconds of a step of each method}; nan where only training would tell.
 
     texts: links as "10 Gbit/s, 50 us"; step: a Profile; each: ranks of a node; slow: how many times
     as long one of the ranks computes.
     """
-    return {text: list(map(partial(
-        _one, step, network.ranks(network.given(text), size, each), slow), methods,
-        methods.values())) for text in texts}
+    return {
+        text: list(
+            map(
+                partial(_one, step, network.ranks(network.given(text), size, each), slow),
+                methods,
+                methods.values(),
+            )
+        )
+        for text in texts
+    }
 
 
 def _one(step: Any, ranks: network.Ranks, slow: float, name: str, options: dict[str, Any]) -> float:
@@ -58,7 +72,14 @@ def _one(step: Any, ranks: network.Ranks, slow: float, name: str, options: dict[
         return float(step.forward + step.backward)
     if isinstance(options.get("compressor"), Threshold):
         return nan
-    measure = partial(step_model.step, options=options, ranks=ranks,
-                      speed=speeds.Speeds().rate(name, ranks.size)) if options else partial(
-                          step_model.plain, schedule="wait_free", ranks=ranks)
+    measure = (
+        partial(
+            step_model.step,
+            options=options,
+            ranks=ranks,
+            speed=speeds.Speeds().rate(name, ranks.size),
+        )
+        if options
+        else partial(step_model.plain, schedule="wait_free", ranks=ranks)
+    )
     return unequal.step(measure, step, options.get("synchronizer"), ranks.size, slow).seconds

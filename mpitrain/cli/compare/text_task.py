@@ -37,13 +37,12 @@ class Text:
     unit = "bits per byte"
     about = "a small GPT on Python's language reference"
     scale = 1 / log(2)  # of a loss in nats
-    rate = 4e-3         # the highest learning rate
+    rate = 4e-3  # the highest learning rate
 
     def __init__(self, batch: int, ranks: int, width: int = 64, context: int = 64) -> None:
         text = example("text")
         self.train, self.held_out = text.split(text.language_reference(), context, batch * ranks)
-        self._batch, self._ranks, self._width, self._context = (
-            batch, ranks, width, context)
+        self._batch, self._ranks, self._width, self._context = (batch, ranks, width, context)
 
     def model(self, seed: int) -> torch.nn.Module:
         """Return a new model."""
@@ -73,5 +72,6 @@ class Text:
 
     @staticmethod
     def _windows(data: Any, places: list[int]) -> list[torch.Tensor]:
-        return [torch.stack(column) for column in zip(*(data[place] for place in places),
-                                                      strict=True)]
+        return [
+            torch.stack(column) for column in zip(*(data[place] for place in places), strict=True)
+        ]

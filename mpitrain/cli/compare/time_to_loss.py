@@ -16,8 +16,8 @@ LONGER = (1.0, 1.25, 1.5, 1.75, 2.0)  # times the steps of the first
 class Reached(NamedTuple):
     """When a method was as good as the first."""
 
-    steps: int | None   # None: not with the most that were tried
-    runs: list[Run]     # the last that were
+    steps: int | None  # None: not with the most that were tried
+    runs: list[Run]  # the last that were
 
 
 def links(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
@@ -28,18 +28,22 @@ def links(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
         try:
             found[link or "the link"] = [float(number) for number in numbers.split(",")]
         except ValueError:
-            raise UsageError(f"--seconds {text!r}: give the seconds of a step of each method, such "
-                             "as '1 Gbit/s=0.5,0.1'") from None
+            raise UsageError(
+                f"--seconds {text!r}: give the seconds of a step of each method, such "
+                "as '1 Gbit/s=0.5,0.1'"
+            ) from None
         if len(found[link or "the link"]) != methods:
             raise UsageError(f"--seconds {text!r}: {methods} methods take as many numbers")
         if any(number <= 0 for number in found[link or "the link"]):
-            raise UsageError(f"--seconds {text!r}: a step takes more than 0 seconds; give what "
-                             "was measured")
+            raise UsageError(
+                f"--seconds {text!r}: a step takes more than 0 seconds; give what was measured"
+            )
     return found
 
 
-def until(target: float, steps: int, first: list[Run],
-          train: Callable[[int], list[Run]]) -> Reached:
+def until(
+    target: float, steps: int, first: list[Run], train: Callable[[int], list[Run]]
+) -> Reached:
     """Train for more steps until the mean loss is `target`; each time from the beginning.
 
     So that each run has a whole schedule of learning rates. first: the runs of `steps` steps.
@@ -55,13 +59,18 @@ def until(target: float, steps: int, first: list[Run],
 
 def table(found: dict[str, Reached], seconds: dict[str, list[float]]) -> str:
     """Return what is printed: steps, and on each link the time and how much sooner that is."""
-    lines = [f"\n{'to the loss of the first':<36} {'steps':>7}"
-             + "".join(f" {link:>16} {'sooner':>7}" for link in seconds)]
+    lines = [
+        f"\n{'to the loss of the first':<36} {'steps':>7}"
+        + "".join(f" {link:>16} {'sooner':>7}" for link in seconds)
+    ]
     for number, (name, (steps, _)) in enumerate(found.items()):
         row = f"{name:<36} {steps or '-':>7}"
         for each in seconds.values():
             begun = each[0] * (next(iter(found.values())).steps or 0)
-            row += (f" {steps * each[number]:14.1f} s {begun / steps / each[number]:6.1f}x"
-                    if steps and not isnan(each[number]) else f" {'-':>16} {'-':>7}")
+            row += (
+                f" {steps * each[number]:14.1f} s {begun / steps / each[number]:6.1f}x"
+                if steps and not isnan(each[number])
+                else f" {'-':>16} {'-':>7}"
+            )
         lines.append(row)
     return "\n".join(lines)

@@ -22,18 +22,18 @@ class Run(NamedTuple):
     """What came of one training run; losses are in the unit of its task."""
 
     losses: list[float]  # by step, the mean of the ranks
-    sent: list[float]    # bytes that a rank had sent by then
-    quality: float       # loss on held-out samples, of the model that all have in the end
-    dense: float         # bytes that it would have sent without a method
+    sent: list[float]  # bytes that a rank had sent by then
+    quality: float  # loss on held-out samples, of the model that all have in the end
+    dense: float  # bytes that it would have sent without a method
     accuracy: float | None = None  # share of held-out samples told right; older files lack it
 
 
 class Task(Protocol):
     """What is learnt: `text_task` and `digits_task` are such."""
 
-    unit: str      # of losses
-    about: str     # the model, and its data
-    scale: float   # of a loss as `loss` returns it, to have it in that unit
+    unit: str  # of losses
+    about: str  # the model, and its data
+    scale: float  # of a loss as `loss` returns it, to have it in that unit
 
     def model(self, seed: int) -> torch.nn.Module:
         """Return a new model."""
@@ -45,8 +45,15 @@ class Task(Protocol):
         """Return the loss on held-out samples, and the share of them that is told right."""
 
 
-def trained(task: Task, options: dict[str, Any], ranks: int, steps: int, seed: int,
-            rate: float, slow: float = 1.0) -> Run:
+def trained(
+    task: Task,
+    options: dict[str, Any],
+    ranks: int,
+    steps: int,
+    seed: int,
+    rate: float,
+    slow: float = 1.0,
+) -> Run:
     """Train with a method; `options` are those of the DistributedOptimizer.
 
     slow: how many times as long as the others the last rank takes for a step.
@@ -56,11 +63,25 @@ def trained(task: Task, options: dict[str, Any], ranks: int, steps: int, seed: i
     synchronizer = options.get("synchronizer", "bsp")
     common = Common(first, adamw) if synchronizer == "bsp" else None
     timely = isinstance(synchronizer, SSP) or getattr(synchronizer, "own_pace", False)
-    found = threaded.run(ranks, lambda comm: lesson(
-        comm, models[comm.rank], task, options, steps, seed, rate, slow if timely else 1.0, common),
-        seconds=PATIENCE, turns=not timely)
-    losses = [sum(step) / ranks * task.scale
-              for step in zip(*(each[0] for each in found), strict=True)]
+    found = threaded.run(
+        ranks,
+        lambda comm: lesson(
+            comm,
+            models[comm.rank],
+            task,
+            options,
+            steps,
+            seed,
+            rate,
+            slow if timely else 1.0,
+            common,
+        ),
+        seconds=PATIENCE,
+        turns=not timely,
+    )
+    losses = [
+        sum(step) / ranks * task.scale for step in zip(*(each[0] for each in found), strict=True)
+    ]
     quality, accuracy = task.quality(models[0])
     return Run(losses, found[0][1], quality, found[0][2], accuracy)
 
@@ -70,16 +91,25 @@ def adamw(params: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(params, betas=(0.9, 0.95), weight_decay=0.1)
 
 
-def lesson(comm: Any, model: torch.nn.Module, task: Task, options: dict[str, Any], steps: int,
-           seed: int, rate: float, slow: float = 1.0,
-           common: Common | None = None) -> tuple[list[float], list[float], float]:
+def lesson(
+    comm: Any,
+    model: torch.nn.Module,
+    task: Task,
+    options: dict[str, Any],
+    steps: int,
+    seed: int,
+    rate: float,
+    slow: float = 1.0,
+    common: Common | None = None,
+) -> tuple[list[float], list[float], float]:
     """Train a rank's model; return its losses, the bytes sent by then, and those of no method.
 
     Both by steps of the common model, for ranks that go at their own pace make others.
     """
     inner = Alike(model, common) if common else adamw(model.parameters())
-    opt = DistributedOptimizer(inner, model, comm, bucket_bytes=1 << 20, schedule="at_end",
-                               **options)
+    opt = DistributedOptimizer(
+        inner, model, comm, bucket_bytes=1 << 20, schedule="at_end", **options
+    )
     losses: list[float] = []
     sent: list[float] = []
     for own in itertools.count():

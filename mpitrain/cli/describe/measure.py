@@ -22,7 +22,7 @@ from mpitrain.cli.perfmodel.profiles import COLUMNS, Layer
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources
 
-WARM = 3    # steps that are left out: the first ones allocate memory
+WARM = 3  # steps that are left out: the first ones allocate memory
 
 
 class _Enough(BaseException):
@@ -33,10 +33,10 @@ class _Enough(BaseException):
 class Step:
     """What one step has shown; seconds of one clock."""
 
-    begun: float = 0.0                                        # its first layer
-    forward: dict[int, float] = field(default_factory=dict)   # parameter: its layer begins
-    ended: float = 0.0                                        # the last layer before backward
-    ready: dict[int, float] = field(default_factory=dict)     # parameter: its gradient is there
+    begun: float = 0.0  # its first layer
+    forward: dict[int, float] = field(default_factory=dict)  # parameter: its layer begins
+    ended: float = 0.0  # the last layer before backward
+    ready: dict[int, float] = field(default_factory=dict)  # parameter: its gradient is there
 
 
 class Watch:
@@ -56,9 +56,11 @@ class Watch:
         from torch.nn.modules import module
         from torch.optim import optimizer
 
-        self.hooks = [module.register_module_forward_pre_hook(self._begins),
-                      module.register_module_forward_hook(self._ends, always_call=True),
-                      optimizer.register_optimizer_step_post_hook(self._stepped)]
+        self.hooks = [
+            module.register_module_forward_pre_hook(self._begins),
+            module.register_module_forward_hook(self._ends, always_call=True),
+            optimizer.register_optimizer_step_post_hook(self._stepped),
+        ]
 
     def __exit__(self, kind: Any, *_: Any) -> bool:
         for hook in self.hooks:
@@ -116,36 +118,56 @@ def clock(parameter: Any) -> float:
 def layers(steps: list[Step], names: dict[int, str], nbytes: dict[int, int]) -> list[Layer]:
     """Return the Layers that the steps show, from the input to the output: medians. Pure."""
     shared = [key for key in steps[-1].ready if all(key in step.ready for step in steps)]
-    ready = {key: statistics.median(step.ready[key] - step.ended for step in steps)
-             for key in shared}
+    ready = {
+        key: statistics.median(step.ready[key] - step.ended for step in steps) for key in shared
+    }
     order = sorted(shared, key=ready.__getitem__, reverse=True)
-    begins = {key: statistics.median(step.forward.get(key, step.begun) - step.begun
-                                     for step in steps) for key in shared}
+    begins = {
+        key: statistics.median(step.forward.get(key, step.begun) - step.begun for step in steps)
+        for key in shared
+    }
     forward = statistics.median(step.ended - step.begun for step in steps)
-    ends = dict(zip(sorted(begins, key=begins.__getitem__),
-                    [*sorted(begins.values())[1:], forward], strict=True))
+    ends = dict(
+        zip(
+            sorted(begins, key=begins.__getitem__),
+            [*sorted(begins.values())[1:], forward],
+            strict=True,
+        )
+    )
     first = min(begins, key=begins.__getitem__)
-    begins[first] = 0.0   # what comes before it, too
+    begins[first] = 0.0  # what comes before it, too
     found = []
     for place, key in enumerate(order):
         before = ready[order[place + 1]] if place + 1 < len(order) else 0.0
-        found.append(Layer(names[key], nbytes[key], max(0.0, ends[key] - begins[key]),
-                           max(0.0, ready[key] - before)))
+        found.append(
+            Layer(
+                names[key],
+                nbytes[key],
+                max(0.0, ends[key] - begins[key]),
+                max(0.0, ready[key] - before),
+            )
+        )
     return found
 
 
 def main(argv: list[str]) -> int:
     """Run the program and write its profile; return the exit code. Raises UsageError."""
-    parser = Parser(prog="mpitrain simulate measure", allow_abbrev=False, description="Run a "
-                    "program for a few steps, in one process, and write how long each layer of its "
-                    "model computes: for mpitrain simulate step --profile FILE")
+    parser = Parser(
+        prog="mpitrain simulate measure",
+        allow_abbrev=False,
+        description="Run a "
+        "program for a few steps, in one process, and write how long each layer of its "
+        "model computes: for mpitrain simulate step --profile FILE",
+    )
     parser.add_argument("--steps", type=int, default=10, help="to measure (%(default)s)")
     parser.add_argument("file", metavar="FILE", help="the profile to write, as mine.csv")
     parser.add_argument("program", nargs="...", help="script and its arguments, or -m and a module")
     chosen = parser.parse(argv)
     if chosen.steps < 1 or not chosen.program or not chosen.file.endswith(".csv"):
-        raise UsageError("give --steps of at least 1, a file that ends in .csv, and the program "
-                         "that trains: mpitrain simulate measure mine.csv train.py")
+        raise UsageError(
+            "give --steps of at least 1, a file that ends in .csv, and the program "
+            "that trains: mpitrain simulate measure mine.csv train.py"
+        )
     if not os.access(os.path.dirname(chosen.file) or ".", os.W_OK):
         raise UsageError(f"{chosen.file!r} cannot be written; give a folder that is there")
     script = chosen.program[0]
@@ -159,12 +181,23 @@ def main(argv: list[str]) -> int:
     except SystemExit as end:
         if end.code:
             raise
-    found = layers(watch.steps[WARM:], watch.names, {
-        key: parameter.numel() * parameter.element_size()
-        for key, parameter in watch.parameters.items()}) if len(watch.steps) > WARM else []
+    found = (
+        layers(
+            watch.steps[WARM:],
+            watch.names,
+            {
+                key: parameter.numel() * parameter.element_size()
+                for key, parameter in watch.parameters.items()
+            },
+        )
+        if len(watch.steps) > WARM
+        else []
+    )
     if not found:
-        raise UsageError(f"{chosen.program[0]!r} ended after {len(watch.steps)} steps of its "
-                         f"optimizer; {WARM + 1} are the least, the first {WARM} are left out")
+        raise UsageError(
+            f"{chosen.program[0]!r} ended after {len(watch.steps)} steps of its "
+            f"optimizer; {WARM + 1} are the least, the first {WARM} are left out"
+        )
     write(chosen.file, found, " ".join(chosen.program), len(watch.steps) - WARM)
     return 0
 
@@ -174,13 +207,19 @@ def write(path: str, found: list[Layer], program: str, steps: int) -> None:
     import torch
 
     with open(path, "w", encoding="utf-8", newline="") as file:
-        file.write(f"# {program}: medians of {steps} steps in one process on {platform.node()}, "
-                   f"{torch.get_num_threads()} threads, torch {torch.__version__}\n")
+        file.write(
+            f"# {program}: medians of {steps} steps in one process on {platform.node()}, "
+            f"{torch.get_num_threads()} threads, torch {torch.__version__}\n"
+        )
         rows = csv.writer(file, lineterminator="\n")
         rows.writerow(COLUMNS)
-        rows.writerows((layer.name, layer.nbytes, f"{layer.forward:.7g}", f"{layer.backward:.7g}")
-                       for layer in found)
-    print(f"{path}: {len(found)} gradients, {sum(layer.nbytes for layer in found) / 1e6:.1f} MB, "
-          f"forward {1e3 * sum(layer.forward for layer in found):.1f} ms, backward "
-          f"{1e3 * sum(layer.backward for layer in found):.1f} ms\n"
-          f"mpitrain simulate step --profile {path} --ranks 2..64")
+        rows.writerows(
+            (layer.name, layer.nbytes, f"{layer.forward:.7g}", f"{layer.backward:.7g}")
+            for layer in found
+        )
+    print(
+        f"{path}: {len(found)} gradients, {sum(layer.nbytes for layer in found) / 1e6:.1f} MB, "
+        f"forward {1e3 * sum(layer.forward for layer in found):.1f} ms, backward "
+        f"{1e3 * sum(layer.backward for layer in found):.1f} ms\n"
+        f"mpitrain simulate step --profile {path} --ranks 2..64"
+    )

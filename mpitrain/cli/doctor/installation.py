@@ -38,11 +38,13 @@ def native() -> dict[str, Any]:
     except (ImportError, RuntimeError) as error:
         return {"native": f"mpi4py does not load: {error}"}
     library = native.load(config.environment().native)
-    return {"native": native.reason() if library is None else "",
-            "again": library is None or library.again is not None,
-            "kernels": device_folds.load()[1],
-            "gpu_files": pointers.gpu_files(),
-            "compiler": shutil.which("cc") or shutil.which("gcc") or ""}
+    return {
+        "native": native.reason() if library is None else "",
+        "again": library is None or library.again is not None,
+        "kernels": device_folds.load()[1],
+        "gpu_files": pointers.gpu_files(),
+        "compiler": shutil.which("cc") or shutil.which("gcc") or "",
+    }
 
 
 def memory() -> dict[str, Any]:
@@ -50,5 +52,7 @@ def memory() -> dict[str, Any]:
     if not os.path.isdir("/dev/shm"):
         return {"shm_free": 0, "shm_total": 0}
     space = os.statvfs("/dev/shm")
-    return {"shm_free": space.f_bavail * space.f_frsize,
-            "shm_total": space.f_blocks * space.f_frsize}
+    return {
+        "shm_free": space.f_bavail * space.f_frsize,
+        "shm_total": space.f_blocks * space.f_frsize,
+    }

@@ -24,8 +24,12 @@ def write_own_files(comm: Comm, prefix: Path) -> str:
     """
     peer = (comm.rank + comm.size // 2) % comm.size
     mine = Path(f"{prefix}.{comm.rank}")
-    return _run(comm, lambda: filesystem.replace_file(mine, _record(comm.rank), durable=True),
-                lambda: _check(Path(f"{prefix}.{peer}"), 0, peer), mine.unlink)
+    return _run(
+        comm,
+        lambda: filesystem.replace_file(mine, _record(comm.rank), durable=True),
+        lambda: _check(Path(f"{prefix}.{peer}"), 0, peer),
+        mine.unlink,
+    )
 
 
 def write_one_file(comm: Comm, path: Path) -> str:
@@ -53,8 +57,14 @@ def write_one_file(comm: Comm, path: Path) -> str:
             with open(descriptor, "rb") as file:
                 os.fsync(file)
 
-    return _run(comm, create, cache_page, lambda: os.pwrite(descriptor, _record(comm.rank), offset),
-                flush, lambda: _check(path, offset, comm.rank))
+    return _run(
+        comm,
+        create,
+        cache_page,
+        lambda: os.pwrite(descriptor, _record(comm.rank), offset),
+        flush,
+        lambda: _check(path, offset, comm.rank),
+    )
 
 
 def _run(comm: Comm, *phases: Callable[[], object]) -> str:
@@ -76,7 +86,8 @@ def _record(rank: int) -> bytes:
 def _check(path: Path, offset: int, writer: int) -> None:
     filesystem.revalidate(path)
     with open(path, "rb") as file:
-        data = (files.read_direct(file.fileno(), offset, RECORD)
-                or os.pread(file.fileno(), RECORD, offset))
+        data = files.read_direct(file.fileno(), offset, RECORD) or os.pread(
+            file.fileno(), RECORD, offset
+        )
     if data != _record(writer):
         raise OSError(f"the bytes that rank {writer} wrote are lost")

@@ -1,8 +1,8 @@
 """The list of nodes to leave out, `--exclude FILE`: as `mpitrain preflight` writes it, or a person.
 
-    # one name a line; a note
-    node7
-    node[12-15]     Slurm's own notation
+# one name a line; a note
+node7
+node[12-15]     Slurm's own notation
 """
 
 import re
@@ -12,8 +12,29 @@ from mpitrain.utils import filesystem, textfile
 
 NODE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\d,-]+\][\w.-]*)*(?<![.-])")
 # what tells a sentence from names on one line
-SMALL_WORDS = {"and", "are", "for", "from", "has", "have", "in", "is", "node", "nodes", "not", "of",
-               "on", "or", "the", "these", "this", "to", "was", "were", "with"}
+SMALL_WORDS = {
+    "and",
+    "are",
+    "for",
+    "from",
+    "has",
+    "have",
+    "in",
+    "is",
+    "node",
+    "nodes",
+    "not",
+    "of",
+    "on",
+    "or",
+    "the",
+    "these",
+    "this",
+    "to",
+    "was",
+    "were",
+    "with",
+}
 HEADINGS = ("nodes", "node", "hostnames", "hostname", "hosts", "host", "nodelist")  # sinfo's, too
 
 
@@ -37,7 +58,9 @@ def read(path: str | None) -> list[str]:
             continue
         wrong = next((name for name in names if not NODE.fullmatch(name)), None)
         if wrong or (len(names) > 1 and any(name.lower() in SMALL_WORDS for name in names)):
-            raise UsageError(f"--exclude={path!r}, line {number}: {line.strip()!r} does not name "
-                             "nodes; give one name a line, and begin a note with #")
+            raise UsageError(
+                f"--exclude={path!r}, line {number}: {line.strip()!r} does not name "
+                "nodes; give one name a line, and begin a note with #"
+            )
         found += names
     return found or heading  # a node may have such a name

@@ -21,9 +21,14 @@ def read(path: str) -> Hosts:
         lines = [line.partition("#")[0] for line in textfile.read(path).split("\n")]
     except OSError as error:
         raise UsageError(f"--hostfile={path!r}: {error.strerror}") from None
-    hosts = _collect([(f"--hostfile={path!r}, line {number}", line)
-                      for number, line in enumerate(lines, 1) if line.strip()],
-                     "one host a line, as HOST slots=N or HOST:N")
+    hosts = _collect(
+        [
+            (f"--hostfile={path!r}, line {number}", line)
+            for number, line in enumerate(lines, 1)
+            if line.strip()
+        ],
+        "one host a line, as HOST slots=N or HOST:N",
+    )
     if not hosts:
         raise UsageError(f"--hostfile={path!r} names no host; give one a line, as HOST slots=N")
     return hosts
@@ -35,8 +40,9 @@ def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
     for where, entry in entries:
         match = _ENTRY.fullmatch(entry.strip())
         if not match or int(match[2] or 1) < 1:
-            raise UsageError(f"{where}: {entry.strip()!r} is not a host with at least one slot; "
-                             f"give {notation}")
+            raise UsageError(
+                f"{where}: {entry.strip()!r} is not a host with at least one slot; give {notation}"
+            )
         name = os.uname().nodename if _is_local(match[1]) else match[1]
         hosts[name] = hosts.get(name, 0) + int(match[2] or 1)
     return hosts
@@ -49,8 +55,10 @@ def _is_local(name: str) -> bool:
 def fill(hosts: Hosts, ranks: int) -> Hosts:
     """Return the ranks of each host that gets some, filled in order. Raises UsageError."""
     if ranks > sum(hosts.values()):
-        raise UsageError(f"-n {ranks}: the hosts have only {sum(hosts.values())} slots; give more, "
-                         "as HOST:SLOTS, or fewer ranks")
+        raise UsageError(
+            f"-n {ranks}: the hosts have only {sum(hosts.values())} slots; give more, "
+            "as HOST:SLOTS, or fewer ranks"
+        )
     used: Hosts = {}
     for name, slots in hosts.items():
         if count := min(slots, ranks - sum(used.values())):

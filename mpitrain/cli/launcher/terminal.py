@@ -31,13 +31,14 @@ class Passthrough:
         saw: called with each finished line, in its last state and without escape sequences.
     """
 
-    def __init__(self, screen: Screen, stream: Any, prefix: bytes,
-                 saw: Callable[[str], None]) -> None:
+    def __init__(
+        self, screen: Screen, stream: Any, prefix: bytes, saw: Callable[[str], None]
+    ) -> None:
         self._screen, self._stream, self._prefix, self._saw = screen, stream, prefix, saw
-        self._held = b""          # the beginning of an escape sequence
-        self._row = bytearray()   # the text last written to the cursor's row
-        self._at_start = True     # whether the cursor is in the first column
-        self._hidden = False      # whether the program has hidden the cursor
+        self._held = b""  # the beginning of an escape sequence
+        self._row = bytearray()  # the text last written to the cursor's row
+        self._at_start = True  # whether the cursor is in the first column
+        self._hidden = False  # whether the program has hidden the cursor
 
     def feed(self, data: bytes) -> None:
         """Take bytes as read from the pseudo terminal."""
@@ -78,7 +79,7 @@ class Terminal:
     def __init__(self, screen: Screen, prefix: bytes, saw: Callable[[str], None]) -> None:
         self.master: int | None = None  # of rank 0's pseudo terminal
         self._margin = len(prefix)
-        self._paths = ["", "", ""]      # that a rank opens as its stdin, stdout and stderr
+        self._paths = ["", "", ""]  # that a rank opens as its stdin, stdout and stderr
         self._modes = None
         with contextlib.suppress(OSError, termios.error):
             if os.isatty(0) and _is_foreground():
@@ -136,8 +137,11 @@ class Terminal:
         with contextlib.suppress(OSError):  # the terminal is gone
             size = os.get_terminal_size(self._shown[0])
             columns, lines = size if all(size) else shutil.get_terminal_size()
-            fcntl.ioctl(self._slave, termios.TIOCSWINSZ,
-                        struct.pack("4H", lines, max(1, columns - self._margin), 0, 0))
+            fcntl.ioctl(
+                self._slave,
+                termios.TIOCSWINSZ,
+                struct.pack("4H", lines, max(1, columns - self._margin), 0, 0),
+            )
 
 
 def _is_foreground() -> bool:

@@ -45,6 +45,7 @@ def averaged(near: float, turns: Round, message: Message, work: float, ranks: Ra
         if number in sent:
             sent.pop(number).wait(None, True)
             clock.compute(half)
+
     for number in range(1, ROUNDS * turns.every + 1):
         _train(clock, near, ranks.host.busy)
         use(number)
@@ -57,8 +58,15 @@ def averaged(near: float, turns: Round, message: Message, work: float, ranks: Ra
     return (clock.now - begun) / turns.every
 
 
-def mixed(near: float, every: int, overlap: bool, exchanges: Sequence[Sequence[Message]],
-          nbytes: int, work: float, ranks: Ranks) -> float:
+def mixed(
+    near: float,
+    every: int,
+    overlap: bool,
+    exchanges: Sequence[Sequence[Message]],
+    nbytes: int,
+    work: float,
+    ranks: Ranks,
+) -> float:
     """Return the seconds of a step of gossip, which sends and mixes a model part by part.
 
     exchanges: the messages of each. work: seconds of a core where it is one: a quarter to read the
@@ -74,6 +82,7 @@ def mixed(near: float, every: int, overlap: bool, exchanges: Sequence[Sequence[M
                 clock.compute(work / parts / 4)
             clock.compute(work / 4)
             sent.clear()
+
     for _ in range(ROUNDS):
         begun = clock.now
         for messages in exchanges:
@@ -84,8 +93,11 @@ def mixed(near: float, every: int, overlap: bool, exchanges: Sequence[Sequence[M
             for message in messages:
                 for _ in range(parts):
                     clock.compute(work / parts / 4)
-                    sent.append(clock.all_reduce(Message(
-                        message.seconds / parts, message.work / parts), "mean", ""))
+                    sent.append(
+                        clock.all_reduce(
+                            Message(message.seconds / parts, message.work / parts), "mean", ""
+                        )
+                    )
             if not overlap:
                 use()
     return (clock.now - begun) / every / len(exchanges)

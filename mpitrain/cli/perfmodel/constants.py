@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 # four nodes at 10 Gbit/s, for all of which two cores send and receive: 1.6e-9, of which a third is
 # the emulation's (25 ms of CPU for an all-reduce of 8 MiB, 18 without the delay). The engine's
 # threads look for messages as long as any is under way: 31 ms where the link has 1 Gbit/s.
-COPY = 6.8e9    # bytes a second
+COPY = 6.8e9  # bytes a second
 CARRY = 1.1e-9  # seconds for a byte that a rank sends to another node while it receives one
-COPIED = 0.32   # of these, that copying takes: a Zen 1 copies 0.63 times as fast, and takes 1.9e-9
-POLLS = 0.14    # of a core while messages are under way
-START = 50e-6   # seconds for any message: an all-reduce of 8 bytes without the delay, on a Zen 3
+COPIED = 0.32  # of these, that copying takes: a Zen 1 copies 0.63 times as fast, and takes 1.9e-9
+POLLS = 0.14  # of a core while messages are under way
+START = 50e-6  # seconds for any message: an all-reduce of 8 bytes without the delay, on a Zen 3
 SAME = "same result"
 UNKNOWN = "no figure known: try mpitrain compare"
 
@@ -38,15 +38,17 @@ class Known(NamedTuple):
     least: float
     training: str
     speed: float = inf  # GB/s of gradients, or parameters, for whose mean a rank of 4 computes
-    sums: float = inf   # GB/s that it adds up of each further rank's, where all send to all
+    sums: float = inf  # GB/s that it adds up of each further rank's, where all send to all
 
     def rate(self, size: int) -> float:
         """Return the bytes a second for whose mean one of `size` ranks computes."""
         return 1e9 / (1 / self.speed + max(0, size - 4) / self.sums) if self.speed < inf else inf
 
 
-SCHEDULES = {name: Known(least, SAME) for name, least in (
-    ("wait_free", 1.0), ("at_end", 1.0), ("priority", 1.05), ("dear", 1.05))}
+SCHEDULES = {
+    name: Known(least, SAME)
+    for name, least in (("wait_free", 1.0), ("at_end", 1.0), ("priority", 1.05), ("dear", 1.05))
+}
 COMPRESSORS = {
     "bf16": Known(1.1, "finer than 8 bits, see int8", 3.0),
     "fp16": Known(1.15, "finer than 8 bits, see int8", 2.4),

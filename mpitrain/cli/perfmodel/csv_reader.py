@@ -31,8 +31,11 @@ class Row(NamedTuple):
 
 def notes(text: str) -> str:
     """Return what the notes say, the lines that begin with #."""
-    return " ".join(textfile.plain(line).strip(' "\t,;')[1:].strip()
-                    for line in text.split("\n") if NOTE.match(line))
+    return " ".join(
+        textfile.plain(line).strip(' "\t,;')[1:].strip()
+        for line in text.split("\n")
+        if NOTE.match(line)
+    )
 
 
 def rows(text: str, columns: tuple[str, ...]) -> Iterator[Row]:
@@ -57,20 +60,24 @@ def _reader(lines: list[str], separator: str) -> Any:
 
 def _below(lines: list[str], start: int, header: list[str], separator: str) -> Iterator[Row]:
     """Yield the Rows below the header, which is line `start`, from 0."""
-    reader = _reader(lines[start + 1:], separator)
+    reader = _reader(lines[start + 1 :], separator)
     filled = (cells for cells in reader if any(map(str.strip, cells)))
     for number, cells in enumerate(filled, 1):
         where = f"row {number}, line {start + 1 + reader.line_num}"
-        if any(cells[len(header):]):
-            raise UsageError(f"{where} has {len(cells)} cells for {len(header)} columns; separate "
-                             "the cells by semicolons where the numbers have decimal commas")
+        if any(cells[len(header) :]):
+            raise UsageError(
+                f"{where} has {len(cells)} cells for {len(header)} columns; separate "
+                "the cells by semicolons where the numbers have decimal commas"
+            )
         yield Row(where, dict(zip(header, map(str.strip, cells), strict=False)))
 
 
 def numbers(found: list[Row], columns: tuple[str, ...]) -> list[list[float]]:
     """Return the numbers of each row in `columns`; raises UsageError naming a cell that is none."""
-    texts = [[unicodedata.normalize("NFKC", row.cells.get(column, "")) for column in columns]
-             for row in found]
+    texts = [
+        [unicodedata.normalize("NFKC", row.cells.get(column, "")) for column in columns]
+        for row in found
+    ]
     comma = _decimal_comma([text for row in texts for text in row])
     values = []
     for row, cells in zip(found, texts, strict=True):
@@ -101,8 +108,10 @@ def _decimal_comma(texts: list[str]) -> bool:
     if len(signs) > 1:
         raise UsageError(f"{signs[',']!r} and {signs['.']!r} have different decimal signs; use one")
     if unclear and not signs:
-        raise UsageError(f"{unclear!r} may be {unclear.replace(',', '.')} or "
-                         f"{unclear.replace(',', '')}; write it so")
+        raise UsageError(
+            f"{unclear!r} may be {unclear.replace(',', '.')} or "
+            f"{unclear.replace(',', '')}; write it so"
+        )
     return "," in signs
 
 
@@ -123,7 +132,12 @@ def _number(text: str, comma: bool) -> float:
 def without_total(names: list[str], values: list[list[float]]) -> int:
     """Return how many rows there are without a last one that sums up the others."""
     *others, last = values or [[]]
-    is_total = (len(others) > 1 and names[-1].casefold().strip(" :") in TOTALS
-                and all(math.isclose(sum(column), value, rel_tol=1e-3)
-                        for column, value in zip(zip(*others, strict=True), last, strict=True)))
+    is_total = (
+        len(others) > 1
+        and names[-1].casefold().strip(" :") in TOTALS
+        and all(
+            math.isclose(sum(column), value, rel_tol=1e-3)
+            for column, value in zip(zip(*others, strict=True), last, strict=True)
+        )
+    )
     return len(values) - is_total

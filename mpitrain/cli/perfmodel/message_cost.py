@@ -23,7 +23,7 @@ from mpitrain.cli.perfmodel.network import Ranks
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, Run, ScaleCom, TopK
 from mpitrain.compressors.exchange import answer, gathered, shorter
 
-SIDES = 2.5   # both sides of such a matrix together, in units of the root of its area
+SIDES = 2.5  # both sides of such a matrix together, in units of the root of its area
 
 
 class Exchange(NamedTuple):
@@ -58,36 +58,48 @@ def exchange(code: Any, count: int, ranks: Ranks) -> Exchange | None:
         return _two_step(code, count, ranks)
     if code.length(count) >= shorter(torch.empty(0), [Run(0, count)], ranks.size):
         return None
-    return Exchange(code.length, (lambda nbytes: ranks.message("all_gather", ranks.size * nbytes),),
-                    lambda nbytes: (ranks.size - 1) * nbytes)
+    return Exchange(
+        code.length,
+        (lambda nbytes: ranks.message("all_gather", ranks.size * nbytes),),
+        lambda nbytes: (ranks.size - 1) * nbytes,
+    )
 
 
 def _two_step(code: Any, count: int, ranks: Ranks) -> Exchange:
     back = answer(code).length(count) / code.length(count)
-    return Exchange(code.length, (
-        ranks.exchanged, lambda nbytes: ranks.message("all_gather", back * nbytes)),
-                    lambda nbytes: (1 + back) * ranks.share * nbytes)
+    return Exchange(
+        code.length,
+        (ranks.exchanged, lambda nbytes: ranks.message("all_gather", back * nbytes)),
+        lambda nbytes: (1 + back) * ranks.share * nbytes,
+    )
 
 
 def _merged(code: GTopK, count: int, ranks: Ranks) -> Exchange | None:
     phases = code.phases(ranks.size)
     if 4 * ceil(code.share * count) * phases >= 4 * count:
         return None
-    return Exchange(lambda numbers: 8 * ceil(code.share * numbers),
-                    (ranks.one,) * phases, lambda nbytes: phases * nbytes)
+    return Exchange(
+        lambda numbers: 8 * ceil(code.share * numbers),
+        (ranks.one,) * phases,
+        lambda nbytes: phases * nbytes,
+    )
 
 
 def _summed(code: Any, ranks: Ranks) -> Exchange:
     def low_rank(numbers: int) -> float:
-        factors = code.rank * SIDES * numbers ** 0.5
+        factors = code.rank * SIDES * numbers**0.5
         return 4 * (factors if 2 * factors <= numbers else numbers)
 
     if isinstance(code, PowerSGD):  # both factors, one after the other
-        return Exchange(low_rank, (lambda nbytes: ranks.message("all_reduce", nbytes / 2),) * 2,
-                        lambda nbytes: 2 * ranks.share * nbytes)
+        return Exchange(
+            low_rank,
+            (lambda nbytes: ranks.message("all_reduce", nbytes / 2),) * 2,
+            lambda nbytes: 2 * ranks.share * nbytes,
+        )
     assert isinstance(code, (RandomK, ScaleCom)), code
     places = isinstance(code, ScaleCom)  # which one rank tells the others
-    return Exchange(lambda numbers: 4 * ceil(code.share * numbers),
-                    (partial(ranks.message, "broadcast"),) * places
-                    + (partial(ranks.message, "all_reduce"),),
-                    lambda nbytes: (2 + places) * ranks.share * nbytes)
+    return Exchange(
+        lambda numbers: 4 * ceil(code.share * numbers),
+        (partial(ranks.message, "broadcast"),) * places + (partial(ranks.message, "all_reduce"),),
+        lambda nbytes: (2 + places) * ranks.share * nbytes,
+    )

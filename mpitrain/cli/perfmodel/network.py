@@ -15,8 +15,11 @@ from mpitrain.errors import UsageError
 
 SCALES = {"K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ns": 1e-9}
-LINKS = re.compile(r"\s*([\d.]+)\s*([kmgt])(bit|b)(?:/s|ps)\s*,"
-                   r"\s*([\d.]+)\s*([mnu\u00b5\u03bc]?s)\s*", re.IGNORECASE)
+LINKS = re.compile(
+    r"\s*([\d.]+)\s*([kmgt])(bit|b)(?:/s|ps)\s*,"
+    r"\s*([\d.]+)\s*([mnu\u00b5\u03bc]?s)\s*",
+    re.IGNORECASE,
+)
 
 
 class Host(NamedTuple):
@@ -93,13 +96,16 @@ class Ranks(NamedTuple):
     def swapped(self, peers: Sequence[int], nbytes: float) -> Message:
         """Return a message of each rank to its peer."""
         pairs = [(rank, peer) for rank, peer in enumerate(peers) if rank != peer]
-        return self._made(self.machine.link(pairs, self.nodes).seconds(nbytes),
-                          self.host.sends(nbytes) * (self.nodes is not None))
+        return self._made(
+            self.machine.link(pairs, self.nodes).seconds(nbytes),
+            self.host.sends(nbytes) * (self.nodes is not None),
+        )
 
     def one(self, nbytes: float) -> Message:
         """Return a message to one rank while all send one, to other nodes if there are several."""
-        return self._made(self.between.seconds(nbytes), self.host.sends(nbytes) * (
-            self.nodes is not None))
+        return self._made(
+            self.between.seconds(nbytes), self.host.sends(nbytes) * (self.nodes is not None)
+        )
 
     @property
     def between(self) -> Link:
@@ -120,17 +126,28 @@ def ranks(machine: Machine, size: int, each: int, host: Host = ENOUGH) -> Ranks:
     each = min(size, each)
     if host.cores == inf:
         return Ranks(size, each, nodes, machine, links.prices(machine, size, nodes))
-    carried = replace(machine, inter=Link(host.start, host.carry),
-                      adapters=max(each, machine.adapters))
+    carried = replace(
+        machine, inter=Link(host.start, host.carry), adapters=max(each, machine.adapters)
+    )
     slower = max(1.0, each / host.cores)  # ranks that copy and add up share the cores
     # a network is as fast as cores feed it
     fed = host.carry * machine.adapters / host.cores
     machine = replace(
-        machine, gamma=slower * machine.gamma,
+        machine,
+        gamma=slower * machine.gamma,
         intra=machine.intra._replace(beta=slower * machine.intra.beta),
-        inter=machine.inter._replace(beta=max(machine.inter.beta, fed)))
-    return Ranks(size, each, nodes, machine, links.prices(machine, size, nodes),
-                 links.prices(carried, size, nodes), host.cores / each, host)
+        inter=machine.inter._replace(beta=max(machine.inter.beta, fed)),
+    )
+    return Ranks(
+        size,
+        each,
+        nodes,
+        machine,
+        links.prices(machine, size, nodes),
+        links.prices(carried, size, nodes),
+        host.cores / each,
+        host,
+    )
 
 
 def given(text: str) -> Machine:
@@ -139,10 +156,18 @@ def given(text: str) -> Machine:
     Within a node it is the default one. Raises UsageError.
     """
     found = LINKS.fullmatch(text)
-    numbers = [float(word) if word.replace(".", "", 1).isdigit() else 0.0
-               for word in (found[1], found[4])] if found else [0.0]
+    numbers = (
+        [
+            float(word) if word.replace(".", "", 1).isdigit() else 0.0
+            for word in (found[1], found[4])
+        ]
+        if found
+        else [0.0]
+    )
     if found is None or not all(numbers):
-        raise UsageError(f"--links={text!r}: give what a link carries, and how long a short "
-                         "message takes, as '10 Gbit/s, 50 us'")
+        raise UsageError(
+            f"--links={text!r}: give what a link carries, and how long a short "
+            "message takes, as '10 Gbit/s, 50 us'"
+        )
     rate = numbers[0] * SCALES[found[2].upper()] / (1 if found[3] == "B" else 8)
     return replace(DEFAULT, inter=Link(numbers[1] * SECONDS[found[5].lower()], 1 / rate))

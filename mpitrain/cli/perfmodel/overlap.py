@@ -51,20 +51,36 @@ class Processor:
             self.clock.compute(work)
 
 
-def step(profile: Any, made: Exchange, speed: float, ahead: float = 0.0, cores: float = inf,
-         host: Host = ENOUGH, ends: Sequence[int] | None = None) -> float:
+def step(
+    profile: Any,
+    made: Exchange,
+    speed: float,
+    ahead: float = 0.0,
+    cores: float = inf,
+    host: Host = ENOUGH,
+    ends: Sequence[int] | None = None,
+) -> float:
     """Return the seconds of a step with the best of the cuts that training tries.
 
     speed: bytes a second for whose mean a rank can compute. ahead: seconds of it that do not delay
     the next layer: none where the processor that packs is the one that computes. cores: of a rank.
     ends: where buckets end instead, as numbers of gradients in the order in which they come.
     """
-    return min(_step(profile, one, made, speed, ahead, cores, host)
-               for one in ([ends] if ends else _cuts(profile, made, speed)))
+    return min(
+        _step(profile, one, made, speed, ahead, cores, host)
+        for one in ([ends] if ends else _cuts(profile, made, speed))
+    )
 
 
-def _step(profile: Any, ends: Sequence[int], made: Exchange, speed: float, ahead: float,
-          cores: float = inf, host: Host = ENOUGH) -> float:
+def _step(
+    profile: Any,
+    ends: Sequence[int],
+    made: Exchange,
+    speed: float,
+    ahead: float,
+    cores: float = inf,
+    host: Host = ENOUGH,
+) -> float:
     """Return the seconds of a step whose buckets end where `ends` say."""
     processor, computed, nbytes, count = Processor(made, speed, cores), 0.0, 0, 0
     clock = processor.clock
@@ -85,12 +101,23 @@ def _step(profile: Any, ends: Sequence[int], made: Exchange, speed: float, ahead
 def _cuts(profile: Any, made: Exchange, speed: float) -> set[tuple[int, ...]]:
     """Return where buckets may end, as numbers of gradients in the order in which they come."""
     ready, nbytes, _ = profile.gradients()
-    price = prices.Curve(prices.rising({size: _price(size, made, speed) for size in prices.SIZES
-                                        if size <= max(prices.SIZES[0],
-                                                       prices.longest(profile.nbytes, inf))}))
+    price = prices.Curve(
+        prices.rising(
+            {
+                size: _price(size, made, speed)
+                for size in prices.SIZES
+                if size <= max(prices.SIZES[0], prices.longest(profile.nbytes, inf))
+            }
+        )
+    )
     usual = arena.cut([""] * len(nbytes), nbytes, arena.BUCKET_BYTES, arena.EDGE_BYTES)
-    return {tuple(members[-1] + 1 for members in usual), *(
-        trials.planned("wait_free", ready, nbytes, [price], extra) for extra in (0, trials.EXTRA))}
+    return {
+        tuple(members[-1] + 1 for members in usual),
+        *(
+            trials.planned("wait_free", ready, nbytes, [price], extra)
+            for extra in (0, trials.EXTRA)
+        ),
+    }
 
 
 def _price(nbytes: int, made: Exchange, speed: float) -> float:

@@ -37,8 +37,9 @@ class Moved(NamedTuple):
     sent: float
 
 
-def plain(profile: Any, schedule: str, ranks: Ranks, ahead: float = 0.0,
-          ends: Sequence[int] | None = None) -> Step:
+def plain(
+    profile: Any, schedule: str, ranks: Ranks, ahead: float = 0.0, ends: Sequence[int] | None = None
+) -> Step:
     """Return a step whose gradients travel as they are. ahead, ends: see `overlap.step`."""
     sent = 2 * ranks.share * profile.nbytes
     seconds = clock.step(profile, schedule, ranks.price, ends).seconds
@@ -46,14 +47,23 @@ def plain(profile: Any, schedule: str, ranks: Ranks, ahead: float = 0.0,
         return Step(seconds, sent)
     # what cores take from wait-free steps, they take from others
     alone = clock.step(profile, "wait_free", ranks.price, ends).seconds
-    made = Exchange(lambda count: 4 * count, (partial(ranks.message, "all_reduce"),),
-                    lambda nbytes: 2 * ranks.share * nbytes)
+    made = Exchange(
+        lambda count: 4 * count,
+        (partial(ranks.message, "all_reduce"),),
+        lambda nbytes: 2 * ranks.share * nbytes,
+    )
     shared = overlap.step(profile, made, inf, ahead, ranks.cores, ranks.host, ends)
     return Step(seconds * max(1.0, shared / alone), sent)
 
 
-def step(profile: Any, options: dict[str, Any], ranks: Ranks, speed: float,
-         ahead: float = 0.0, ends: Sequence[int] | None = None) -> Step:
+def step(
+    profile: Any,
+    options: dict[str, Any],
+    ranks: Ranks,
+    speed: float,
+    ahead: float = 0.0,
+    ends: Sequence[int] | None = None,
+) -> Step:
     """Return a step with the compressor and the synchronizer in `options`.
 
     speed: bytes a second for whose mean a rank can compute, see `known`. ahead, ends: see
@@ -65,8 +75,10 @@ def step(profile: Any, options: dict[str, Any], ranks: Ranks, speed: float,
     made = exchange(code, profile.nbytes // 4, ranks)
     if made is None:
         return plain(profile, "wait_free", ranks, ahead, ends)
-    return Step(overlap.step(profile, made, speed / ranks.hindered, ahead, ranks.cores, ranks.host,
-                             ends), made.sent(_packed(profile, made)))
+    return Step(
+        overlap.step(profile, made, speed / ranks.hindered, ahead, ranks.cores, ranks.host, ends),
+        made.sent(_packed(profile, made)),
+    )
 
 
 def _apart(profile: Any, synchronizer: Any, code: Any, ranks: Ranks, speed: float) -> Step:
@@ -88,10 +100,13 @@ def _apart(profile: Any, synchronizer: Any, code: Any, ranks: Ranks, speed: floa
         return Step(seconds, moved.sent / max(1.0, moved.message.seconds / seconds))
     turns = _round(synchronizer)
     if getattr(synchronizer, "waiting", None):
-        turns = turns._replace(every=by_time(moved.message.seconds + moved.work, near.seconds,
-                                             synchronizer.waiting))
-    return Step(apart.averaged(near.seconds, turns, moved.message, moved.work, ranks),
-                near.sent + moved.sent / turns.every)
+        turns = turns._replace(
+            every=by_time(moved.message.seconds + moved.work, near.seconds, synchronizer.waiting)
+        )
+    return Step(
+        apart.averaged(near.seconds, turns, moved.message, moved.work, ranks),
+        near.sent + moved.sent / turns.every,
+    )
 
 
 def _round(synchronizer: Any) -> apart.Round:
@@ -102,16 +117,20 @@ def _round(synchronizer: Any) -> apart.Round:
     if isinstance(synchronizer, SSP):  # more make up for slow ranks, not for a slow network
         return apart.Round(1, min(1, synchronizer.bound))
     delay = getattr(synchronizer, "delay", 0)
-    return apart.Round(synchronizer.every, synchronizer.every if delay is None else delay,
-                       getattr(synchronizer, "fragments", 1))
+    return apart.Round(
+        synchronizer.every,
+        synchronizer.every if delay is None else delay,
+        getattr(synchronizer, "fragments", 1),
+    )
 
 
 def _at_once(profile: Any, code: Any, ranks: Ranks, speed: float) -> Moved:
     made = exchange(code, profile.nbytes // 4, ranks) if code is not None else None
     work = profile.nbytes / speed
     if made is None:
-        return Moved(ranks.message("all_reduce", profile.nbytes), work,
-                     2 * ranks.share * profile.nbytes)
+        return Moved(
+            ranks.message("all_reduce", profile.nbytes), work, 2 * ranks.share * profile.nbytes
+        )
     nbytes = _packed(profile, made)
     return Moved(made.all(nbytes), work, made.sent(nbytes))
 
@@ -127,7 +146,12 @@ def _mixed(profile: Any, gossip: Gossip, code: Any, ranks: Ranks, speed: float) 
     exchanges = [topology.turns(gossip.edges(ranks.size, number), ranks.size) for number in numbers]
     nbytes = profile.nbytes if code is None else code.length(profile.nbytes // 4)
     seconds = apart.mixed(
-        profile.forward + profile.backward, gossip.every, gossip.overlap,
+        profile.forward + profile.backward,
+        gossip.every,
+        gossip.overlap,
         [[ranks.swapped(turn.to, nbytes) for turn in turns] for turns in exchanges],
-        profile.nbytes, profile.nbytes / speed, ranks)
+        profile.nbytes,
+        profile.nbytes / speed,
+        ranks,
+    )
     return Step(seconds, sum(map(len, exchanges)) * nbytes / len(numbers) / gossip.every)

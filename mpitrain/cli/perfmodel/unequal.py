@@ -12,13 +12,17 @@ from mpitrain.synchronizers import Backup
 
 def slowed(profile: Any, slow: float) -> Any:
     """Return the profile of a rank that takes `slow` times as long. Pure."""
-    return profile._replace(layers=tuple(
-        layer._replace(forward=slow * layer.forward, backward=slow * layer.backward)
-        for layer in profile.layers))
+    return profile._replace(
+        layers=tuple(
+            layer._replace(forward=slow * layer.forward, backward=slow * layer.backward)
+            for layer in profile.layers
+        )
+    )
 
 
-def step(measure: Callable[[Any], Step], profile: Any, synchronizer: Any, size: int,
-         slow: float) -> Step:
+def step(
+    measure: Callable[[Any], Step], profile: Any, synchronizer: Any, size: int, slow: float
+) -> Step:
     """Return the time in which `size` ranks train as many batches. Pure.
 
     measure(profile): a step of ranks that are alike. slow: how many times as long the last takes.

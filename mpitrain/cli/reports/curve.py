@@ -1,11 +1,11 @@
 """The loss over the steps of a run, drawn with letters. Pure.
 
-    loss
-    5.55 |*
-         |*
-         | **
-    2.11 |   ************
-         step 1 .. 600
+loss
+5.55 |*
+     |*
+     | **
+2.11 |   ************
+     step 1 .. 600
 """
 
 from __future__ import annotations
@@ -35,8 +35,10 @@ def draw(name: str, values: Mapping[int, float]) -> list[str]:
     steep = low > 0 and high > STEEP * low
     scale = math.log if steep else float
     rise = scale(high) - scale(low) or 1.0
-    rows = {column: round((scale(mean) - scale(low)) / rise * (HEIGHT - 1))
-            for column, mean in means.items()}
+    rows = {
+        column: round((scale(mean) - scale(low)) / rise * (HEIGHT - 1))
+        for column, mean in means.items()
+    }
     labels = {0: f"{low:.4g}", HEIGHT - 1: f"{high:.4g}"} if high > low else {0: f"{low:.4g}"}
     room = max(map(len, labels.values()))
     lines = [f"{name}{', on a logarithmic scale' * steep}, over steps {first} to {last}"]

@@ -13,9 +13,16 @@ from mpitrain.utils import resources, textfile
 
 EXAMPLE = "jobs/train_text.toml"
 # what word processors, chats and web pages write instead of what was typed
-TYPESET = {"\u201c": "straight quotes", "\u201d": "straight quotes", "\u201e": "straight quotes",
-           "\u2018": "straight quotes", "\u2019": "straight quotes", "\u00a0": "plain spaces",
-           "\u2013": "a plain minus", "\u2014": "a plain minus"}
+TYPESET = {
+    "\u201c": "straight quotes",
+    "\u201d": "straight quotes",
+    "\u201e": "straight quotes",
+    "\u2018": "straight quotes",
+    "\u2019": "straight quotes",
+    "\u00a0": "plain spaces",
+    "\u2013": "a plain minus",
+    "\u2014": "a plain minus",
+}
 
 
 def _parser() -> Any:
@@ -32,11 +39,13 @@ def read(path: str | Path) -> dict[str, Any]:
         text = textfile.read(resources.find(str(path)) or path)
     except FileNotFoundError:
         there = sorted(map(str, Path(path).parent.glob("*.toml")))
-        raise UsageError(f"{str(path)!r}: there is no such file; "
-                         + config.nearest(path, [*there, EXAMPLE])) from None
+        raise UsageError(
+            f"{str(path)!r}: there is no such file; " + config.nearest(path, [*there, EXAMPLE])
+        ) from None
     except OSError as error:
-        raise UsageError(f"{str(path)!r}: {error.strerror}; give a TOML file as {EXAMPLE}"
-                         ) from None
+        raise UsageError(
+            f"{str(path)!r}: {error.strerror}; give a TOML file as {EXAMPLE}"
+        ) from None
     lines = text.split("\n")
     try:
         table: dict[str, Any] = tomllib.loads(text)

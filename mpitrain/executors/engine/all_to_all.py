@@ -18,7 +18,7 @@ from mpitrain.executors.runners.plan import Plan, make_plan
 from mpitrain.executors.runners.stages import Stage, Staged
 
 BYTE = DTYPES["uint8"]
-MOST = 32         # ranks
+MOST = 32  # ranks
 LEAST = 64 << 10  # bytes of a block: shorter ones gain nothing, and two plans take longer to start
 
 
@@ -27,8 +27,12 @@ def pays(nodes: Sequence[int], block: int = LEAST) -> bool:
 
     MPICH does not send to all nodes at once. Open MPI's own is as fast as ours.
     """
-    return (2 < len(nodes) <= MOST and len(set(nodes)) > 1 and block >= LEAST
-            and MPI.get_vendor()[0] == "MPICH")
+    return (
+        2 < len(nodes) <= MOST
+        and len(set(nodes)) > 1
+        and block >= LEAST
+        and MPI.get_vendor()[0] == "MPICH"
+    )
 
 
 class Blocks(NamedTuple):
@@ -44,12 +48,23 @@ class Direct(Operation):
     def __init__(self, caller: Any, work: Work, source: Blocks, target: Blocks, keep: Any) -> None:
         rank = caller.rank
         halves = (all_to_all.ARRIVING, target), (all_to_all.LEAVING, source)
-        stages = tuple(Stage(place, _plan(half, rank, tuple(blocks.bounds), caller.engine.piece),
-                             blocks.address, ()) for place, (half, blocks) in enumerate(halves))
-        super().__init__(work, Staged("direct", "all_to_all", caller.size, BYTE, None, stages),
-                         keep=keep)
-        self._own = (target.address + target.bounds[rank], source.address + source.bounds[rank],
-                     source.bounds[rank + 1] - source.bounds[rank])
+        stages = tuple(
+            Stage(
+                place,
+                _plan(half, rank, tuple(blocks.bounds), caller.engine.piece),
+                blocks.address,
+                (),
+            )
+            for place, (half, blocks) in enumerate(halves)
+        )
+        super().__init__(
+            work, Staged("direct", "all_to_all", caller.size, BYTE, None, stages), keep=keep
+        )
+        self._own = (
+            target.address + target.bounds[rank],
+            source.address + source.bounds[rank],
+            source.bounds[rank + 1] - source.bounds[rank],
+        )
 
     def start(self, runner: Any) -> list[Any]:
         """Start both, and copy the own block while others travel; return the Runs."""
@@ -64,11 +79,13 @@ def even(caller: Any, work: Work, source: Any, target: Any) -> Operation:
     keep = source.owner, target.owner
     nbytes = source.count * source.dtype.itemsize
     if not pays(caller.nodes, nbytes // caller.size):
-        return Operation(work, call=lambda: library.all_to_all(work.lane.comm, source, target),
-                         keep=keep)
+        return Operation(
+            work, call=lambda: library.all_to_all(work.lane.comm, source, target), keep=keep
+        )
     bounds = chunk_bounds(nbytes, caller.size)
-    return Direct(caller, work, Blocks(source.address, bounds), Blocks(target.address, bounds),
-                  keep)
+    return Direct(
+        caller, work, Blocks(source.address, bounds), Blocks(target.address, bounds), keep
+    )
 
 
 @lru_cache(maxsize=256)

@@ -13,28 +13,49 @@ from mpitrain.executors.runners.prepared import BRIEFLY
 class Call:
     """What one verb does to spans of one length and dtype."""
 
-    __slots__ = ("again", "aware", "digest", "kept", "library", "mapped", "parts", "plan",
-                 "prepared", "what")
+    __slots__ = (
+        "again",
+        "aware",
+        "digest",
+        "kept",
+        "library",
+        "mapped",
+        "parts",
+        "plan",
+        "prepared",
+        "what",
+    )
 
-    def __init__(self, what: str, plan: Any = None, library: Any = None, parts: Any = None,
-                 aware: Any = None, mapped: Any = None) -> None:
-        self.what = what          # "all_reduce sum float32 x 1000"
+    def __init__(
+        self,
+        what: str,
+        plan: Any = None,
+        library: Any = None,
+        parts: Any = None,
+        aware: Any = None,
+        mapped: Any = None,
+    ) -> None:
+        self.what = what  # "all_reduce sum float32 x 1000"
         self.plan = plan
-        self.library = library    # (mpi communicator, span) -> library.Call
-        self.parts = parts        # on a device: (staging.Segment, its Call in host memory), ...
-        self.aware = aware        # on a device: the Plan that MPI follows there
-        self.mapped = mapped      # on a device: (staging.Segment, its Plan between windows), ...
+        self.library = library  # (mpi communicator, span) -> library.Call
+        self.parts = parts  # on a device: (staging.Segment, its Call in host memory), ...
+        self.aware = aware  # on a device: the Plan that MPI follows there
+        self.mapped = mapped  # on a device: (staging.Segment, its Plan between windows), ...
         self.digest = stable_hash(what)
         self.prepared: Any = None  # what does `plan` sooner: see `Engine.prepare`
-        self.again: Any = None     # what does it where nothing else is under way: `alone.again`
+        self.again: Any = None  # what does it where nothing else is under way: `alone.again`
         self.kept: list[Operation] = []  # an Operation that has ended, for the next blocking call
 
     def prepare(self, engine: Any, lane: Any) -> None:
         """Let it be done sooner in `lane`, the only one in which it is done, if it can be."""
         self.prepared = engine.prepare(lane, self.plan)
         if self.prepared is not None:
-            self.again = fast_path.again(engine, lane, Operation(
-                Work(engine, lane, self.what), self.plan, prepared=self.prepared), self.digest)
+            self.again = fast_path.again(
+                engine,
+                lane,
+                Operation(Work(engine, lane, self.what), self.plan, prepared=self.prepared),
+                self.digest,
+            )
 
     def operation(self, work: Any, span: Any, keep: Any) -> Operation:
         """Return the Operation that does it on `span`, in host memory."""
@@ -45,8 +66,9 @@ class Call:
     def begin(self, lane: Any, address: int, owner: Any, work: Work) -> Work:
         """Submit the plan for memory that begins at `address`, as `work`; return that."""
         lane.books.compare(self.digest)
-        return lane.engine.submit(lane, Operation(work, self.plan, address, None, owner,
-                                                  self.prepared))
+        return lane.engine.submit(
+            lane, Operation(work, self.plan, address, None, owner, self.prepared)
+        )
 
     def do(self, lane: Any, address: int, owner: Any) -> None:
         """Do the plan to memory that begins at `address`. Raises what a Work's wait does."""

@@ -97,8 +97,9 @@ def do(engine: Any, lane: Any, operation: Any, patient: bool) -> None:
     try:
         seat.lock.release()  # within: a signal's exception may follow at once
         if prepared is not None:
-            ended = prepared.start(operation.address, PATIENTLY if patient else AT_ONCE,
-                                   work.place % TAGS)
+            ended = prepared.start(
+                operation.address, PATIENTLY if patient else AT_ONCE, work.place % TAGS
+            )
         else:
             ended = operation.run_alone(engine.runner, SLICE * patient, engine.spin)
     finally:
@@ -125,8 +126,9 @@ def again(engine: Any, lane: Any, operation: Any, digest: int) -> Any:
     return engine.again.Again(lane, operation, digest)
 
 
-def begun(engine: Any, lane: Any, operation: Any, waits: bool, address: int, owner: Any,
-          what: str | None) -> Any:
+def begun(
+    engine: Any, lane: Any, operation: Any, waits: bool, address: int, owner: Any, what: str | None
+) -> Any:
     """Let what native/again.c has begun, and not ended, be under way; return its Work.
 
     owner: of the memory at `address`, for which it takes another Operation like this one; None: it
@@ -135,8 +137,14 @@ def begun(engine: Any, lane: Any, operation: Any, waits: bool, address: int, own
     try:
         if owner is not None:
             call = operation.work.call
-            operation = Operation(Work(engine, lane, what or call, owner, None, call),
-                                  operation.plan, address, None, owner, operation.prepared)
+            operation = Operation(
+                Work(engine, lane, what or call, owner, None, call),
+                operation.plan,
+                address,
+                None,
+                owner,
+                operation.prepared,
+            )
         operation.work.place = lane.place - 1
         enter(engine, lane, operation, waits, True)
     except BaseException as error:  # as in `Engine.submit`

@@ -15,21 +15,27 @@ def start(caller: Any, lane: Any, span: Any, to: int, source: int, value: Any, w
     """Submit the swap in the two halves of `span` to `lane`; return its Work."""
     size, rank = caller.size, caller.rank
     if not (0 <= to < size and 0 <= source < size):
-        raise UsageError(f"swap to rank {to!r} and from rank {source!r}: of {size} ranks the last "
-                         f"is {size - 1}")
+        raise UsageError(
+            f"swap to rank {to!r} and from rank {source!r}: of {size} ranks the last is {size - 1}"
+        )
     if span.count % 2:
-        raise UsageError(f"swap: {span.count} elements have no two halves: one is sent, the other "
-                         "received")
+        raise UsageError(
+            f"swap: {span.count} elements have no two halves: one is sent, the other received"
+        )
 
     def plan(count: int) -> Plan:
-        return make_plan(swap.algorithm(to, source), rank, size, count, span.dtype,
-                         piece=caller.engine.piece)
+        return make_plan(
+            swap.algorithm(to, source), rank, size, count, span.dtype, piece=caller.engine.piece
+        )
+
     call = Call(f"swap {span.dtype.name} x {span.count}" + " on a device" * bool(span.device))
     if span.device is None or to == source == rank:
         call.plan = plan(span.count)
     elif caller.aware:
         call.aware = plan(span.count)
     else:  # through host memory: the first half to there, the second from there
-        call.parts = [(segment, Call(call.what, plan(segment.count))) for segment in
-                      staging.segments("all_gather", span.count, span.dtype.itemsize, 0, 2)]
+        call.parts = [
+            (segment, Call(call.what, plan(segment.count)))
+            for segment in staging.segments("all_gather", span.count, span.dtype.itemsize, 0, 2)
+        ]
     return caller.launch(lane, call, span, value, what)

@@ -13,9 +13,18 @@ NO_MEMORY = 2 ** (8 * ctypes.sizeof(c_void_p)) - 1  # MT_NO_MEMORY
 class Call(Structure):
     """struct mt_call."""
 
-    _fields_ = [("engine", c_void_p), ("plan", c_void_p), ("comm", c_void_p), ("slots", c_void_p),
-                ("exchange", c_void_p), ("seconds", c_double), ("spin", c_double),
-                ("buffer", c_void_p), ("tag", c_int64), ("left", c_void_p)]
+    _fields_ = [
+        ("engine", c_void_p),
+        ("plan", c_void_p),
+        ("comm", c_void_p),
+        ("slots", c_void_p),
+        ("exchange", c_void_p),
+        ("seconds", c_double),
+        ("spin", c_double),
+        ("buffer", c_void_p),
+        ("tag", c_int64),
+        ("left", c_void_p),
+    ]
 
 
 class Prepared:
@@ -25,8 +34,17 @@ class Prepared:
     kept: what `call` points to; the first of it is for the Run.
     """
 
-    __slots__ = ("_buffer", "_call", "_kept", "_plan", "_runner", "_tag", "_ways", "_where",
-                 "entry")
+    __slots__ = (
+        "_buffer",
+        "_call",
+        "_kept",
+        "_plan",
+        "_runner",
+        "_tag",
+        "_ways",
+        "_where",
+        "entry",
+    )
 
     def __init__(self, runner: Any, plan: Any, kept: tuple[Any, ...], call: Call) -> None:
         self._runner, self._plan, self._kept, self._call = runner, plan, kept, call
@@ -37,8 +55,9 @@ class Prepared:
         brief = library.held if plan.rests and runner.polite else library
         self._ways = brief.mt_begin, brief.mt_briefly, library.mt_again
         again = getattr(runner, "again", None)  # native/again.c begins it there
-        self.entry = again and again.Entry(ctypes.addressof(call), *library.entries,
-                                           brief is not library)
+        self.entry = again and again.Entry(
+            ctypes.addressof(call), *library.entries, brief is not library
+        )
 
     def start(self, buffer: int, way: int, tag: int = 0) -> bool:
         """Do it on the buffer at that address, or go on with that; say whether it has ended well.

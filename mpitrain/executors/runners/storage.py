@@ -51,10 +51,17 @@ def guard(x: Any, address: int, what: str) -> Callable[[], None]:
     def check() -> None:
         if x.data_ptr() == address:
             return
-        if not (x.nbytes == nbytes and x.is_cpu and x.is_contiguous()
-                and 0 <= address - memory.data_ptr() < memory.nbytes):
-            raise UsageError(f"{what}: the tensor moved to other memory before wait() returned, "
-                             "so the result is lost; call wait() before share_memory_(), set_(), "
-                             "resize_() or an assignment to .data")
+        if not (
+            x.nbytes == nbytes
+            and x.is_cpu
+            and x.is_contiguous()
+            and 0 <= address - memory.data_ptr() < memory.nbytes
+        ):
+            raise UsageError(
+                f"{what}: the tensor moved to other memory before wait() returned, "
+                "so the result is lost; call wait() before share_memory_(), set_(), "
+                "resize_() or an assignment to .data"
+            )
         ctypes.memmove(x.data_ptr(), address, x.nbytes)
+
     return check

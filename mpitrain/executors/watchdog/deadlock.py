@@ -44,18 +44,28 @@ def _missing(pages: Pages, me: int) -> list[int]:
     if not pages[me].get("awaits"):
         return []
     name, place = pages[me]["awaits"]
-    lanes = {rank: lane for rank, page in pages.items() for lane in page["lanes"]
-             if lane["name"] == name}
+    lanes = {
+        rank: lane for rank, page in pages.items() for lane in page["lanes"] if lane["name"] == name
+    }
     calls = {rank: lane["last"].get(str(place)) for rank, lane in lanes.items()}
-    return [rank for rank, lane in lanes.items() if rank != me and (
-        lane["calls"] <= place or None not in (calls[rank], calls.get(me))
-        and calls[rank] != calls[me])]
+    return [
+        rank
+        for rank, lane in lanes.items()
+        if rank != me
+        and (
+            lane["calls"] <= place
+            or None not in (calls[rank], calls.get(me))
+            and calls[rank] != calls[me]
+        )
+    ]
 
 
 def state(pages: Pages, stuck: Mapping[int, list[int]]) -> list[Any]:
     """Return what stays the same as long as these ranks stand still."""
-    return [(rank, pages[rank]["awaits"], [entry["calls"] for entry in pages[rank]["lanes"]])
-            for rank in sorted(stuck)]
+    return [
+        (rank, pages[rank]["awaits"], [entry["calls"] for entry in pages[rank]["lanes"]])
+        for rank in sorted(stuck)
+    ]
 
 
 def odd_one(pages: Pages, stuck: Mapping[int, list[int]]) -> int:
@@ -65,9 +75,15 @@ def odd_one(pages: Pages, stuck: Mapping[int, list[int]]) -> int:
     """
     calls = {rank: pages[rank]["call"] for rank in stuck}
     alike = Counter((calls[rank], *pages[rank]["awaits"]) for rank in stuck)
-    return min(stuck, key=lambda rank: (
-        calls[rank] != END, alike[(calls[rank], *pages[rank]["awaits"])],
-        calls[rank].startswith(TRAINING), rank))
+    return min(
+        stuck,
+        key=lambda rank: (
+            calls[rank] != END,
+            alike[(calls[rank], *pages[rank]["awaits"])],
+            calls[rank].startswith(TRAINING),
+            rank,
+        ),
+    )
 
 
 def error(pages: Pages, stuck: Mapping[int, list[int]], me: int) -> Disagreement:

@@ -21,8 +21,8 @@ class Questions:
         self._comm = comm
         self._content = content
         self._number = 0
-        self._owed = 0                                # answers that have not come
-        self._sent: list[tuple[Any, bytes]] = []      # under way: (request, buffer)
+        self._owed = 0  # answers that have not come
+        self._sent: list[tuple[Any, bytes]] = []  # under way: (request, buffer)
 
     def ask(self, patience: float) -> None:
         """Ask the other ranks and collect what comes within `patience` seconds."""

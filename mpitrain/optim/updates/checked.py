@@ -60,13 +60,19 @@ class Proven:
         parts = self._now
         if isinstance(parts, Lasting):
             if closure is not None:
-                raise UsageError("this schedule takes no closure: it updates piece by piece; "
-                                 "choose schedule='wait_free'")
+                raise UsageError(
+                    "this schedule takes no closure: it updates piece by piece; "
+                    "choose schedule='wait_free'"
+                )
             parts.ready()
             self._steps += 1
             on = switches(options_of(parts.inner))
-            if (self._tried != on or parts.outdated or self._steps & (self._steps - 1) == 0
-                    or self._tied(parts)):
+            if (
+                self._tried != on
+                or parts.outdated
+                or self._steps & (self._steps - 1) == 0
+                or self._tied(parts)
+            ):
                 self._try(parts)
                 self._tried = on
         return self._now.step(closure)
@@ -103,8 +109,11 @@ class Proven:
             found = str(error)
         everywhere = self._comm.all_gather_object(found)
         refused = [one for one in everywhere if isinstance(one, str)]
-        reason = refused[0] if refused else parts.accept(
-            Traits(*(all(trait) for trait in zip(*everywhere, strict=True))))
+        reason = (
+            refused[0]
+            if refused
+            else parts.accept(Traits(*(all(trait) for trait in zip(*everywhere, strict=True))))
+        )
         if reason is not None:
             self._give_up(reason)
 
@@ -113,8 +122,10 @@ class Proven:
         parts = self._now
         if self._comm.rank == 0:
             since = f" from step {self._steps} on" if self._steps > 1 else ""
-            warnings.warn(f"{type(parts.inner).__name__} {reason}: schedule={self._schedule!r} "
-                          f"updates as 'wait_free' does{since}, all parameters at step()",
-                          stacklevel=6 if self._steps else 5)  # the program's line
+            warnings.warn(
+                f"{type(parts.inner).__name__} {reason}: schedule={self._schedule!r} "
+                f"updates as 'wait_free' does{since}, all parameters at step()",
+                stacklevel=6 if self._steps else 5,
+            )  # the program's line
         parts.dissolve()
         self._now = Whole(parts.inner, parts.gradients)

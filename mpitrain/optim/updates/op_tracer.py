@@ -44,7 +44,8 @@ class Meetings(TorchDispatchMode):
         result = func(*args, **(kwargs or {}))
         for read, written in _rows(func, (args, kwargs), result):
             owners = frozenset[int]().union(
-                *(self._owners.get(_place(tensor), ()) for tensor in read))
+                *(self._owners.get(_place(tensor), ()) for tensor in read)
+            )
             if func.overloadpacket is torch.ops.aten.lift_fresh:
                 owners = frozenset()  # a new tensor, perhaps where another has been
             self.across = self.across or len(owners) > 1
@@ -57,8 +58,11 @@ class Meetings(TorchDispatchMode):
 def _rows(func: Any, given: Any, result: Any) -> Iterator[tuple[list[Any], list[Any]]]:
     """Yield (tensors read, tensors written) that belong together: by place, where lists go in."""
     if func._schema.name.startswith(("aten::_foreach_", "aten::_fused_")):
-        lists = [value for value in (*given[0], *(given[1] or {}).values(), result)
-                 if isinstance(value, (list, tuple)) and value and torch.is_tensor(value[0])]
+        lists = [
+            value
+            for value in (*given[0], *(given[1] or {}).values(), result)
+            if isinstance(value, (list, tuple)) and value and torch.is_tensor(value[0])
+        ]
         for row in zip(*lists, strict=False):
             yield list(row), list(row)
     else:
@@ -89,5 +93,9 @@ def _element_by_element(func: Any) -> bool:
     if name.rstrip("_") in _AS_IT_IS or name in _AS_IT_IS or name.endswith("_like"):
         return True
     packets = func.overloadpacket, getattr(torch.ops.aten, name.rstrip("_"), None)
-    return any(torch.Tag.pointwise in getattr(packet, overload).tags
-               for packet in packets if packet is not None for overload in packet.overloads())
+    return any(
+        torch.Tag.pointwise in getattr(packet, overload).tags
+        for packet in packets
+        if packet is not None
+        for overload in packet.overloads()
+    )

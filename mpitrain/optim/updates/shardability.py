@@ -25,10 +25,10 @@ from mpitrain.optim.updates.structure import own_attributes
 from mpitrain.optim.updates.twin import Options, clone, fresh, options_of, step
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
-CUT = 64      # elements: where pieces are cut is a multiple of 64 bytes for every dtype
-SMALL = 1 << 15   # elements of the larger examples
-LARGE = 1 << 24   # elements updated in a proof, more or less: fewer steps of large examples
-HUGE = 1 << 16    # elements of the largest example: of more, some rows, for copies take memory
+CUT = 64  # elements: where pieces are cut is a multiple of 64 bytes for every dtype
+SMALL = 1 << 15  # elements of the larger examples
+LARGE = 1 << 24  # elements updated in a proof, more or less: fewer steps of large examples
+HUGE = 1 << 16  # elements of the largest example: of more, some rows, for copies take memory
 AHEAD = (98, 998, 9998)  # what counters are set to in a long proof, for LOOK steps each
 LOOK = 3
 
@@ -40,8 +40,8 @@ class Traits(NamedTuple):
     """What a proof has shown."""
 
     elementwise: bool
-    flat: bool         # the state of a parameter is a dict of tensors and numbers
-    stateful: bool     # and there is some
+    flat: bool  # the state of a parameter is a dict of tensors and numbers
+    stateful: bool  # and there is some
 
 
 class Unproven(Exception):
@@ -62,9 +62,18 @@ def example(param: torch.Tensor, group: int, state: dict[Any, Any]) -> Example:
         return Example(param.detach(), group, state)
     count = param.shape[0]
     rows = max(2, count * HUGE // param.numel())
-    return Example(param.detach()[:rows], group, tree_map(
-        lambda value: value[:rows] if torch.is_tensor(value) and value.dim()
-        and value.shape[0] == count else value, state))
+    return Example(
+        param.detach()[:rows],
+        group,
+        tree_map(
+            lambda value: (
+                value[:rows]
+                if torch.is_tensor(value) and value.dim() and value.shape[0] == count
+                else value
+            ),
+            state,
+        ),
+    )
 
 
 def choose(optimizer: Optimizer) -> list[tuple[int, int]]:
@@ -86,8 +95,7 @@ def choose(optimizer: Optimizer) -> list[tuple[int, int]]:
     return sorted((number, place) for _, number, place in chosen)
 
 
-def prove(optimizer: Optimizer, examples: list[Example], steps: int,
-          ahead: bool = False) -> Traits:
+def prove(optimizer: Optimizer, examples: list[Example], steps: int, ahead: bool = False) -> Traits:
     """Return the Traits of `optimizer`; raise Unproven if it cannot be updated in parts. Local.
 
     ahead: whether counters are set ahead, too, after so many steps. Touches neither the optimizer
@@ -102,25 +110,35 @@ def prove(optimizer: Optimizer, examples: list[Example], steps: int,
     except Unproven:
         raise
     except RandomNumbers as error:
-        raise Unproven("draws random numbers, which are the same on all ranks only where these "
-                       "have the same seed") from error
+        raise Unproven(
+            "draws random numbers, which are the same on all ranks only where these "
+            "have the same seed"
+        ) from error
     except Exception as error:
-        raise Unproven(f"cannot be tried on copies of parameters ({type(error).__name__}: "
-                       f"{str(error).strip():.200})") from error
+        raise Unproven(
+            f"cannot be tried on copies of parameters ({type(error).__name__}: "
+            f"{str(error).strip():.200})"
+        ) from error
     finally:
         if random.getstate() != drawn:
             random.setstate(drawn)
 
 
-def _prove(optimizer: Optimizer, examples: list[Example], steps: int,
-           ahead: tuple[int, ...]) -> Traits:
+def _prove(
+    optimizer: Optimizer, examples: list[Example], steps: int, ahead: tuple[int, ...]
+) -> Traits:
     every = range(len(examples))
     as_they_are: Part = [(i, None) for i in every]
     whole = _Way(optimizer, examples, [as_they_are])
     apart = _Way(optimizer, examples, [[], as_they_are[::2], as_they_are[1::2]])
-    cut: _Way | None = _Way(optimizer, examples, [
-        [(i, slice(0, CUT) if examples[i].value.dim() else None) for i in every],
-        [(i, slice(CUT, None)) for i in every if examples[i].value.numel() > CUT]])
+    cut: _Way | None = _Way(
+        optimizer,
+        examples,
+        [
+            [(i, slice(0, CUT) if examples[i].value.dim() else None) for i in every],
+            [(i, slice(CUT, None)) for i in every if examples[i].value.numel() > CUT],
+        ],
+    )
     meetings = Meetings()
     every_group = options_of(optimizer)
     options = [every_group[number] for number in sorted({one.group for one in examples})]
@@ -163,9 +181,11 @@ def _cuts(cut: "_Way", before: Options, grads: list[Any], options: Options, whol
         left = cut.step(before, grads)
     except Exception:
         return False
-    near = all(torch.equal(a, b) or torch.allclose(
-        a, b, rtol=torch.finfo(a.dtype).eps ** 0.5, atol=0, equal_nan=True)
-        for a, b in zip(whole.params, cut.params, strict=True))
+    near = all(
+        torch.equal(a, b)
+        or torch.allclose(a, b, rtol=torch.finfo(a.dtype).eps ** 0.5, atol=0, equal_nan=True)
+        for a, b in zip(whole.params, cut.params, strict=True)
+    )
     return near and all(_same(mine, options) for mine in left)
 
 
@@ -175,8 +195,7 @@ class _Way:
     parts: what each twin has.
     """
 
-    def __init__(self, optimizer: Optimizer, examples: list[Example],
-                 parts: list[Part]) -> None:
+    def __init__(self, optimizer: Optimizer, examples: list[Example], parts: list[Part]) -> None:
         self.params = [one.value.detach().clone() for one in examples]
         numbers = sorted({one.group for one in examples})  # the others are like one of these
         self._groups = [numbers.index(one.group) for one in examples]
@@ -184,12 +203,20 @@ class _Way:
         self.states: list[dict[Any, Any]] = []
         self._twins: list[Optimizer] = []
         for part in parts:
-            pieces = [(i, span, torch.nn.Parameter(_piece(self.params[i], span)))
-                      for i, span in part]
+            pieces = [
+                (i, span, torch.nn.Parameter(_piece(self.params[i], span))) for i, span in part
+            ]
             self._parts.append(pieces)
-            self.states.append({piece: tree_map(
-                lambda value, i=i, span=span: _state_piece(value, self.params[i], span),
-                examples[i].state) for i, span, piece in pieces if examples[i].state})
+            self.states.append(
+                {
+                    piece: tree_map(
+                        lambda value, i=i, span=span: _state_piece(value, self.params[i], span),
+                        examples[i].state,
+                    )
+                    for i, span, piece in pieces
+                    if examples[i].state
+                }
+            )
             twin = clone(optimizer, [], [], {})
             twin.__dict__.update(copy.deepcopy(own_attributes(optimizer)))
             self._twins.append(twin)
@@ -215,17 +242,20 @@ class _Way:
             step(now)
             twin.__dict__.update(own_attributes(now))
             self.states[number] = now.state
-            if len(now.state) > len(pieces) or any(piece not in {p for _, _, p in pieces}
-                                                   for piece in now.state):
+            if len(now.state) > len(pieces) or any(
+                piece not in {p for _, _, p in pieces} for piece in now.state
+            ):
                 raise Unproven("keeps state that belongs to no parameter")
             left.append(options_of(now))
         return left
 
     def held(self) -> dict[int, Any]:
         """Return the state of each example, by its number."""
-        return {i: state.get(piece, {}) for pieces, state in zip(self._parts, self.states,
-                                                                 strict=True)
-                for i, _, piece in pieces}
+        return {
+            i: state.get(piece, {})
+            for pieces, state in zip(self._parts, self.states, strict=True)
+            for i, _, piece in pieces
+        }
 
     def set_ahead(self, first: dict[int, Any], to: int) -> None:
         """Set the counters in the state to `to`: what has grown since `first` like one."""
@@ -243,8 +273,9 @@ class _Way:
                     raise Unproven(f"changes its attribute {name!r} in a step")
 
 
-def _gradient(value: torch.Tensor, i: int, number: int,
-              generator: torch.Generator) -> torch.Tensor | None:
+def _gradient(
+    value: torch.Tensor, i: int, number: int, generator: torch.Generator
+) -> torch.Tensor | None:
     if (i + number) % 5 == 4:
         return None
     grad = torch.randn(value.shape, generator=generator, device="cpu")
@@ -266,9 +297,13 @@ def _state_piece(value: Any, param: torch.Tensor, span: slice | None) -> Any:
 def _same(left: Any, right: Any) -> bool:
     """Say whether two nested values are equal bit for bit, but that one nan is any other."""
     if torch.is_tensor(left) and torch.is_tensor(right):
-        return left.dtype == right.dtype and (torch.equal(left, right) or (
-            left.shape == right.shape
-            and bool(((left == right) | ((left != left) & (right != right))).all())))
+        return left.dtype == right.dtype and (
+            torch.equal(left, right)
+            or (
+                left.shape == right.shape
+                and bool(((left == right) | ((left != left) & (right != right))).all())
+            )
+        )
     if type(left) is not type(right):
         return False
     if isinstance(left, dict):

@@ -43,10 +43,30 @@ def _waiting(name: str) -> Any:
     def method(self: State, *args: Any, **kwargs: Any) -> Any:
         self._finish()
         return plain(self, *args, **kwargs)
+
     return method
 
 
-for _name in ("__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__", "__len__",
-              "__eq__", "__repr__", "__or__", "__ior__", "get", "pop", "popitem", "clear", "update",
-              "setdefault", "keys", "values", "items", "copy"):
+for _name in (
+    "__getitem__",
+    "__setitem__",
+    "__delitem__",
+    "__contains__",
+    "__iter__",
+    "__len__",
+    "__eq__",
+    "__repr__",
+    "__or__",
+    "__ior__",
+    "get",
+    "pop",
+    "popitem",
+    "clear",
+    "update",
+    "setdefault",
+    "keys",
+    "values",
+    "items",
+    "copy",
+):
     setattr(State, _name, _waiting(_name))

@@ -34,6 +34,17 @@ def switches(options: list[dict[str, Any]], exact: tuple[type, ...] = (str,)) ->
 
     exact: types whose values say how it is made, and not only whether they are there.
     """
-    return [tuple((key, value if isinstance(value, exact) else
-                   bool(value) if isinstance(value, (int, float)) else value is not None)
-                  for key, value in group.items()) for group in options]
+    return [
+        tuple(
+            (
+                key,
+                value
+                if isinstance(value, exact)
+                else bool(value)
+                if isinstance(value, (int, float))
+                else value is not None,
+            )
+            for key, value in group.items()
+        )
+        for group in options
+    ]

@@ -50,9 +50,13 @@ def meet(places: list[int]) -> bool:
 
 def own_attributes(optimizer: Optimizer) -> dict[str, Any]:
     """Return the attributes that are not every torch optimizer's."""
-    return {name: value for name, value in vars(optimizer).items()
-            if name not in _TORCH and not name.startswith("_optimizer_")
-            and not getattr(value, "_wrapped_by_lr_sched", False)}
+    return {
+        name: value
+        for name, value in vars(optimizer).items()
+        if name not in _TORCH
+        and not name.startswith("_optimizer_")
+        and not getattr(value, "_wrapped_by_lr_sched", False)
+    }
 
 
 def _plain(value: Any, ids: set[int]) -> bool:
@@ -73,7 +77,7 @@ def _plain(value: Any, ids: set[int]) -> bool:
 def _for_programs(kind: type) -> set[str]:
     """Return the public methods of `kind` that reach its state and that its own do not call."""
     uses: dict[str, set[str]] = {}
-    for part in kind.__mro__[:kind.__mro__.index(Optimizer)]:
+    for part in kind.__mro__[: kind.__mro__.index(Optimizer)]:
         if part.__module__.startswith("torch.optim."):
             continue  # what these have is known: Adagrad can share its state with other processes
         for name, value in vars(part).items():
@@ -82,8 +86,14 @@ def _for_programs(kind: type) -> set[str]:
     reach = {"state", "param_groups"}
     for _ in uses:  # what calls something that reaches them does, too
         reach |= {name for name, names in uses.items() if names & reach}
-    return {name for name in uses if name in reach and not name.startswith("_")
-            and not hasattr(Optimizer, name) and not any(name in names for names in uses.values())}
+    return {
+        name
+        for name in uses
+        if name in reach
+        and not name.startswith("_")
+        and not hasattr(Optimizer, name)
+        and not any(name in names for names in uses.values())
+    }
 
 
 def _names(code: CodeType) -> set[str]:

@@ -28,7 +28,7 @@ class Polling:
 
     def __init__(self) -> None:
         self.possible = False  # it has a DistributedOptimizer, and may poll only once an epoch
-        self.active = False    # it has read `stop_requested`, or made an Ending
+        self.active = False  # it has read `stop_requested`, or made an Ending
         self._heeded = False
 
     def read(self, stop: bool) -> bool:
@@ -116,9 +116,13 @@ class Forwarder:
             if self._wait_for_others() and (chosen := choose(number)) is not None:
                 self._done.add((position, number))
                 self._send(chosen)
-        elif (position is not None and number not in WARNINGS
-              and signal.getsignal(number) == signal.SIG_DFL
-              and self._wait_for_others() and not (polling.possible or polling.active)):
+        elif (
+            position is not None
+            and number not in WARNINGS
+            and signal.getsignal(number) == signal.SIG_DFL
+            and self._wait_for_others()
+            and not (polling.possible or polling.active)
+        ):
             # The launcher ends the job, unless another rank has recorded that it has a handler.
             outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
 
