@@ -1,0 +1,59 @@
+"""The interfaces that the Communicator and its stand-ins (threaded ranks, one process) share."""
+
+from collections.abc import Sequence
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+Bounds = Sequence[int] | None  # where each rank's chunk of a flat tensor starts; None: even chunks
+
+
+class Work(Protocol):
+    """A collective in flight."""
+
+    def done(self) -> bool: ...
+    def wait(self, timeout: float | None = None, block: bool = False) -> Any: ...
+
+
+class Channel(Protocol):
+    """An ordered queue of in-place collectives on flat tensors. `what` labels them in errors."""
+
+    def all_reduce(
+        self, flat: Any, op: str = "mean", algorithm: str = "auto", what: str | None = None
+    ) -> Work: ...
+    def reduce_scatter(
+        self, flat: Any, op: str = ..., algorithm: str = ..., what: Any = ..., bounds: Bounds = ...
+    ) -> Work: ...
+    def all_gather(
+        self, flat: Any, algorithm: str = "auto", what: str | None = None, bounds: Bounds = None
+    ) -> Work: ...
+    def broadcast(
+        self, flat: Any, root: int = 0, algorithm: str = "auto", what: str | None = None
+    ) -> Work: ...
+    def all_to_all(self, flat: Any, what: str | None = None) -> Work: ...
+    def swap(
+        self, flat: Any, to: int, source: int | None = None, what: str | None = None
+    ) -> Work: ...
+
+
+class Comm(Protocol):
+    """A group of ranks; see `Communicator`."""
+
+    rank: int
+    size: int
+    nodes: Sequence[int]
+    node: int
+    node_count: int
+    local_rank: int
+    local_size: int
+    timeout: float
+    control: Any  # the per-step control all-reduce, `executors.engine.control.Control`
+
+    def all_reduce(self, x: Any, op: str = "sum", *args: Any, **kwargs: Any) -> Any: ...
+    def all_gather(self, x: Any, *args: Any, **kwargs: Any) -> Any: ...
+    def broadcast(self, x: Any, root: int = 0, *args: Any, **kwargs: Any) -> Any: ...
+    def all_gather_object(self, o: T) -> list[T]: ...
+    def broadcast_object(self, o: T, root: int = 0) -> T: ...
+    def barrier(self) -> None: ...
+    def split(self, color: int | None, key: int = 0) -> "Comm": ...
+    def lane(self, name: str) -> Channel: ...
+    def retire(self, lane: Channel, finish: Any) -> None: ...
