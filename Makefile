@@ -21,6 +21,8 @@ VENV = $(if $(filter openmpi,$(MPI)),.venv-openmpi,.venv)
 BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip --disable-pip-version-check --quiet
 INSTALLED = $(VENV)/.installed
+FORMATTED = $(filter-out $(shell cat tests/untyped.txt), \
+	setup.py $(shell find mpitrain jobs native tests docs -name '*.py'))
 
 ifeq ($(filter $(MPI),$(ENVIRONMENTS)),)
 $(error MPI=$(MPI): choose one of $(ENVIRONMENTS))
@@ -29,7 +31,7 @@ endif
 .DEFAULT_GOAL = install
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda torture \
-	check native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
+	bench format check native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -79,8 +81,17 @@ cluster-up:  ## NODES=2 emulated nodes to try things on: see tests/cluster/clust
 cluster-down:  ## remove them
 	@tests/cluster/cluster.sh down
 
-check: $(INSTALLED)  ## ruff, mypy for new source files, and who may import whom
+bench: $(INSTALLED)  ## the figures of docs/performance.md: ten minutes; as root, with emulated nodes
+	@$(MAKE) --no-print-directory install MPI=$(filter-out $(MPI),$(ENVIRONMENTS))
+	@tests/bench.sh
+
+format: $(INSTALLED)  ## sort imports, and format the Python files that are not in tests/untyped.txt
+	@$(BIN)/ruff check --quiet --select I --fix .
+	@$(BIN)/ruff format --quiet $(FORMATTED)
+
+check: $(INSTALLED)  ## ruff, formatting, mypy for new source files, and the import layers
 	@$(BIN)/ruff check .
+	@$(BIN)/ruff format --check --quiet $(FORMATTED)
 	@$(BIN)/python tests/typed.py
 	@$(BIN)/python -m pytest -q tests/test_architecture.py
 

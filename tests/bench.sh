@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# `make bench`: every figure of docs/performance.md. Run it on an otherwise idle machine.
+# The part on emulated nodes needs root and Debian; without them it is left out.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+unset PYTHONDONTWRITEBYTECODE
+
+run() {
+    printf '\n$ %s\n' "$*"
+    timeout 900 "$@"
+}
+
+SIZES=(--sizes 8,1K,64K,1M,16M,64M --algorithms auto --pairs 16)
+run .venv/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi,gloo
+# Open MPI with the settings that make it fastest here
+run env OMPI_MCA_smsc=^cma \
+    GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240 \
+    .venv-openmpi/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi
+run .venv/bin/mpitrain bench all_gather -n 2 --sizes 16M --algorithms auto --pairs 16 --peers mpi
+for model in mlp resnet50; do
+    run .venv/bin/mpitrain bench step -n 2 --model $model --schedule auto,dear \
+        --peers ddp,ddp_mpitrain --rounds 10 --steps 2
+done
+run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
+
+if [ "$(id -u)" != 0 ]; then
+    echo "not root: the benchmarks on emulated nodes are left out"
+    exit
+fi
+tests/cluster/install.sh
+NODES=(.venv/bin/python tests/cluster/steps.py --delay 50 --timeout 400)
+COLLECTIVE=(--algorithms auto --peers mpi,gloo --pairs 12)
+run "${NODES[@]}" --layout 1 1 --rate 10gbit --program bench.py -- \
+    all_reduce --sizes 64K,4M "${COLLECTIVE[@]}"
+run "${NODES[@]}" --layout 1 1 1 1 --rate 10gbit --program bench.py -- \
+    all_to_all --sizes 8M "${COLLECTIVE[@]}"
+run "${NODES[@]}" --layout 1 1 --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
+    --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
+run "${NODES[@]}" --layout 1 1 1 1 --rate 100mbit -- --model replay:text --schedule wait_free \
+    --methods 'bf16,int8,local_sgd(every=8),local_sgd(every=8)+int8' --peers ddp,ddp_fp16 \
+    --rounds 5 --steps 16
