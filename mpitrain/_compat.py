@@ -216,6 +216,10 @@ RENAMED = {
     # backend
     # checkpoint
     # cli
+    "bench.main": "in_ranks=cli.common.ranks:in_ranks",
+    "bench.options": "UNITS=cli.common.args:UNITS listed=cli.common.args:split_commas "
+    "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
+    "bench.report": "size=format_size",
     # comm
     # compressors
     # data

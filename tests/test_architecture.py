@@ -26,7 +26,8 @@ LAYERS = [
     {"__main__"},
 ]
 CLI_LAYERS = [  # the same rule within cli/
-    {"common", "launcher", "submit"},
+    {"launcher", "submit"},
+    {"common"},
     {"perfmodel", "reports"},
     {"bench", "preflight", "describe"},
     {"doctor", "advise"},

@@ -15,7 +15,7 @@ from typing import Any
 from mpitrain import config
 from mpitrain.cli.advise import speeds
 from mpitrain.cli.advise.ranking import PLAIN, Row, best, check, rows
-from mpitrain.cli.bench.options import Parser
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import constants, links, network, profiles
 from mpitrain.errors import UsageError

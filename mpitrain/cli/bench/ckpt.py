@@ -25,7 +25,7 @@ import time
 import numpy
 
 from mpitrain.checkpoint import files
-from mpitrain.cli.bench.options import Parser, names
+from mpitrain.cli.common.args import Parser, parse_names
 from mpitrain.cli.common.statistics import median, quartiles, ratios
 from mpitrain.errors import UsageError
 
@@ -56,7 +56,7 @@ def check(argv):
             raise UsageError(f"--{option}={getattr(chosen, option)}: give at least 1")
     if os.path.exists(chosen.directory):
         raise UsageError(f"--directory={chosen.directory!r} is there already, and would be removed")
-    chosen.peers = names("peer", chosen.peers, PEERS)
+    chosen.peers = parse_names("peer", chosen.peers, PEERS)
     return chosen
 
 

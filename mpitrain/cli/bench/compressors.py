@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from mpitrain.cli.bench.options import sizes
-from mpitrain.cli.bench.report import size as short
 from mpitrain.cli.common import method_spec
+from mpitrain.cli.common.args import parse_sizes
+from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.statistics import median
 from mpitrain.compressors import TABLE, Ask, Run, Seat
 from mpitrain.errors import UsageError
@@ -38,7 +38,7 @@ def check(argv: Sequence[str]) -> Any:
         chosen.codes[name] = method_spec.options(name).get("compressor")
         if chosen.codes[name] is None:
             raise UsageError(f"method {name!r} has no compressor; choose from {', '.join(TABLE)}")
-    chosen.sizes = sizes(chosen.sizes)
+    chosen.sizes = parse_sizes(chosen.sizes)
     return chosen
 
 
@@ -51,7 +51,7 @@ def main(argv: Sequence[str]) -> int:
         values = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(0))
         for name, speeds in measured(values, chosen.codes).items():
             print(
-                f"{name:<20} {short(nbytes):>8} "
+                f"{name:<20} {format_size(nbytes):>8} "
                 + " ".join(
                     f"{speeds[column]:9.3g}" if column in speeds else " " * 9 for column in COLUMNS
                 ).rstrip(),

@@ -3,8 +3,7 @@
 import importlib
 
 from mpitrain import config
-from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
+from mpitrain.cli.common.ranks import with_ranks
 
 COLLECTIVE = "mpitrain.cli.bench.collective"
 # benchmark: the module that times it, and what that is. Its check(arguments) raises UsageError,
@@ -33,32 +32,6 @@ def main(argv):
     if argv[0] in WITHOUT_RANKS:
         return module.main(argv)
     return with_ranks("mpitrain.cli.bench", argv, module.check, module.main)
-
-
-def with_ranks(name, argv, check, run):
-    """Return run(argv) in a rank; else check(argv), and launch `python -m name` on -n ranks."""
-    ranks, rest = _take_ranks(argv)
-    if in_ranks():
-        return run(rest)
-    check(rest)
-    from mpitrain.cli.launcher import main as launcher
-
-    return launcher.main(["-n", ranks or "2", "--no-tag-output", "-m", name, *rest])
-
-
-def in_ranks():
-    """Say whether this process is a rank already: srun's shell is one rank, and no job."""
-    return launch.identity().size > 1 or launch.launched()
-
-
-def _take_ranks(argv):
-    """Return what follows -n or --ranks, or None, and the other arguments."""
-    for place, word in enumerate(argv):
-        if word in ("-n", "-np", "--ranks"):
-            if place + 1 == len(argv):
-                raise UsageError(f"{word}: give a number of ranks")
-            return argv[place + 1], [*argv[:place], *argv[place + 2:]]
-    return None, list(argv)
 
 
 def _usage():

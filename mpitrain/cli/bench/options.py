@@ -1,32 +1,16 @@
 """The command line of the collective benchmarks, checked before any rank communicates."""
 
-import argparse
 from pathlib import Path
 
 from mpitrain import config
 from mpitrain.cli.bench.contenders import BOUND, REPRODUCIBLE
+from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
 from mpitrain.collectives import TABLE
 from mpitrain.errors import UsageError
 
 FORMATS = ("table", "osu", "nccl", "csv", "json")
 DTYPES = ("float64", "float32", "float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8")
 PEERS = ("library", "mpi", "gloo", "torch")
-UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
-
-
-class Parser(argparse.ArgumentParser):
-    """Raises UsageError where argparse would exit."""
-
-    def error(self, message):
-        """Raise it."""
-        raise UsageError(message)
-
-    def parse(self, argv):
-        """Return the options; a UsageError names the nearest of an unknown one."""
-        options, unknown = self.parse_known_args(argv)
-        known = [name for action in self._actions for name in action.option_strings]
-        config.check_names([word.split("=")[0] for word in unknown], known)
-        return options
 
 
 def parse(argv):
@@ -60,53 +44,16 @@ def _checked(options):
         raise UsageError("--device=gpu: p2p is of host memory only; leave one out")
     if options.pairs < 1:
         raise UsageError(f"--pairs={options.pairs}: give at least 1")
-    options.sizes = sizes(options.sizes)
-    options.peers = names("peer", options.peers, PEERS)
+    options.sizes = parse_sizes(options.sizes)
+    options.peers = parse_names("peer", options.peers, PEERS)
     collective = "broadcast" if options.benchmark == "p2p" else options.benchmark
     rows = ["library", *TABLE.get(collective, ())]
     if options.algorithms == "all":
         options.algorithms = ["auto", BOUND, REPRODUCIBLE, *rows[1:]]
-    options.algorithms = names("algorithm", options.algorithms,
-                               ["auto", BOUND, REPRODUCIBLE, *rows])
+    options.algorithms = parse_names("algorithm", options.algorithms,
+                                     ["auto", BOUND, REPRODUCIBLE, *rows])
     if options.executor:
         config.check_choice("--executor", options.executor, ("auto", "native", "python"))
     if options.baseline and not Path(options.baseline).is_file():
         raise UsageError(f"--baseline={options.baseline!r}: no such file")
     return options
-
-
-def listed(text):
-    """Return the words between commas, without the spaces around them."""
-    return [word.strip() for word in text.split(",") if word.strip()]
-
-
-def names(what, text, known):
-    """Return the names in `text`, a list or words between commas, each one of `known`."""
-    found = listed(text) if isinstance(text, str) else text
-    config.check_names(found, known, what=what)
-    return found
-
-
-def sizes(text):
-    """Return the numbers of bytes that "8..64M", "8..64M:2" or "1K,64K" names."""
-    if ".." not in text:
-        return [nbytes(word) for word in text.split(",")]
-    span, _, step = text.partition(":")
-    low, high = (nbytes(word) for word in span.partition("..")[::2])
-    step = nbytes(step) if step else 4
-    if low > high or step < 2:
-        raise UsageError(f"--sizes={text!r}: give LOW..HIGH, and steps of at least 2")
-    found = []
-    while low < high:
-        found.append(low)
-        low *= step
-    return [*found, high]
-
-
-def nbytes(text):
-    """Return the bytes that "4", "64K" or "1M" names."""
-    text = text.strip()
-    number, unit = (text[:-1], text[-1].upper()) if text[-1:].isalpha() else (text, "")
-    if not number.isdigit() or int(number) < 1 or unit not in UNITS:
-        raise UsageError(f"{text!r} is no size: give bytes, or a number and K, M or G")
-    return int(number) * UNITS[unit]

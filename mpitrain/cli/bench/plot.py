@@ -1,6 +1,6 @@
 """A picture of a benchmark: the median of every contender over the sizes, and the bound."""
 
-from mpitrain.cli.bench.report import size
+from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.plotting import finish, pyplot
 
 OTHERS = {"mpi": "the MPI library itself", "library": "the MPI library, through mpitrain",
@@ -25,7 +25,7 @@ def draw(sheet, path):
     axes.set(xscale="log", yscale="log", xlabel="bytes of the whole buffer",
              ylabel="microseconds a call", title=f"{sheet.benchmark} of {sheet.dtype}")
     shown = list(dict.fromkeys(row.nbytes for row in sheet.rows))
-    axes.set_xticks(shown[::-(-len(shown) // 12)], map(size, shown[::-(-len(shown) // 12)]))
+    axes.set_xticks(shown[::-(-len(shown) // 12)], map(format_size, shown[::-(-len(shown) // 12)]))
     axes.minorticks_off()
     axes.legend(fontsize="small")
     finish(figure, path, "Lines: medians of the slowest rank. Shaded: half of the calls lie there. "

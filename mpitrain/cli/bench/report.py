@@ -10,6 +10,7 @@ import json
 from dataclasses import asdict, dataclass, fields
 
 from mpitrain.cli.bench import limits
+from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
@@ -96,14 +97,6 @@ def baseline(path):
         raise UsageError(f"--baseline={path!r} is not what --format json prints: {error}") from None
 
 
-def size(nbytes):
-    """Return "64K" for 65536, and "1000" for 1000."""
-    for unit, power in (("G", 30), ("M", 20), ("K", 10)):
-        if nbytes >= 1 << power and nbytes % (1 << power) == 0:
-            return f"{nbytes >> power}{unit}"
-    return str(nbytes)
-
-
 class Table:
     """For reading: a line per contender."""
 
@@ -126,7 +119,7 @@ class Table:
             bound = (f"{'failed':>10} {'':>6}" if row.bound is None else
                      f"{row.bound * 1e6:>10.2f} {row.bound_part:>6.0%}")
             interval_ = f"{row.ratio_low:.2f} .. {row.ratio_high:.2f}"
-            print(f"{size(row.nbytes):>6} {row.name:<20} {row.seconds * 1e6:>10.2f} "
+            print(f"{format_size(row.nbytes):>6} {row.name:<20} {row.seconds * 1e6:>10.2f} "
                   f"{between:>21} {row.ratio:>7.2f} {interval_:>13} {row.algbw / 1e9:>7.2f} "
                   f"{row.busbw / 1e9:>7.2f} {bound} {row.cores or '?':>5}{change}", flush=True)
 
@@ -134,7 +127,7 @@ class Table:
         """Print what was measured beside, and what was left out."""
         for nbytes, rates in self.sheet.rates[-1:]:
             rates = ", ".join(f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items())
-            print(f"# the bound's rates at {size(nbytes)}: {rates}")
+            print(f"# the bound's rates at {format_size(nbytes)}: {rates}")
         if any(row.bound is None for row in self.sheet.rows):
             print(f"# bound failed: something took less than {1 / FAILED:.0%} of it; measure again "
                   f"on a quiet machine")

@@ -17,8 +17,7 @@ import numpy
 from mpitrain import config
 from mpitrain.cli.bench import stragglers
 from mpitrain.cli.bench.measure import Wrong
-from mpitrain.cli.bench.options import Parser, listed, names
-from mpitrain.cli.bench.options import nbytes as bytes_of
+from mpitrain.cli.common.args import Parser, parse_names, parse_size, split_commas
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.perfmodel import profiles
 from mpitrain.errors import UsageError
@@ -73,14 +72,14 @@ def _checked(chosen):
         profiles.read(profile)
     else:
         config.check_choice("--model", chosen.model, MODELS)
-    chosen.schedules = names("schedule", ["auto", *SCHEDULES] if chosen.schedule == "all"
-                             else chosen.schedule, ("auto", *SCHEDULES))
-    chosen.peers = listed(chosen.peers)
+    chosen.schedules = parse_names("schedule", ["auto", *SCHEDULES] if chosen.schedule == "all"
+                                   else chosen.schedule, ("auto", *SCHEDULES))
+    chosen.peers = split_commas(chosen.peers)
     for word in chosen.peers:
         peer, _, size = word.partition(":")
         config.check_names([peer], PEERS, what="peer")
         if size and word != "ddp:best":
-            bytes_of(size)
+            parse_size(size)
     if chosen.methods:
         from mpitrain.cli.common import method_spec as methods  # it loads torch
 
@@ -89,7 +88,7 @@ def _checked(chosen):
             methods.options(method)
     chosen.pauses = stragglers.read(chosen.pauses)
     if chosen.bucket_bytes != "auto":
-        chosen.bucket_bytes = bytes_of(chosen.bucket_bytes)
+        chosen.bucket_bytes = parse_size(chosen.bucket_bytes)
     for option in ("rounds", "steps"):
         if getattr(chosen, option) < 1:
             raise UsageError(f"--{option}={getattr(chosen, option)}: give at least 1")

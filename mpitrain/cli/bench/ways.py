@@ -11,10 +11,10 @@ import torch
 
 import mpitrain
 from mpitrain.cli.bench import models
-from mpitrain.cli.bench.options import nbytes
 from mpitrain.cli.bench.peers import gloo_group, own_group
 from mpitrain.cli.bench.stragglers import late
 from mpitrain.cli.common import method_spec as methods
+from mpitrain.cli.common.args import parse_size
 from mpitrain.cli.common.statistics import median
 from mpitrain.errors import UsageError
 
@@ -205,7 +205,7 @@ def _ddp(way, comm, size):
     if size == "best":
         size = _best(way, comm)
         way.remark = f"buckets of {size}, best of {', '.join(SIZES)}"
-    buckets = {"bucket_cap_mb": nbytes(size) / (1 << 20)} if size else {}
+    buckets = {"bucket_cap_mb": parse_size(size) / (1 << 20)} if size else {}
     way._called = torch.nn.parallel.DistributedDataParallel(way.model, **buckets)
 
 
@@ -266,7 +266,7 @@ def _mpi(way, comm, size):
 
 def _ddp_mpitrain(way, comm, size):
     """Let DistributedDataParallel exchange over mpitrain."""
-    buckets = {"bucket_cap_mb": nbytes(size) / (1 << 20)} if size else {}
+    buckets = {"bucket_cap_mb": parse_size(size) / (1 << 20)} if size else {}
     way._called = torch.nn.parallel.DistributedDataParallel(
         way.model, process_group=own_group(comm), **buckets)
 

@@ -17,8 +17,8 @@ from functools import cache, partial
 from statistics import mean
 from typing import Any, NamedTuple
 
-from mpitrain.cli.bench.report import size as short
 from mpitrain.cli.common import method_spec
+from mpitrain.cli.common.format import format_size
 from mpitrain.cli.compare import grid, plots, step_time, tables, time_to_loss
 from mpitrain.cli.compare.options import TASKS, parsed
 from mpitrain.cli.compare.pool import Crew
@@ -173,5 +173,5 @@ def line(name: str, runs: list[Run], first: list[Run], steps: int) -> str:
     return (
         f"{name:<28} {mean(losses):7.3f} {f'{min(losses):.3f} .. {max(losses):.3f}':>16} "
         f"{mean(gaps):+13.3f} {tables.percent([run.accuracy for run in runs]):>11} "
-        f"{short(int(sent / steps)):>12} {f'{100 * sent / dense:.1f} %' if dense else '-':>9}"
+        f"{format_size(int(sent / steps)):>12} {f'{100 * sent / dense:.1f} %' if dense else '-':>9}"
     )

@@ -21,7 +21,7 @@ FEW = 10  # colours; the next lines are dashed
 
 
 def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, chosen: Any) -> None:
-    """Draw into chosen.plot. found: {ranks: {method: its runs}}; last: what `main` has of the most."""
+    """Draw the results into chosen.plot."""
     plots = pyplot("--plot")
     count = 2 + len(last.seconds) + (len(found) > 1)
     figure, places = plots.subplots(
@@ -139,7 +139,7 @@ def logarithmic(place: Any, seen: Sequence[float]) -> None:
 
 
 def limits(lines: Mapping[str, Sequence[float]], all_of: bool) -> tuple[float, float]:
-    """Return the least and the greatest loss to show: those of runs that went astray are left out."""
+    """Return the range of losses to show, without diverged runs."""
     late = [
         value
         for values in lines.values()

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from mpitrain import start
-from mpitrain.cli.bench.options import Parser
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.perfmodel.profiles import COLUMNS, Layer
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources

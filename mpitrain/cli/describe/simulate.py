@@ -5,8 +5,8 @@
 import argparse
 import importlib
 
-from mpitrain.cli.bench.options import sizes
-from mpitrain.cli.bench.report import size as short
+from mpitrain.cli.common.args import parse_sizes
+from mpitrain.cli.common.format import format_size
 from mpitrain.cli.perfmodel import options
 from mpitrain.collectives.simulate import simulate
 
@@ -33,11 +33,12 @@ def main(argv):
     print(f"# {chosen.ranks} ranks, intra {tuple(machine.intra)}, inter {tuple(machine.inter)}, "
           f"gamma {machine.gamma}\n"
           f"{'size':>6} {'collective':<14} {'algorithm':<20} {'clock us':>12} {'form us':>12}")
-    for nbytes in sizes(chosen.sizes):
+    for nbytes in parse_sizes(chosen.sizes):
         times = {row: simulate(row, chosen.ranks, nbytes, machine, nodes).seconds for row in rows}
         for row, seconds in times.items():
             least = min(times[other] for other in rows if other.collective == row.collective)
             form = row.cost(chosen.ranks, nbytes, machine, nodes)
-            print(f"{short(nbytes):>6} {row.collective:<14} {row.name:<20} {seconds * 1e6:>12.2f} "
+            print(f"{format_size(nbytes):>6} {row.collective:<14} {row.name:<20} "
+                  f"{seconds * 1e6:>12.2f} "
                   f"{form * 1e6:>12.2f}{'  *' if seconds <= least * (1 + 1e-9) else ''}")
     return 0

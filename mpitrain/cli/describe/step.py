@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import accumulate
 
 from mpitrain import config
-from mpitrain.cli.bench.options import Parser, listed, nbytes
+from mpitrain.cli.common.args import Parser, parse_size, split_commas
 from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.describe import bars
 from mpitrain.cli.describe.published import table as published_table
@@ -60,14 +60,14 @@ def parse(argv):
     add("--plot", default="", metavar="FILE", help="draw the efficiencies; needs matplotlib")
     add("--published", action="store_true", help="compare with a paper's measurements instead")
     chosen = parser.parse(argv)
-    names = list(TABLE) if chosen.schedule == "all" else listed(chosen.schedule) or [""]
+    names = list(TABLE) if chosen.schedule == "all" else split_commas(chosen.schedule) or [""]
     config.check_names(names, TABLE, what="schedule")
     chosen.schedules = names
     chosen.sizes = sizes(chosen.ranks)
     if chosen.per_node < 1:
         raise UsageError(f"--per-node={chosen.per_node}: give at least 1")
     if chosen.bucket_bytes != "auto":
-        chosen.bucket_bytes = nbytes(chosen.bucket_bytes)
+        chosen.bucket_bytes = parse_size(chosen.bucket_bytes)
     return chosen
 
 

@@ -3,7 +3,7 @@
 import argparse
 
 from mpitrain import config
-from mpitrain.cli.bench.options import Parser
+from mpitrain.cli.common.args import Parser
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.comm import table

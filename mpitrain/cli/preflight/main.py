@@ -3,7 +3,7 @@
 import argparse
 
 from mpitrain import config
-from mpitrain.cli.bench.main import with_ranks
+from mpitrain.cli.common.ranks import with_ranks
 from mpitrain.cli.preflight.judge import best, judge
 from mpitrain.errors import UsageError
 from mpitrain.runtime.preemption import outcome

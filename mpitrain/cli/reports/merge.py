@@ -11,8 +11,8 @@ import json
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.bench.options import Parser
 from mpitrain.cli.common import plotting
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.reports import clocks, picture, read
 from mpitrain.errors import UsageError
 

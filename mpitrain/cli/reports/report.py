@@ -11,7 +11,7 @@ import os
 import statistics
 from pathlib import Path
 
-from mpitrain.cli.bench.options import Parser
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher import why
 from mpitrain.cli.reports import curve, read
 from mpitrain.cli.reports.steps import splits

@@ -4,9 +4,9 @@ import shlex
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.bench import options as bench_options
-from mpitrain.cli.bench.main import in_ranks, with_ranks
 from mpitrain.cli.bench.provenance import provenance
+from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
+from mpitrain.cli.common.ranks import in_ranks, with_ranks
 from mpitrain.cli.doctor import gates, mapping, pointers
 from mpitrain.cli.tuning import openmpi
 from mpitrain.collectives import TABLE
@@ -33,7 +33,7 @@ def main(argv):
 
 def check(argv):
     """Return the options; raises UsageError for what can be seen to be wrong without ranks."""
-    parser = bench_options.Parser(prog="mpitrain tune", allow_abbrev=False)
+    parser = Parser(prog="mpitrain tune", allow_abbrev=False)
     add = parser.add_argument
     add("-n", "--ranks", help="how many to start, outside of a job; default 2")
     add("--output", help="where to write the table; default: the user's own for this MPI and kind "
@@ -50,9 +50,9 @@ def check(argv):
     add("--gates", action="store_true", help="streams of a device can wait for the host; found in "
         "the same way")
     chosen = parser.parse(argv)
-    chosen.sizes = sorted(bench_options.sizes(chosen.sizes))
-    chosen.collectives = bench_options.names("collective", chosen.collectives, TABLE)
-    chosen.aware = bench_options.names("link", chosen.aware, LINKS) if chosen.aware else []
+    chosen.sizes = sorted(parse_sizes(chosen.sizes))
+    chosen.collectives = parse_names("collective", chosen.collectives, TABLE)
+    chosen.aware = parse_names("link", chosen.aware, LINKS) if chosen.aware else []
     if chosen.pairs < 6:
         raise UsageError(f"--pairs={chosen.pairs}: fewer than 6 give no 95 % interval")
     if chosen.table and not chosen.export_openmpi:

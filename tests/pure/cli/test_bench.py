@@ -12,6 +12,7 @@ import pytest
 from mpitrain.cli.bench import limits, options, pattern, report
 from mpitrain.cli.bench.main import main
 from mpitrain.cli.common import statistics
+from mpitrain.cli.common.args import parse_sizes
 from mpitrain.errors import UsageError
 
 
@@ -47,16 +48,16 @@ def test_spaces_may_follow_commas():
 
 
 def test_sizes_reach_the_last_one_whatever_the_step():
-    assert options.sizes("8..64M")[:3] == [8, 32, 128]
-    assert options.sizes("8..64M")[-1] == 64 << 20
-    assert options.sizes("1K..4K:2") == [1024, 2048, 4096]
-    assert options.sizes("1K,3,2M") == [1024, 3, 2 << 20]
+    assert parse_sizes("8..64M")[:3] == [8, 32, 128]
+    assert parse_sizes("8..64M")[-1] == 64 << 20
+    assert parse_sizes("1K..4K:2") == [1024, 2048, 4096]
+    assert parse_sizes("1K,3,2M") == [1024, 3, 2 << 20]
 
 
 @pytest.mark.parametrize("text", ["", "0", "8..", "4..2", "8x", "8..64:1", "1.5K", "-4"])
 def test_a_wrong_size_is_refused(text):
     with pytest.raises(UsageError):
-        options.sizes(text)
+        parse_sizes(text)
 
 
 @pytest.mark.parametrize("words, said", [

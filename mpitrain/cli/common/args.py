@@ -1,0 +1,60 @@
+"""Argument parsing shared by the commands."""
+
+import argparse
+from collections.abc import Iterable, Sequence
+from typing import NoReturn
+
+from mpitrain import config
+from mpitrain.errors import UsageError
+
+UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser that raises UsageError where argparse would exit."""
+
+    def error(self, message: str) -> NoReturn:
+        raise UsageError(message)
+
+    def parse(self, argv: Sequence[str]) -> argparse.Namespace:
+        """Parse `argv`. The error for an unknown option names the nearest known one."""
+        options, unknown = self.parse_known_args(argv)
+        known = [name for action in self._actions for name in action.option_strings]
+        config.check_names([word.split("=")[0] for word in unknown], known)
+        return options
+
+
+def split_commas(text: str) -> list[str]:
+    return [word.strip() for word in text.split(",") if word.strip()]
+
+
+def parse_names(what: str, text: str | list[str], known: Iterable[str]) -> list[str]:
+    """Return the names in a list or comma-separated text, checked against `known`."""
+    names = split_commas(text) if isinstance(text, str) else text
+    config.check_names(names, known, what=what)
+    return names
+
+
+def parse_sizes(text: str) -> list[int]:
+    """Parse "8..64M", "8..64M:2" or "1K,64K" into byte counts."""
+    if ".." not in text:
+        return [parse_size(word) for word in text.split(",")]
+    span, _, step = text.partition(":")
+    low, high = (parse_size(word) for word in span.partition("..")[::2])
+    factor = parse_size(step) if step else 4
+    if low > high or factor < 2:
+        raise UsageError(f"--sizes={text!r}: give LOW..HIGH, and steps of at least 2")
+    sizes = []
+    while low < high:
+        sizes.append(low)
+        low *= factor
+    return [*sizes, high]
+
+
+def parse_size(text: str) -> int:
+    """Parse "4", "64K" or "1M" into bytes."""
+    text = text.strip()
+    number, unit = (text[:-1], text[-1].upper()) if text[-1:].isalpha() else (text, "")
+    if not number.isdigit() or int(number) < 1 or unit not in UNITS:
+        raise UsageError(f"{text!r} is no size: give bytes, or a number and K, M or G")
+    return int(number) * UNITS[unit]
