@@ -95,8 +95,9 @@ def circle_of(everyone: Circle, ranks: list[int], seconds: float | None) -> Circ
             count = sum(map(len, everyone.parts.values()))
             raise as_torch(
                 PeerFailed(
-                    f"MPI could not create a process group beside the {count} that this rank has. Each "
-                    "takes 5 communicators, and MPICH has about 2048: reuse groups, or release one of "
+                    f"MPI could not create a process group beside the {count} that this rank has. "
+                    "Each takes 5 communicators, and MPICH has about 2048: reuse groups, "
+                    "or release one of "
                     f"the same ranks with destroy_process_group(group). MPI reported: {error}"
                 )
             ) from error

@@ -68,15 +68,15 @@ def found_in(path):
 
 
 def test_every_private_name_of_a_module_is_there():
-    names = found_in(PACKAGE / "private.py")
+    names = found_in(PACKAGE / "utils" / "torch_compat.py")
     assert len(names) > 15
-    gone = {name: f"private.py:{line}" for name, line in names.items() if not exists(name)}
+    gone = {name: f"torch_compat.py:{line}" for name, line in names.items() if not exists(name)}
     assert not gone, f"torch {torch.__version__} has them no more"
 
 
 def test_one_file_holds_them():
     elsewhere = {str(path.relative_to(PACKAGE)): names for path in PACKAGE.rglob("*.py")
-                 if path.name != "private.py" and (names := found_in(path))}
+                 if path.name != "torch_compat.py" and (names := found_in(path))}
     assert not elsewhere, "take them from mpitrain.utils.torch_compat"
 
 
