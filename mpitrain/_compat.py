@@ -177,7 +177,7 @@ MOVED = {
     "launch": "runtime.launch",
     "launcher.cause": "runtime.cause",
     "launcher.records": "runtime.records",
-    "leaving": "runtime.leaving",
+    "leaving": "runtime.exit_hooks",
     "leftovers": "runtime.cleanup",
     "mpi_runtime": "runtime.mpi_lifecycle",
     "outcome": "runtime.preemption.outcome",
@@ -204,7 +204,7 @@ MOVED = {
     "filesystem": "utils.filesystem",
     "fused": "utils.flatten",
     "installed": "utils.resources",
-    "lookups": "utils.lookups",
+    "lookups": "utils.filesystem",
     "memfile": "utils.memfile",
     "private": "utils.torch_compat",
     "rdma": "utils.rdma",
@@ -230,8 +230,11 @@ RENAMED = {
     # optim
     "hyperparameters": "warn=utils.user_code:warn",
     # runtime
+    "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
+    "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
     # synchronizers
     # utils
+    "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",
 }
 
 _FORMER = {new: old for old, new in MOVED.items()}

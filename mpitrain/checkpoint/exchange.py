@@ -16,7 +16,6 @@ import time
 from mpitrain.checkpoint import files
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
-from mpitrain.utils.lookups import Lookups
 
 PATIENCE = 1800.0  # seconds without news after which the others are taken for dead
 
@@ -39,7 +38,7 @@ def tell(job, what, value):
 
 def ask(job, what):
     """Wait for `what`; raises SaveFailed if the save failed meanwhile."""
-    deadline, pause, lookups = time.monotonic() + PATIENCE, 0.001, Lookups(job.directory)
+    deadline, pause, lookups = time.monotonic() + PATIENCE, 0.001, filesystem.LookupCache(job.directory)
     while True:
         lookups.refresh()
         if text := _read(job, what):

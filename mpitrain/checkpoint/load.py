@@ -17,7 +17,7 @@ from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.tree import decode
 from mpitrain.checkpoint.verify import verify_blocks
 from mpitrain.errors import Damaged, Mismatch, Unreadable
-from mpitrain.utils.lookups import Lookups
+from mpitrain.utils.filesystem import LookupCache
 
 
 def newest_sound(comm, directory, skipped, verify=True, lister=None):
@@ -27,7 +27,7 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None):
     each one passed over; raises Damaged if that was all of them, Unreadable at once.
     """
     candidates = on_root(comm, directory.checkpoints, Unreadable)
-    Lookups(directory.path).refresh()  # rank 0 has created or replaced these names
+    LookupCache(directory.path).refresh()  # rank 0 has created or replaced these names
     for step, name in candidates:
         try:
             index = on_root(comm, lambda name=name: open_index(directory.file(name), lister),

@@ -25,7 +25,7 @@ from mpitrain.comm.meeting import Meeting, Work
 from mpitrain.comm.turns import Turns
 from mpitrain.errors import Timeout
 from mpitrain.executors.engine.control import Control
-from mpitrain.runtime.leaving import apart
+from mpitrain.runtime.exit_hooks import thread_as_rank
 
 SECONDS = 60  # until a wait for another rank is given up
 
@@ -317,7 +317,7 @@ def run(
         if queue:
             queue.take(rank)
         try:
-            with apart():
+            with thread_as_rank():
                 results[rank] = program(comm)
             comm.leave()
         except BaseException as error:

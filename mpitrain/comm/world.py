@@ -13,7 +13,7 @@ from mpitrain.collectives.machine import DEFAULT
 from mpitrain.comm import roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import exit_hooks, launch, leaving, mpi_lifecycle
+from mpitrain.runtime import exit_hooks, launch, mpi_lifecycle
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 
@@ -203,7 +203,7 @@ def shutdown():
     sound, _sound = _sound, False  # until the end is reached
     engine = world._engine
     if engine.broken is None:
-        leaving.leave()
+        exit_hooks.run_shutdown_hooks()
         engine.drain()
         if engine.witness is not None:
             engine.witness.be_patient()  # rank 0 may have results to write, say

@@ -1,51 +1,73 @@
-"""How a process ends whose error nobody can catch: at its exit, or in a worker of a loader."""
+"""What a rank does when it ends: shutdown hooks, and errors that no caller can catch."""
 
-from __future__ import annotations
-
+import contextlib
 import os
 import sys
-from collections.abc import Callable
+import threading
+import weakref
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
-AGAIN = 79  # exit code of a worker process that has begun to run the program again
-GUARD = (
+UNGUARDED_EXIT_CODE = 79  # of a worker process that runs the main program again
+MAIN_GUARD_HINT = (
     "a worker process started by forkserver or spawn (of a DataLoader, say) imports the "
     "program again: put what it does below `if __name__ == '__main__':`"
 )
-_fail: Callable[[Exception], NoReturn] | None = None  # what `start` does with such an error
-_linger: Callable[[BaseException | None], None] | None = None  # see `before_unfinalized_exit`
+_failure_handler: Callable[[Exception], NoReturn] | None = None
+_unfinalized_handler: Callable[[BaseException | None], None] | None = None
+_shutdown_hooks: list[weakref.WeakMethod[Callable[[], None]]] = []
+_thread = threading.local()  # a threaded rank keeps its own hooks here
+
+
+def on_shutdown(method: weakref.WeakMethod[Callable[[], None]]) -> None:
+    """Call `method` before this rank ends, to stop a thread that other ranks depend on."""
+    getattr(_thread, "hooks", _shutdown_hooks).append(method)
+
+
+def run_shutdown_hooks() -> None:
+    """Run the hooks in the order of registration. All ranks must call it."""
+    hooks = getattr(_thread, "hooks", _shutdown_hooks)
+    while hooks:
+        if (hook := hooks.pop(0)()) is not None:
+            hook()
+
+
+@contextlib.contextmanager
+def thread_as_rank() -> Iterator[None]:
+    """Give this thread its own shutdown hooks, and run them unless the block raises."""
+    _thread.hooks = []
+    try:
+        yield
+        run_shutdown_hooks()
+    finally:
+        del _thread.hooks
 
 
 def refuse_worker() -> NoReturn:
-    """End this process, a worker that runs the program again, with one line. Local.
-
-    An exception would be a traceback of each worker, and the remedy far above the end.
-    """
-    print(f"mpitrain.init: {GUARD}", file=sys.stderr, flush=True)
-    os._exit(AGAIN)
+    """End a worker that runs the main program again. A traceback would bury the hint."""
+    print(f"mpitrain.init: {MAIN_GUARD_HINT}", file=sys.stderr, flush=True)
+    os._exit(UNGUARDED_EXIT_CODE)
 
 
 def on_failure(function: Callable[[Exception], NoReturn]) -> None:
-    """Let `fail` call function(error). Local."""
-    global _fail
-    _fail = function
-
-
-def on_unfinalized_exit(function: Callable[[BaseException | None], None]) -> None:
-    """Let `before_unfinalized_exit` call function(error). Local."""
-    global _linger
-    _linger = function
-
-
-def before_unfinalized_exit(error: BaseException | None) -> None:
-    """Announce an exit without MPI_Finalize because of `error`; mpiexec then kills all ranks."""
-    if _linger is not None:
-        _linger(error)
+    global _failure_handler
+    _failure_handler = function
 
 
 def fail(error: Exception, rank: int = 0) -> NoReturn:
-    """End this process, and so the job, because of an `error` that nobody can catch."""
-    if _fail is not None:
-        _fail(error)
+    """End this process, and so the job, because of an error that no caller can catch."""
+    if _failure_handler is not None:
+        _failure_handler(error)
     print(f"rank {rank}: {error}", file=sys.stderr, flush=True)
     os._exit(1)
+
+
+def on_unfinalized_exit(function: Callable[[BaseException | None], None]) -> None:
+    global _unfinalized_handler
+    _unfinalized_handler = function
+
+
+def before_unfinalized_exit(error: BaseException | None) -> None:
+    """Announce an exit without MPI_Finalize, after which mpiexec kills all ranks."""
+    if _unfinalized_handler is not None:
+        _unfinalized_handler(error)

@@ -67,11 +67,11 @@ def explain(error: BaseException) -> BaseException:
     """Return the error to report: a UsageError if loader workers ran the program again."""
     loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any(
-        getattr(worker, "exitcode", None) == exit_hooks.AGAIN
+        getattr(worker, "exitcode", None) == exit_hooks.UNGUARDED_EXIT_CODE
         for loader in loaders
         for worker in getattr(loader, "_workers", None) or ()
     ):
-        return UsageError(exit_hooks.GUARD).with_traceback(error.__traceback__)
+        return UsageError(exit_hooks.MAIN_GUARD_HINT).with_traceback(error.__traceback__)
     return error
 
 

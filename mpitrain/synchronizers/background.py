@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import torch
 
-from mpitrain.runtime.leaving import at_end
+from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.rounds import Tools
 
 ROUND = 64  # steps of the fastest rank between two control words
@@ -67,7 +67,7 @@ class Clerk:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         self._apart = 0.0  # seconds between two acts, as far as is known
-        at_end(weakref.WeakMethod(self.end))
+        on_shutdown(weakref.WeakMethod(self.end))
 
     def taken(self) -> int:
         """Return how many steps the model has made since this was last called."""

@@ -2,16 +2,15 @@
 
 NFS promises only that a file closed on one node is up to date when another node opens it
 afterwards. So a file has one writer and is replaced by rename, readers open it for every read,
-and a name that another node may have created is looked up past the cache (see `lookups`).
+and a name that another node may have created is looked up past the `LookupCache`.
 """
 
 import contextlib
 import errno
 import os
+import time
 from collections.abc import Iterable
 from pathlib import Path
-
-from mpitrain.utils.lookups import Lookups
 
 # Types on which concurrent writes to different bytes of one page all survive: local ones have one
 # page cache, and the parallel ones keep their clients' caches coherent with locks.
@@ -19,6 +18,27 @@ COHERENT = frozenset(
     {"btrfs", "ext2", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs", "gpfs", "lustre"}
 )
 STALE_REOPENS = 3
+REFRESH_SECONDS = 1.0  # limits the load on the file server
+
+
+class LookupCache:
+    """The names that this node believes to be missing from a directory.
+
+    An NFS client caches a failed lookup for up to a minute (acdirmax), or until the directory is
+    opened. Source: Linux, fs/nfs/dir.c.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._refreshed = -REFRESH_SECONDS
+
+    def refresh(self) -> None:
+        """Drop the cached failures, at most once in REFRESH_SECONDS."""
+        now = time.monotonic()
+        if now - self._refreshed >= REFRESH_SECONDS:
+            self._refreshed = now
+            with contextlib.suppress(OSError):  # the caller's own lookup reports it
+                os.close(os.open(self._directory, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)))
 
 
 def mount_type(path: str | Path) -> str:
@@ -45,7 +65,7 @@ def revalidate(path: str | Path) -> None:
     """Make `path` visible if this node has cached that it, or a directory above it, is missing."""
     if not os.path.exists(path):
         for parent in reversed(Path(path).absolute().parents):
-            Lookups(str(parent)).refresh()
+            LookupCache(str(parent)).refresh()
 
 
 def replace_file(path: str | Path, data: bytes, durable: bool = False) -> None:

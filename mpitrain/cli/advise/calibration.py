@@ -19,7 +19,7 @@ from mpitrain.cli.bench import models
 from mpitrain.comm import threaded
 from mpitrain.comm.meeting import Entry, Meeting, Work
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.runtime.leaving import apart
+from mpitrain.runtime.exit_hooks import thread_as_rank
 
 BUCKET = 8 << 20  # bytes
 MOST = 100 << 20  # bytes of a long model that stand for all
@@ -94,7 +94,7 @@ class Rehearsal:
             layer.number = gradient
         echo = Echo(self._size, False, 1)
         moments = []
-        with apart():
+        with thread_as_rank():
             optimizer = DistributedOptimizer(
                 Still(model.parameters(), {}),
                 model,

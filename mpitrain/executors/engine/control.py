@@ -25,7 +25,7 @@ from typing import NamedTuple
 import numpy
 
 from mpitrain.errors import Disagreement, Timeout
-from mpitrain.utils.lookups import Lookups
+from mpitrain.utils.filesystem import LookupCache
 
 LOOK_EVERY = 0.2  # seconds between two looks for the stop file: a stat on a shared file system
 PATIENCE = 10.0   # seconds for the ranks to tell each other who is the odd one
@@ -65,7 +65,7 @@ class Control:
         self._apart = []       # those of them that are compared when they are settled only
         self._run_dir = run_dir
         self._looked = 0.0
-        self._lookups = Lookups(run_dir)
+        self._lookups = LookupCache(run_dir)
         self._buffer = numpy.zeros(WORD, numpy.int64)
         self._work = None
         self._asking = False   # whether the word under way is a question of `anyone`

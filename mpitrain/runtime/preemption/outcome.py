@@ -25,7 +25,6 @@ import os
 from typing import NamedTuple
 
 from mpitrain.utils import filesystem
-from mpitrain.utils.lookups import Lookups
 
 DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
 CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
@@ -72,7 +71,7 @@ def asked(run_dir):
 
     An empty file, as `touch` makes it, asks to stop.
     """
-    Lookups(run_dir).refresh()
+    filesystem.LookupCache(run_dir).refresh()
     if not os.path.exists(os.path.join(run_dir, "stop")):
         return None
     verdict, _, why = _read(run_dir, "stop").strip().partition("\n")
@@ -186,7 +185,7 @@ def _write(run_dir, name, text):
 
 
 def _read(run_dir, name):
-    Lookups(run_dir).refresh()  # rank 0 may be on another node than whoever asks
+    filesystem.LookupCache(run_dir).refresh()  # rank 0 may be on another node than whoever asks
     try:
         return filesystem.read_file(os.path.join(run_dir, name)).decode()
     except OSError:

@@ -11,7 +11,7 @@ import pytest
 from mpitrain.checkpoint import exchange
 from mpitrain.executors.engine import control
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import lookups
+from mpitrain.utils import filesystem
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def nfs(tmp_path, monkeypatch):
     monkeypatch.setattr("builtins.open", open_file)
     monkeypatch.setattr(os.path, "exists", look)
     monkeypatch.setattr(os, "open", open_descriptor)
-    monkeypatch.setattr(lookups, "EVERY", 0.05)
+    monkeypatch.setattr(filesystem, "REFRESH_SECONDS", 0.05)
     return tmp_path
 
 
