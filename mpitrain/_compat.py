@@ -232,9 +232,18 @@ RENAMED = {
     # runtime
     "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
+    "leftovers": "note=record",
     # synchronizers
     # utils
     "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",
+    "fused": "parts=buckets",
+    "private": "current_task=current_graph_task_id at_end_of_backward=queue_callback "
+    "users_of=storage_use_count storage_at=storage_from_pointer "
+    "without_functions=disable_torch_function no_function=disabled_torch_function "
+    "without_memory=wrapper_subclass refuse_address=forbid_data_ptr "
+    "compiler_of_frames=eval_frame_callback uncompiled=disable_dynamo "
+    "leave_alone=skip_code leave_all_alone=skip_methods profiling=profiler_enabled "
+    "saving=called_from_checkpoint record=begin_record",
 }
 
 _FORMER = {new: old for old, new in MOVED.items()}

@@ -40,7 +40,11 @@ class Way:
         """
         if get_ident() == self._home:
             return self._lane
-        return self._callbacks if within_callback() or torch_compat.saving() else self._lane
+        return (
+            self._callbacks
+            if within_callback() or torch_compat.called_from_checkpoint()
+            else self._lane
+        )
 
     def deadline(self, opts: Any) -> float | None:
         """Return the seconds that an operation has, None for the engine's."""

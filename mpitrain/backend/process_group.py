@@ -97,7 +97,7 @@ class Group(torch_compat.ProcessGroup):
             or tensors[0].dtype not in QUICK
             or tensors[0].is_sparse
             or way.seconds is not None
-            or torch_compat.profiling()
+            or torch_compat.profiler_enabled()
         ):
             return self._do("all_reduce", tensors, lambda: summed.all_reduce(way, tensors, opts))
         try:
@@ -153,7 +153,7 @@ class Group(torch_compat.ProcessGroup):
         try:
             act = (
                 recorded(f"{self._name}:{what}", given, begin)
-                if torch_compat.profiling()
+                if torch_compat.profiler_enabled()
                 else begin()
             )
         except UsageError:
@@ -261,4 +261,4 @@ for names, row in TABLE.items():
         setattr(Group, each, _method(each, *row))
 
 # DDP, in C++, calls them while a compiled model runs, when whatever runs in Python is compiled
-torch_compat.leave_all_alone(Group, Act, Done, Future)
+torch_compat.skip_methods(Group, Act, Done, Future)

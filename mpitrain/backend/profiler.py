@@ -19,7 +19,7 @@ def recorded(name: str, given: Any, begin: Callable[[], Act]) -> Act:
     given: the tensors that this rank gives, in lists or not; it may want their shapes.
     Who waits for the operation waits until the profiler knows of its end.
     """
-    record = torch_compat.record(name, torch_compat.tree_leaves(given))
+    record = torch_compat.begin_record(name, torch_compat.tree_leaves(given))
     act, ended = begin(), threading.Event()
     over: torch.futures.Future[None] = torch.futures.Future()
     torch_compat.end_record(record, over)  # in the follower, with what the profiler needs

@@ -200,11 +200,11 @@ class Failed(torch.Tensor):
     """
 
     error: Exception
-    __torch_function__ = torch_compat.no_function  # type: ignore[assignment]
+    __torch_function__ = torch_compat.disabled_torch_function  # type: ignore[assignment]
 
     def __new__(cls, error: Exception) -> Failed:
         """Make a tensor without storage."""
-        failed: Any = torch_compat.without_memory(cls, (1,), device=torch.device("cpu"))
+        failed: Any = torch_compat.wrapper_subclass(cls, (1,), device=torch.device("cpu"))
         failed.error = error
         return failed
 

@@ -38,7 +38,11 @@ def tell(job, what, value):
 
 def ask(job, what):
     """Wait for `what`; raises SaveFailed if the save failed meanwhile."""
-    deadline, pause, lookups = time.monotonic() + PATIENCE, 0.001, filesystem.LookupCache(job.directory)
+    deadline, pause, lookups = (
+        time.monotonic() + PATIENCE,
+        0.001,
+        filesystem.LookupCache(job.directory),
+    )
     while True:
         lookups.refresh()
         if text := _read(job, what):

@@ -136,7 +136,7 @@ def _places(value):
 def _broadcast(tensors, comm, root):
     if comm.size == 1:
         return
-    for part in flatten.parts(tensors):
+    for part in flatten.buckets(tensors):
         flat = flatten.join(part)
         comm.broadcast(flat, root)
         if comm.rank != root:

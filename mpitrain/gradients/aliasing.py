@@ -13,7 +13,7 @@ import torch
 
 from mpitrain.gradients.arena import Arena, place_of
 from mpitrain.gradients.pending import Pending
-from mpitrain.utils.torch_compat import users_of
+from mpitrain.utils.torch_compat import storage_use_count
 
 
 class Lent:
@@ -82,4 +82,4 @@ class Lent:
 
 def _users(tensor: torch.Tensor) -> int:
     """Return how many tensors use the memory of `tensor`; some versions of torch add one."""
-    return users_of(place_of(tensor))
+    return storage_use_count(place_of(tensor))

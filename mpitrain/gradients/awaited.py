@@ -46,7 +46,7 @@ class Awaited(Parameter):
     def __torch_function__(cls, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
         if func in _FREE:
-            with torch_compat.without_functions():
+            with torch_compat.disable_torch_function():
                 return func(*args, **kwargs)
         if func in _MAY_MOVE:
             for waiter in _waits[args[0]].beside:
@@ -63,7 +63,7 @@ class Awaited(Parameter):
         return self.__reduce_ex__(protocol)
 
 
-@torch_compat.uncompiled
+@torch_compat.disable_dynamo
 def _arrive(values):
     for leaf in torch_compat.tree_leaves(values):
         if type(leaf) is Awaited:
@@ -90,7 +90,7 @@ class Waiter:
         self.under_way = False
         self.beside = ()  # those of all buckets, once a Watch has them
 
-    @torch_compat.uncompiled
+    @torch_compat.disable_dynamo
     def send(self):
         """Let the parameters be awaited from here on, or wait if one is of a class of its own."""
         self.under_way = True
@@ -101,7 +101,7 @@ class Waiter:
             _waits[param] = self
             param.__class__ = Awaited
 
-    @torch_compat.uncompiled
+    @torch_compat.disable_dynamo
     def wait(self):
         """Return when the parameters are there."""
         if not self.under_way:
@@ -177,7 +177,7 @@ class _Group:
             return True
         self.trace = trace
 
-    @torch_compat.uncompiled
+    @torch_compat.disable_dynamo
     def wait(self):
         for waiter in self._waiters:
             waiter.wait()

@@ -47,7 +47,7 @@ class Buffers:
 
     @torch.no_grad()
     def _submit(self) -> None:
-        for part in flatten.parts(self._tensors()):
+        for part in flatten.buckets(self._tensors()):
             flat = flatten.join(part)
             if self.mode == "mean":
                 work = self.lane.all_reduce(flat, op="mean", what="buffers")

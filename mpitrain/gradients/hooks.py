@@ -17,7 +17,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.errors import UsageError
-from mpitrain.utils.torch_compat import RUN_BACKWARD, at_end_of_backward, current_task
+from mpitrain.utils.torch_compat import RUN_BACKWARD, current_graph_task_id, queue_callback
 
 _owners = WeakIdKeyDictionary()  # parameter -> True, while some Hooks are attached to it
 
@@ -75,7 +75,7 @@ class Hooks:
         """Return the hook of one parameter: the hot path, a few microseconds a call."""
         gradients, slots = self._gradients, self._gradients.slots
         learning, standing = gradients.learning, gradients.standing
-        graph_task, strided = current_task, torch.strided
+        graph_task, strided = current_graph_task_id, torch.strided
 
         def fired(param):
             if not gradients.syncing:
@@ -130,7 +130,7 @@ class Hooks:
         if after:
             handle = after[0].register_prehook(reached)
         else:
-            at_end_of_backward(self._gradients.end)
+            queue_callback(self._gradients.end)
 
     def _break_off(self, param):
         """End the pass of a backward that an exception broke off, without this new gradient."""

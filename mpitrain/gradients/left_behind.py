@@ -17,7 +17,7 @@ from weakref import ref
 
 import torch
 
-from mpitrain.utils.torch_compat import compiler_of_frames, leave_alone, uncompiled
+from mpitrain.utils.torch_compat import disable_dynamo, eval_frame_callback, skip_code
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks")
 
@@ -53,17 +53,17 @@ class _Hook:
     """Calls `function`, or `beside`, see `before`."""
 
     def __init__(self, function, beside=None):
-        leave_alone(_Hook.__call__.__code__)
+        skip_code(_Hook.__call__.__code__)
         self._function = function
         self.beside = beside
 
     def __call__(self, *args):
-        if torch.compiler.is_compiling() or compiler_of_frames() in (None, False):
+        if torch.compiler.is_compiling() or eval_frame_callback() in (None, False):
             return self._function(*args)
         return _uncompiled(self.beside or self._function, args)
 
 
-@uncompiled
+@disable_dynamo
 def _uncompiled(function, args):
     return function(*args)
 

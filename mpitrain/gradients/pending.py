@@ -19,17 +19,17 @@ class Pending(torch.Tensor):
     @staticmethod
     def __new__(cls, slot, keeper):
         view = slot.view
-        return torch_compat.without_memory(cls, view.shape, strides=view.stride(), dtype=view.dtype,
-                                      device=view.device)
+        return torch_compat.wrapper_subclass(cls, view.shape, strides=view.stride(),
+                                             dtype=view.dtype, device=view.device)
 
     def __init__(self, slot, keeper):
         self.slot = slot
         self.keeper = keeper
         self.extra = None  # what autograd has added to it since
         self.left = None   # once it is of an earlier pass: the value, or why there is none
-        torch_compat.refuse_address(self)  # not an address of 0
+        torch_compat.forbid_data_ptr(self)  # not an address of 0
 
-    __torch_function__ = torch_compat.no_function
+    __torch_function__ = torch_compat.disabled_torch_function
 
     @classmethod
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
@@ -104,4 +104,4 @@ class StandIns(dict):
 
 def in_backward():
     """Say whether autograd is running on this thread."""
-    return torch_compat.current_task() != -1
+    return torch_compat.current_graph_task_id() != -1

@@ -9,7 +9,7 @@ import torch
 
 from mpitrain import trace
 from mpitrain.gradients import left_behind
-from mpitrain.utils.torch_compat import at_end_of_backward, tree_leaves
+from mpitrain.utils.torch_compat import queue_callback, tree_leaves
 
 
 class Phases:
@@ -42,7 +42,7 @@ class Phases:
         """Autograd starts here: be called when it has ended, before those who then wait."""
         if self._backward is None:
             self._backward = trace.now()
-            at_end_of_backward(self._computed)
+            queue_callback(self._computed)
 
     def _computed(self):
         trace.add("backward", self._backward, trace.now())

@@ -29,7 +29,7 @@ def name_semaphores(launch: str) -> None:
     settings["semprefix"] = f"/mp-{launch}"
 
 
-def note(run_dir: str, rank: int) -> None:
+def record(run_dir: str, rank: int) -> None:
     """Leave made.R, or write it anew. Local; call it when MPI has begun, too."""
     if multiprocessing.process.parent_process():  # a worker: what it has, its rank has made
         return

@@ -136,7 +136,7 @@ def load_mpi(variables=os.environ, timeout=None):
                 comm.Set_errhandler(MPI.ERRORS_RETURN)
         _finalizes = True
     if launched():
-        cleanup.note(launched(), identity().rank)
+        cleanup.record(launched(), identity().rank)
     if me.size > 1 and not _deferred:  # else `start` runs the program, and ends the job
         mpi_lifecycle.abort_on_uncaught_exception()
     watch_forks()

@@ -63,7 +63,7 @@ def level_state(optimizer: torch.optim.Optimizer, comm: Any) -> int:
 @torch.no_grad()
 def level(tensors: Sequence[torch.Tensor], comm: Any) -> int:
     """Let every rank's tensors be the mean of all; return their bytes. Collective."""
-    for part in flatten.parts(tensors):
+    for part in flatten.buckets(tensors):
         flat = flatten.join(part)
         comm.all_reduce(flat, op="mean")
         for memory, value in flatten.split(flat, part):

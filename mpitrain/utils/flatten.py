@@ -13,7 +13,7 @@ import torch
 FUSED_BYTES = 32 << 20  # of one flat tensor: bounds the memory beside the model
 
 
-def parts(tensors: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+def buckets(tensors: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Yield lists of tensors of one dtype and device, of at most FUSED_BYTES or a single tensor."""
     filling: dict[Any, list[torch.Tensor]] = {}
     for tensor in tensors:

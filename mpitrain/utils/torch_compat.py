@@ -50,23 +50,23 @@ ATTRIBUTES = {  # what has them: their names
 
 # -- autograd --------------------------------------------------------------------------------------
 
-current_task = torch._C._current_graph_task_id  # of the backward under way, -1: of none
-at_end_of_backward = torch.autograd.Variable._execution_engine.queue_callback
+current_graph_task_id = torch._C._current_graph_task_id  # of the backward under way, -1: of none
+queue_callback = torch.autograd.Variable._execution_engine.queue_callback
 RUN_BACKWARD = torch.autograd.graph._engine_run_backward.__code__
 SCALED_STEP = torch.amp.GradScaler._maybe_opt_step.__code__
 SCALER_STEP = torch.amp.GradScaler.step.__code__
 
 # -- memory ----------------------------------------------------------------------------------------
 
-users_of = torch._C._storage_Use_Count  # how many tensors use a storage, by its _cdata
-storage_at = torch._C._construct_storage_from_data_pointer
+storage_use_count = torch._C._storage_Use_Count  # how many tensors use a storage, by its _cdata
+storage_from_pointer = torch._C._construct_storage_from_data_pointer
 
 # -- tensors of classes of our own -----------------------------------------------------------------
 
-without_functions = torch._C.DisableTorchFunctionSubclass
-no_function = torch._C._disabled_torch_function_impl
-without_memory = torch.Tensor._make_wrapper_subclass
-refuse_address = torch._C._set_throw_on_mutable_data_ptr
+disable_torch_function = torch._C.DisableTorchFunctionSubclass
+disabled_torch_function = torch._C._disabled_torch_function_impl
+wrapper_subclass = torch.Tensor._make_wrapper_subclass
+forbid_data_ptr = torch._C._set_throw_on_mutable_data_ptr
 unscale = torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default
 
 
@@ -84,13 +84,13 @@ def top_dispatch_mode() -> Any:
 
 # -- torch.compile ---------------------------------------------------------------------------------
 
-compiler_of_frames = torch._C._dynamo.eval_frame.get_eval_frame_callback
+eval_frame_callback = torch._C._dynamo.eval_frame.get_eval_frame_callback
 
 
-uncompiled = torch._disable_dynamo  # torch.compiler.disable, which loads nothing
+disable_dynamo = torch._disable_dynamo  # torch.compiler.disable, which loads nothing
 
 
-def leave_alone(code: CodeType) -> None:
+def skip_code(code: CodeType) -> None:
     """Let the compiler pass over calls of `code`, and ask anew for each parameter.
 
     Releases before 2.12 take a parameter for unchanged, its class too, while the dict that it lies
@@ -102,7 +102,7 @@ def leave_alone(code: CodeType) -> None:
         dynamo.config.skip_tensor_guards_with_matching_dict_tags = False
 
 
-def leave_all_alone(*classes: type) -> None:
+def skip_methods(*classes: type) -> None:
     """Let the compiler pass over the methods of `classes`, and over all that these call."""
     dynamo = torch._dynamo
     kinds = dynamo.types
@@ -143,21 +143,21 @@ ProcessGroup: Any = torch.distributed.ProcessGroup if torch.distributed.is_avail
 Work: Any = torch.distributed.Work if torch.distributed.is_available() else object
 
 
-profiling = torch.autograd._profiler_enabled
+profiler_enabled = torch.autograd._profiler_enabled
 
 
-def record(name: str, tensors: list[torch.Tensor]) -> Any:
+def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
     """Begin a record of the profiler that is under way, which may want the tensors' shapes."""
     return torch.autograd._record_function_with_args_enter(name, *tensors)
 
 
 def end_record(record: Any, future: Any) -> None:
     """Let a record end when `future` has its value, in the thread that gives it."""
-    with without_functions():
+    with disable_torch_function():
         torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(record, future)
 
 
-def saving() -> bool:
+def called_from_checkpoint() -> bool:
     """Say whether torch.distributed.checkpoint has called what leads here."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

@@ -13,7 +13,7 @@ from mpitrain.collectives import TABLE
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.errors import Timeout, UsageError
 from mpitrain.gradients.arena import place_of
-from mpitrain.utils.torch_compat import users_of
+from mpitrain.utils.torch_compat import storage_use_count
 
 pytest.register_assert_rewrite("device_verbs")
 from device_verbs import *  # noqa: E402, F403
@@ -47,12 +47,12 @@ def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
 def test_what_is_bound_on_a_device_is_no_further_user_of_its_memory(comm, device):
     """Else the arena takes itself for kept by the program, and moves in each step: see `lent`."""
     x = on_device(torch.ones(1000))
-    users = users_of(place_of(x))
+    users = storage_use_count(place_of(x))
     bound = comm.lane("bound").bind("all_reduce", x, "sum")
     for turn in (1, 2):
         bound.start().wait(block=True)
         assert torch.equal(device.read(x), torch.full((1000,), float(comm.size ** turn)))
-    assert users_of(place_of(x)) == users
+    assert storage_use_count(place_of(x)) == users
 
 
 @pytest.mark.mpi(min_size=3)

@@ -57,7 +57,7 @@ def test_a_file_that_another_job_has_made_under_the_same_name_stays(tmp_path, mo
     monkeypatch.setattr("multiprocessing.util.get_temp_dir", lambda: str(tmp_path / "pymp"))
     file = tmp_path / "shared"
     file.touch()
-    cleanup.note(str(tmp_path), 0)
+    cleanup.record(str(tmp_path), 0)
     record = tmp_path / "made.0"
     text = record.read_text().replace('"files": {', f'"files": {{"{file}": INODE, ')
     record.write_text(text.replace("INODE", str(file.stat().st_ino + 1)))

@@ -198,12 +198,12 @@ class TorchDevice(Device):
             return cuda_ipc.name(_cuda_driver(), flat.data_ptr())
 
     def open(self, record, flat):
-        from mpitrain.utils.torch_compat import storage_at
+        from mpitrain.utils.torch_compat import storage_from_pointer
 
         with self._context():
             address = cuda_ipc.find(_cuda_driver(), record, self._opened)
         # as memory of this device: it is read from here, though it may lie on another
-        storage = storage_at(address, self._where, flat.nbytes)
+        storage = storage_from_pointer(address, self._where, flat.nbytes)
         return self._torch.empty(0, dtype=flat.dtype, device=self._where).set_(storage)
 
     @contextlib.contextmanager

@@ -25,7 +25,7 @@ from mpitrain.gradients.awaited import Waiter
 from mpitrain.optim.updates import shards, twin
 from mpitrain.optim.updates.keepers import Pieces, gradient_of
 from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.utils.torch_compat import users_of
+from mpitrain.utils.torch_compat import storage_use_count
 
 
 class Sharded(Lasting):
@@ -253,7 +253,7 @@ def _unseen(param):
     """Say whether nobody but `param` sees its memory: no other tensor and no other process."""
     storage = param.untyped_storage()
     return not (storage.device.type == "cpu" and storage.is_shared()) and (
-        users_of(storage._cdata) <= 2)  # `param`, and `storage`
+        storage_use_count(storage._cdata) <= 2)  # `param`, and `storage`
 
 
 def _arrival(bucket):
