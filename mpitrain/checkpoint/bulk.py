@@ -11,13 +11,11 @@ import threading
 import zlib
 from ctypes import c_int, c_int64, c_void_p
 from functools import cache
-from pathlib import Path
 
 from mpitrain.checkpoint import files
-from mpitrain.config import environment
+from mpitrain.utils.native import load_library
 
 ROOM = 1 << 18  # bytes read at a time when only their sum is wanted: they stay in cache
-_BUILT = Path(__file__).resolve().parents[1] / "_native" / "libmpitrain.so"
 _mine = threading.local()
 
 
@@ -78,18 +76,10 @@ def address(buffer):
 @cache
 def native():
     """Return the library with its functions declared; None if it is not built, or an older one."""
-    try:
-        library = ctypes.CDLL(environment().native or str(_BUILT))
-        library.mt_sums.restype = None
-        library.mt_sums.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_void_p]
-        library.mt_sums_of_file.restype = c_int64
-        library.mt_sums_of_file.argtypes = [c_int, c_int64, c_int64, c_int64, c_void_p, c_void_p,
-                                            c_int64]
-        library.mt_copy.restype = None
-        library.mt_copy.argtypes = [c_void_p, c_void_p, c_int64]
-    except (OSError, AttributeError):
-        return None
-    return library
+    return load_library([
+        ("mt_sums", None, [c_void_p, c_int64, c_int64, c_void_p, c_void_p]),
+        ("mt_sums_of_file", c_int64, [c_int, *[c_int64] * 3, c_void_p, c_void_p, c_int64]),
+        ("mt_copy", None, [c_void_p, c_void_p, c_int64])])[0]
 
 
 def _scratch(nbytes):

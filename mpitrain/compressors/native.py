@@ -6,17 +6,14 @@ float32, and for an installation without a compiler.
 
 from __future__ import annotations
 
-import ctypes
 from ctypes import c_float, c_int64, c_uint32, c_void_p
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 import torch
 
-from mpitrain.config import environment
+from mpitrain.utils.native import load_library
 
-_BUILT = Path(__file__).resolve().parents[1] / "_native" / "libmpitrain.so"
 _SUM = [c_void_p, c_int64, c_int64, c_int64, c_void_p]
 _FUNCTIONS = {
     "mt_pack_bf16": [c_void_p, c_int64, c_void_p],
@@ -37,14 +34,7 @@ _FUNCTIONS = {
 @cache
 def library() -> Any:
     """Return the library with its functions declared; None if it is not built, or an older one."""
-    try:
-        found = ctypes.CDLL(environment().native or str(_BUILT))
-        for name, arguments in _FUNCTIONS.items():
-            function = getattr(found, name)
-            function.restype, function.argtypes = None, arguments
-    except (OSError, AttributeError):
-        return None
-    return found
+    return load_library((name, None, argtypes) for name, argtypes in _FUNCTIONS.items())[0]
 
 
 def fitting(values: torch.Tensor) -> Any:

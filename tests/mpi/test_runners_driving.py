@@ -134,7 +134,7 @@ def test_a_message_that_fails_ends_its_run_and_names_the_peer(runner, comm):
 @pytest.mark.parametrize("spoil, why", [
     (lambda path, patch: None, "does not exist"),
     (lambda path, patch: path.write_text("no library"), "cannot load"),
-    (lambda path, patch: (path.symlink_to(native._BUILT), patch.setattr(native, "ABI", 10**6)),
+    (lambda path, patch: (path.symlink_to(native.BUILT), patch.setattr(native, "ABI", 10**6)),
      "rebuild")])
 def test_an_unfit_native_part_is_left_out_with_its_path_and_a_reason(tmp_path, monkeypatch, spoil,
                                                                    why):

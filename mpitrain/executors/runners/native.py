@@ -23,6 +23,7 @@ from mpitrain.executors.runners.node import Exchange
 from mpitrain.executors.runners.prepared import NO_MEMORY, PATIENTLY, Call, Prepared
 from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
+from mpitrain.utils.native import BUILT, load_library
 
 ABI = 12      # MT_ABI of native/runner.h
 SHORT = -3    # MT_SHORT of native/runner.h
@@ -32,7 +33,6 @@ COPYING = 3e-6  # seconds of a poll that copies; one that finds nothing takes 0.
 _STATES = ("active", "done", "failed")
 _SLOT_ERRORS = {-1: "the process of rank {}, on this node, is gone",
                 -2: "rank {}, on this node, is in another call"}
-_BUILT = Path(__file__).resolve().parents[2] / "_native" / "libmpitrain.so"
 _loaded = {"library": None, "reason": "not looked for yet"}
 
 
@@ -231,19 +231,11 @@ def reason():
 
 def load(path=""):
     """Return the library at `path`, its functions declared; None, and a reason, if it is unfit."""
-    path = Path(path) if path else _BUILT
-    _loaded.update(library=None, reason=None)
-    try:
-        library = ctypes.CDLL(str(path))
-        abi = library.mt_abi()
-    except (OSError, AttributeError) as error:
-        missing = f"{path} does not exist" if not path.exists() else f"cannot load {path}: {error}"
-        _loaded["reason"] = missing
+    path = Path(path or BUILT)
+    library, why_not = load_library(_signatures(), path, ABI)
+    _loaded.update(library=None, reason=why_not)
+    if library is None:
         return None
-    if abi != ABI:
-        _loaded["reason"] = f"{path} has interface {abi}, this mpitrain needs {ABI}; rebuild it"
-        return None
-    _declare(library)
     library.entries = [ctypes.cast(function, c_void_p).value
                        for function in (library.mt_begin, library.mt_briefly)]
     library.again = _extension(path)
@@ -292,9 +284,9 @@ def _entry_points():
                 MPI._sizeof(MPI.Request), MPI._sizeof(MPI.Status))
 
 
-def _declare(library):
+def _signatures():
     pointer = c_void_p
-    for name, result, arguments in (
+    return (
             ("mt_open", pointer, [pointer, pointer, c_int64, c_double, c_double]),
             ("mt_close", None, [pointer]),
             ("mt_start", pointer, [pointer, pointer, pointer, pointer, c_int]),
@@ -312,7 +304,4 @@ def _declare(library):
             ("mt_briefly", pointer, None),
             ("mt_slots_start", pointer, [pointer, pointer, pointer, pointer]),
             ("mt_gate_open", None, [pointer]),
-            ("mt_reduction", pointer, [c_int64, c_int64])):
-        function = getattr(library, name)
-        function.restype = result
-        function.argtypes = arguments
+            ("mt_reduction", pointer, [c_int64, c_int64]))
