@@ -82,8 +82,11 @@ MOVED = {
     "world": "comm.world",
     # compressors
     "compressors.agreed": "compressors.shared_indices",
+    "compressors.auto": "compressors.cast",
     "compressors.chosen": "compressors.selection",
+    "compressors.integers": "compressors.quantizers",
     "compressors.kept": "compressors.error_feedback",
+    "compressors.notes": "compressors.error_feedback",
     "compressors.quantisers": "compressors.quantizers",
     "compressors.talks": "compressors.exchange",
     "talking": "compressors.pipeline",

@@ -11,13 +11,11 @@ from typing import Any
 
 from mpitrain.compressors.cast import BF16, FP16
 from mpitrain.compressors.dgc import DGC
-from mpitrain.compressors.error_feedback import Kept
+from mpitrain.compressors.error_feedback import Kept, Notes
 from mpitrain.compressors.gtop_k import GTopK
-from mpitrain.compressors.integers import Int4, Int8
-from mpitrain.compressors.notes import Notes
 from mpitrain.compressors.power_sgd import PowerSGD
 from mpitrain.compressors.protocol import Ask, Compressor, Run, Seat, Talk
-from mpitrain.compressors.quantizers import QSGD, Natural, TernGrad
+from mpitrain.compressors.quantizers import QSGD, Int4, Int8, Natural, TernGrad
 from mpitrain.compressors.selection import Named, all_of, codes, given
 from mpitrain.compressors.shared_indices import RandomK, ScaleCom
 from mpitrain.compressors.signs import EFSign, OneBit, Sign

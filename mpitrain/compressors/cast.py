@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 
@@ -71,3 +71,26 @@ class FP16(Cast):
 
     _dtype: ClassVar[torch.dtype] = torch.float16
     _native: ClassVar[str] = "f16"
+
+
+class Auto(Cast):
+    """Both are tried on steps of the run, see `worth`. Unlike others it is no value but changes."""
+
+    moves: ClassVar[bool] = False
+    _dtype: ClassVar[torch.dtype] = torch.bfloat16
+    _native: ClassVar[str] = "bf16"
+
+    def __init__(self) -> None:
+        self.pays = False  # whether gradients travel so; it may change between two steps
+
+    def use(self, pays: bool) -> None:
+        """Let gradients travel so from the next step on, or as they are."""
+        self.pays = pays
+
+    def __repr__(self) -> str:
+        return "'auto'"
+
+
+def used(code: Any) -> bool:
+    """Say whether gradients travel by `code`, and not as they are."""
+    return code is not None and getattr(code, "pays", True)

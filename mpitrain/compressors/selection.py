@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors.auto import Auto
+from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.protocol import Compressor
 from mpitrain.config import check_choice, nearest
 from mpitrain.errors import UsageError

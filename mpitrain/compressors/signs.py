@@ -11,8 +11,8 @@ import torch
 from mpitrain.compressors import native
 from mpitrain.compressors.blocks import BLOCK, Blocks, Grid, Rule, halved, in_blocks
 from mpitrain.compressors.exchange import two_step
-from mpitrain.compressors.integers import Int8
 from mpitrain.compressors.protocol import Run, Seat, Talk
+from mpitrain.compressors.quantizers import Int8
 
 
 @dataclass(frozen=True)

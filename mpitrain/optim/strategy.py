@@ -20,7 +20,7 @@ import torch
 
 from mpitrain import compressors
 from mpitrain.compressors import Compressor, Kept, Seat
-from mpitrain.compressors.auto import Auto
+from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.error_feedback import TURN
 from mpitrain.compressors.pipeline import Talks
 from mpitrain.compressors.selection import phases, usual

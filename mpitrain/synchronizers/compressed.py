@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from mpitrain.compressors import Int8, Kept, Run, Seat, Talk
-from mpitrain.compressors.auto import used
+from mpitrain.compressors.cast import used
 from mpitrain.compressors.exchange import WIDE, answer, pieces, scattered, spread
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.halves import Halves, code_of
