@@ -225,6 +225,18 @@ RENAMED = {
     "bench.report": "size=format_size",
     # comm
     # compressors
+    "compressors": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps Named=ByName "
+    "Kept=ResidualBuffer Notes=CompressorState all_of=list_compressors codes=assign_compressors "
+    "made=make_compressor",
+    "compressors.auto": "used=is_active",
+    "compressors.chosen": "Named=ByName all_of=list_compressors codes=assign_compressors "
+    "given=resolve_option phases=max_phases usual=dominant_compressor",
+    "compressors.kept": "Kept=ResidualBuffer TURN=STEPS_KEY",
+    "compressors.notes": "Notes=CompressorState",
+    "compressors.protocol": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps",
+    "compressors.talks": "WIDE=ACCUMULATION_DTYPES answer=mean_compressor pieces=chunk_bounds "
+    "scattered=reduce_scatter shorter=break_even_bytes spread=all_gather",
+    "talking": "Talked=ExchangeWork Talks=Pipeline",
     # data
     "datasets": "beside=optim.consistency:beside",
     # executors

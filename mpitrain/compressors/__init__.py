@@ -11,12 +11,17 @@ from typing import Any
 
 from mpitrain.compressors.cast import BF16, FP16
 from mpitrain.compressors.dgc import DGC
-from mpitrain.compressors.error_feedback import Kept, Notes
+from mpitrain.compressors.error_feedback import CompressorState, ResidualBuffer
 from mpitrain.compressors.gtop_k import GTopK
 from mpitrain.compressors.power_sgd import PowerSGD
-from mpitrain.compressors.protocol import Ask, Compressor, Run, Seat, Talk
+from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Request, Segment
 from mpitrain.compressors.quantizers import QSGD, Int4, Int8, Natural, TernGrad
-from mpitrain.compressors.selection import Named, all_of, codes, given
+from mpitrain.compressors.selection import (
+    ByName,
+    assign_compressors,
+    list_compressors,
+    resolve_option,
+)
 from mpitrain.compressors.shared_indices import RandomK, ScaleCom
 from mpitrain.compressors.signs import EFSign, OneBit, Sign
 from mpitrain.compressors.threshold import Threshold
@@ -28,30 +33,30 @@ __all__ = [
     "FP16",
     "QSGD",
     "TABLE",
-    "Ask",
+    "Request",
     "Compressor",
     "EFSign",
     "GTopK",
     "Int4",
     "Int8",
-    "Kept",
-    "Named",
+    "ResidualBuffer",
+    "ByName",
     "Natural",
-    "Notes",
+    "CompressorState",
     "OneBit",
     "PowerSGD",
     "RandomK",
-    "Run",
+    "Segment",
     "ScaleCom",
-    "Seat",
+    "RankContext",
     "Sign",
-    "Talk",
+    "ExchangeSteps",
     "TernGrad",
     "Threshold",
     "TopK",
-    "all_of",
-    "codes",
-    "made",
+    "list_compressors",
+    "assign_compressors",
+    "make_compressor",
 ]
 
 TABLE: Mapping[str, Any] = {
@@ -75,6 +80,6 @@ TABLE: Mapping[str, Any] = {
 }
 
 
-def made(option: Any) -> Compressor | Named | None:
+def make_compressor(option: Any) -> Compressor | ByName | None:
     """Return what the program asks for by a word, an object, or a dict of these; None for None."""
-    return given(option, TABLE)
+    return resolve_option(option, TABLE)

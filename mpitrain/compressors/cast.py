@@ -91,6 +91,6 @@ class Auto(Cast):
         return "'auto'"
 
 
-def used(code: Any) -> bool:
+def is_active(code: Any) -> bool:
     """Say whether gradients travel by `code`, and not as they are."""
     return code is not None and getattr(code, "pays", True)

@@ -9,7 +9,7 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors.exchange import dense, gathered
-from mpitrain.compressors.protocol import Run, Seat, Talk
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Segment
 from mpitrain.compressors.top_k import TopK, check_share
 from mpitrain.errors import UsageError
 
@@ -59,7 +59,7 @@ class DGC:
         """What small tensors travel with: dense, but with the same momentum."""
         return replace(self, share=1.0, warmup=0)
 
-    def prepare(self, values: torch.Tensor, runs: Sequence[Run], seat: Seat) -> None:
+    def prepare(self, values: torch.Tensor, runs: Sequence[Segment], seat: RankContext) -> None:
         """Clip this rank's gradients, and add the momentum of earlier ones."""
         for run in runs:
             grad, before = values[run.begin : run.end], run.notes.get("momentum")
@@ -80,9 +80,9 @@ class DGC:
         code: DGC,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Send the largest, as many as it is time for."""
         share = code.share
         if seat.turn < code.warmup:
@@ -96,7 +96,7 @@ class DGC:
 class _Stopping:
     """Top-k that ends the momentum of what it sends; runs: those that it will encode."""
 
-    def __init__(self, share: float, runs: Iterator[Run]) -> None:
+    def __init__(self, share: float, runs: Iterator[Segment]) -> None:
         self._code = TopK(share)
         self._runs = runs
         self.length, self.sum = self._code.length, self._code.sum

@@ -17,12 +17,12 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors.exchange import WIDE
+from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 
-TURN = ":turn"  # the name of the number of steps; no parameter has a colon in its own
+STEPS_KEY = ":turn"  # the name of the number of steps; no parameter has a colon in its own
 
 
-class Kept:
+class ResidualBuffer:
     """One number for each of the gradients in `arena`, zero at first.
 
     chosen(kind): whether something is kept of what is of this kind in the arena.
@@ -34,8 +34,8 @@ class Kept:
         self._flats: dict[Any, torch.Tensor] = {}  # what counts, by kind
         self._written: dict[Any, torch.Tensor] = {}  # by the passes since the last step
         self._passes = 0
-        self.turn = 0  # steps so far
-        self.notes = Notes()  # what talks remember beside it
+        self.steps = 0  # steps so far
+        self.state = CompressorState()  # what talks remember beside it
         self._loaded: dict[int, torch.Tensor] = {}  # of a checkpoint, until there is an arena
 
     def begin(self, arena: Any, adds: bool) -> None:
@@ -44,10 +44,10 @@ class Kept:
             self._lay_out(arena)
         self._arena = arena
         self._passes = self._passes + 1 if adds else 1
-        self.notes.begin(adds)
+        self.state.begin(adds)
 
     @property
-    def again(self) -> bool:
+    def accumulating(self) -> bool:
         """Whether this pass adds to the gradients of another one of the same step."""
         return self._passes > 1
 
@@ -58,30 +58,30 @@ class Kept:
             flats[kind][lo : lo + span.numel()] for flats in (self._flats, self._written)
         )
         # after an overflow a program may set gradients to zeros by itself, without `drop`
-        goes_on = self.again and bool(written.sum().isfinite())
+        goes_on = self.accumulating and bool(written.sum().isfinite())
         return written if goes_on else counts, written
 
     def commit(self) -> None:
         """The step is made: what the passes since the last one have written counts. Local."""
         if self._passes:
             self._flats, self._written = self._written, self._flats
-            self.turn += 1
-            self.notes.commit()
+            self.steps += 1
+            self.state.commit()
         self._passes = 0
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """The gradients are cleared, perhaps without a step. Local."""
         self._passes = 0
-        self.notes.drop()
+        self.state.discard()
 
-    def level(self, mean: Any) -> None:
+    def average(self, mean: Any) -> None:
         """Give every rank the mean of what the ranks keep: the same is owed. Collective.
 
         mean(flat): make a flat tensor the mean over the ranks, in place.
         """
         for flat in self._flats.values():
             mean(flat)
-        self.notes.level(mean)
+        self.state.average(mean)
 
     def norm(self) -> float:
         """Return the length of all that is kept here. Local."""
@@ -91,9 +91,9 @@ class Kept:
         ]
         return sum(norms) ** 0.5
 
-    def named(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
+    def state_dict(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
         """Return what is kept by the names of the parameters, each shaped like its own. Local."""
-        found = self.notes.named(names)
+        found = self.state.state_dict(names)
         if self._arena is None:
             found |= {names[index]: tensor for index, tensor in self._loaded.items()}
         else:
@@ -104,20 +104,20 @@ class Kept:
             kind != "flags" and kind[2] is not None for kind in self._arena.flats
         )
         return found | (
-            {TURN: torch.tensor(self.turn)}
-            if coded or found or (self._arena is None and self.turn)
+            {STEPS_KEY: torch.tensor(self.steps)}
+            if coded or found or (self._arena is None and self.steps)
             else {}
         )
 
-    def load(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
+    def load_state_dict(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
         """Take what `named` has returned; what lacks is zero. Local."""
         numbers = {name: number for number, name in enumerate(names)}
         self._loaded = {
             numbers[name]: tensor for name, tensor in tensors.items() if name in numbers
         }
         self._passes = 0
-        self.turn = int(tensors.get(TURN, 0))
-        self.notes.load(names, tensors)
+        self.steps = int(tensors.get(STEPS_KEY, 0))
+        self.state.load_state_dict(names, tensors)
         if self._arena is not None:
             for flat in self._flats.values():
                 flat.zero_()
@@ -129,7 +129,7 @@ class Kept:
         if self._arena is not None:
             owed = {slot.index: view for slot, view in self._views(self._arena)}
         self._arena, self._flats, self._written = None, {}, {}
-        self.load((), {})
+        self.load_state_dict((), {})
         return owed
 
     def _lay_out(self, arena: Any) -> None:
@@ -140,7 +140,7 @@ class Kept:
             else []
         )
         self._flats = {
-            kind: torch.zeros_like(flat, dtype=WIDE.get(flat.dtype, flat.dtype))
+            kind: torch.zeros_like(flat, dtype=ACCUMULATION_DTYPES.get(flat.dtype, flat.dtype))
             for kind, flat in arena.flats.items()
             if self._chosen(kind)
         }
@@ -174,7 +174,7 @@ class Kept:
 Key = tuple[int, str]  # number of the parameter, name
 
 
-class Notes:
+class CompressorState:
     """Those of all parameters."""
 
     def __init__(self) -> None:
@@ -186,10 +186,10 @@ class Notes:
     def begin(self, adds: bool) -> None:
         """A pass begins. adds: its gradients are added to those of an earlier one. Local."""
         if not adds:
-            self.drop()
+            self.discard()
         self._passes += 1
 
-    def of(self, index: int) -> MutableMapping[str, torch.Tensor]:
+    def for_param(self, index: int) -> MutableMapping[str, torch.Tensor]:
         """Return those of one parameter, for a talk of this pass."""
         return _Page(
             index, self._written, self._written if self._passes > 1 else {}, self._last, self._held
@@ -201,11 +201,11 @@ class Notes:
             self._held |= self._last
             self._last, self._written, self._passes = self._written, {}, 0
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """The gradients are cleared, perhaps without a step. Local."""
         self._written, self._passes = {}, 0
 
-    def level(self, mean: Callable[[torch.Tensor], None]) -> None:
+    def average(self, mean: Callable[[torch.Tensor], None]) -> None:
         """Give every rank the mean of what the ranks hold, under the same names. Collective."""
         self._held |= self._last
         self._last = {}
@@ -214,17 +214,17 @@ class Notes:
             mean(flat)
             self._held[key] = flat.view(self._held[key].shape)
 
-    def named(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
+    def state_dict(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
         """Return them by their name and the parameter's, ":momentum:0.weight". Local."""
         return {
             f":{name}:{names[index]}": tensor
             for (index, name), tensor in (self._held | self._last).items()
         }
 
-    def load(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
+    def load_state_dict(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None:
         """Take what `named` has returned. Local."""
         numbers = {name: number for number, name in enumerate(names)}
-        self.drop()
+        self.discard()
         self._last, self._held = {}, {}
         for key, tensor in tensors.items():
             before, *note = key.split(":", 2)

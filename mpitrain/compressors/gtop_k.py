@@ -17,7 +17,7 @@ from typing import ClassVar, NamedTuple
 import torch
 
 from mpitrain.compressors.exchange import dense
-from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
 from mpitrain.compressors.top_k import check_share, select
 
 
@@ -61,9 +61,9 @@ class GTopK:
         code: GTopK,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Swap and merge, until all ranks have the same."""
         counts = [ceil(code.share * (run.end - run.begin)) for run in runs]
         if 4 * sum(counts) * code.phases(seat.size) >= values.element_size() * values.numel():
@@ -98,7 +98,7 @@ class GTopK:
         values[now.places.long()] = now.numbers.to(values.dtype) / seat.size
 
 
-def _largest(values: torch.Tensor, runs: Sequence[Run], counts: Sequence[int]) -> Chosen:
+def _largest(values: torch.Tensor, runs: Sequence[Segment], counts: Sequence[int]) -> Chosen:
     numbers = torch.empty(sum(counts), device=values.device, dtype=torch.float32)
     places = torch.empty_like(numbers, dtype=torch.int32)
     for run, some, where in zip(
@@ -109,7 +109,7 @@ def _largest(values: torch.Tensor, runs: Sequence[Run], counts: Sequence[int]) -
     return Chosen(numbers, places, counts)
 
 
-def _merged(mine: Chosen, peer: int, rank: int) -> Generator[Ask, torch.Tensor, Chosen]:
+def _merged(mine: Chosen, peer: int, rank: int) -> Generator[Request, torch.Tensor, Chosen]:
     """Return the largest of what this rank and its peer have; both get the same."""
     numbers, places = yield from _swapped([mine.numbers, mine.places.view(torch.float32)], peer)
     if peer == rank:
@@ -136,8 +136,8 @@ def _merged(mine: Chosen, peer: int, rank: int) -> Generator[Ask, torch.Tensor, 
 
 def _swapped(
     parts: Sequence[torch.Tensor], peer: int
-) -> Generator[Ask, torch.Tensor, Sequence[torch.Tensor]]:
+) -> Generator[Request, torch.Tensor, Sequence[torch.Tensor]]:
     """Return what the peer has in place of these equally long parts."""
     message = torch.cat([*parts, *parts])
-    answer = yield Ask("swap", message, peer)
+    answer = yield Request("swap", message, peer)
     return answer.clone().chunk(len(parts))

@@ -13,18 +13,18 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from mpitrain.compressors import Ask, Talk
+from mpitrain.compressors import ExchangeSteps, Request
 from mpitrain.compressors.stats import Meter
 
 
-class Talked:
+class ExchangeWork:
     """A talk under way: the Work of what it works on."""
 
     crossing = None  # who waits for it has waited for the device, too
 
-    def __init__(self, talks: Talks, talk: Talk, what: str, counts: bool) -> None:
+    def __init__(self, talks: Pipeline, talk: ExchangeSteps, what: str, metered: bool) -> None:
         self.what = what
-        self.counts = counts  # in `Traffic`
+        self.metered = metered  # in `Traffic`
         self.phase = -1  # the number of asks that have been submitted, less one
         self.work: Any = None  # of the last one
         self.ended = False
@@ -40,7 +40,7 @@ class Talked:
         """Return when it has ended. Raises what the wait for a collective does."""
         self._talks.finish(self, timeout, block)
 
-    def resume(self) -> Ask | None:
+    def resume(self) -> Request | None:
         """Compute what comes after the last answer; return the next ask, None at the end."""
         try:
             return next(self._talk) if self.work is None else self._talk.send(self.work.result())
@@ -49,25 +49,25 @@ class Talked:
             return None
 
 
-class Talks:
+class Pipeline:
     """The talks of one optimizer, in `lanes`: as many as a talk has phases.
 
-    meter: counts bytes, and seconds of computing. patient: a phase begins where the program waits
+    meter: counts bytes, and seconds of computing. lockstep: a phase begins where the program waits
     or calls `turn`, and not as soon as it could: for what may still be under way when the program
     ends, where a phase that only some ranks have begun would never end.
     """
 
-    def __init__(self, lanes: Sequence[Any], meter: Meter, patient: bool = False) -> None:
+    def __init__(self, lanes: Sequence[Any], meter: Meter, lockstep: bool = False) -> None:
         self._lanes = lanes
         self._meter = meter
-        self._patient = patient
-        self._under_way: deque[Talked] = deque()
+        self._lockstep = lockstep
+        self._under_way: deque[ExchangeWork] = deque()
 
-    def begin(self, talk: Talk, what: str, counts: bool = True) -> Talked:
+    def begin(self, talk: ExchangeSteps, what: str, metered: bool = True) -> ExchangeWork:
         """Begin a talk, behind all that were begun before; return its Work. Collective."""
-        if not self._patient:
+        if not self._lockstep:
             self.advance()
-        one = Talked(self, talk, what, counts)
+        one = ExchangeWork(self, talk, what, metered)
         self._under_way.append(one)
         self._go_on(one)
         return one
@@ -86,7 +86,7 @@ class Talks:
             while self._under_way and self._under_way[0].ended:
                 self._under_way.popleft()
 
-    def turn(self) -> None:
+    def next_phase(self) -> None:
         """Let each talk under way end its phase, and begin the next one. Collective.
 
         For what travels while nobody waits: whenever a program ends there, all ranks have begun the
@@ -97,7 +97,7 @@ class Talks:
                 one.work.wait(block=True)
                 self._go_on(one)
 
-    def finish(self, one: Talked, timeout: float | None, block: bool) -> None:
+    def finish(self, one: ExchangeWork, timeout: float | None, block: bool) -> None:
         """Return when `one` has ended. What is furthest behind holds up the rest, so that first."""
         while not one.ended:
             self.advance()
@@ -108,20 +108,20 @@ class Talks:
                 )
                 behind.work.wait(timeout, block=block)
 
-    def end(self) -> None:
+    def wait_all(self) -> None:
         """Return when all talks have ended. Collective."""
         for one in list(self._under_way):
             self.finish(one, None, True)
 
-    def _go_on(self, one: Talked) -> None:
+    def _go_on(self, one: ExchangeWork) -> None:
         begun = time.perf_counter()
         ask = one.resume()
-        self._meter.seconds += (time.perf_counter() - begun) * one.counts
+        self._meter.seconds += (time.perf_counter() - begun) * one.metered
         if ask is None:
             return
         one.phase += 1
         lane = self._lanes[one.phase]
-        if one.counts:
+        if one.metered:
             self._meter.ask(ask.collective, ask.message.nbytes)
         if ask.collective == "all_reduce":
             one.work = lane.all_reduce(ask.message, op="mean", what=one.what)

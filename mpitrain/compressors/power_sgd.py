@@ -15,7 +15,7 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors.exchange import dense
-from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
 from mpitrain.errors import UsageError
 
 
@@ -52,9 +52,9 @@ class PowerSGD:
         code: PowerSGD,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Send both factors of all matrices, and with the first what travels dense."""
         narrow = [run for run in runs if seat.turn >= code.warmup and code._pays(run)]
         if not narrow:
@@ -82,11 +82,11 @@ class PowerSGD:
             torch.matmul(p, q.T, out=matrix)
             run.notes["factor"] = q
 
-    def _pays(self, run: Run) -> bool:
+    def _pays(self, run: Segment) -> bool:
         columns = (run.end - run.begin) // run.rows
         return run.rows > 1 and 2 * self.rank * (run.rows + columns) <= run.rows * columns
 
-    def _start(self, run: Run, matrix: torch.Tensor, seat: Seat) -> torch.Tensor:
+    def _start(self, run: Segment, matrix: torch.Tensor, seat: RankContext) -> torch.Tensor:
         """Return the last right factor, or a random one: the same on all ranks."""
         known = run.notes.get("factor")
         shape = matrix.shape[1], self.rank
@@ -101,10 +101,10 @@ class PowerSGD:
         return torch.randn(shape, generator=draw).to(matrix)
 
 
-def _means(parts: Sequence[torch.Tensor]) -> Generator[Ask, torch.Tensor, list[torch.Tensor]]:
+def _means(parts: Sequence[torch.Tensor]) -> Generator[Request, torch.Tensor, list[torch.Tensor]]:
     """Return the means of all `parts`, which travel in one message."""
     message = torch.cat([part.reshape(-1) for part in parts])
-    yield Ask("all_reduce", message)
+    yield Request("all_reduce", message)
     return [
         flat.view(part.shape)
         for flat, part in zip(message.split([part.numel() for part in parts]), parts, strict=True)

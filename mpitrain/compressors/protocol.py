@@ -15,7 +15,7 @@ import torch
 _WORD = 0xFFFFFFFF
 
 
-class Seat(NamedTuple):
+class RankContext(NamedTuple):
     """One rank's place among those that talk, and which talk it is: the rest is equal on all."""
 
     rank: int
@@ -34,7 +34,7 @@ class Seat(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Run:
+class Segment:
     """One tensor among the values: those from `begin` to `end`, as they lie in memory."""
 
     begin: int
@@ -45,7 +45,7 @@ class Run:
     used: bool = field(default=True, compare=False)  # whether this rank has a gradient for it
 
 
-class Ask(NamedTuple):
+class Request(NamedTuple):
     """The collective that a talk wants next; it is sent the answer, as long and flat.
 
     message: of the same length on all ranks: for all_to_all and all_gather in rows, one for each
@@ -58,7 +58,7 @@ class Ask(NamedTuple):
     peer: int = 0
 
 
-Talk = Generator[Ask, torch.Tensor, None]
+ExchangeSteps = Generator[Request, torch.Tensor, None]
 
 
 class Compressor(Protocol):
@@ -83,7 +83,9 @@ class Compressor(Protocol):
     feedback: bool  # whether what is left behind is added to the next values
     # talk(code, values, left, runs, seat): a generator at whose end `values` is the mean; `left`
     # (as long, or None) is what this rank has not sent; runs: the tensors in `values`
-    talk: Callable[[Any, torch.Tensor, torch.Tensor | None, Sequence[Run], Seat], Talk]
+    talk: Callable[
+        [Any, torch.Tensor, torch.Tensor | None, Sequence[Segment], RankContext], ExchangeSteps
+    ]
 
     def length(self, count: int) -> int:
         """Return the bytes of the message for `count` values: a multiple of 8."""

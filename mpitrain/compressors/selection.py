@@ -19,15 +19,15 @@ VECTOR = 65536  # and so does a vector of fewer: a bias, or the scale of a norm
 
 
 @dataclass(frozen=True)
-class Named:
+class ByName:
     """Compressors by patterns of names, such as "embed.*"; the first that matches counts."""
 
     rows: tuple[tuple[str, Compressor | None], ...]
 
 
-def given(option: Any, table: Mapping[str, Any]) -> Compressor | Named | None:
+def resolve_option(option: Any, table: Mapping[str, Any]) -> Compressor | ByName | None:
     """Return what `option` stands for, see `made`. Raises UsageError."""
-    if option is None or isinstance(option, Named):
+    if option is None or isinstance(option, ByName):
         return option
     if isinstance(option, str):
         kinds: Mapping[str, Any] = {**table, "auto": Auto}
@@ -46,8 +46,8 @@ def given(option: Any, table: Mapping[str, Any]) -> Compressor | Named | None:
                     f"compressor={{{pattern!r}: {value!r}}}: give names of parameters "
                     "or patterns like 'embed.*', and a compressor for each"
                 )
-            rows.append((pattern, given(value, table)))
-        return Named(tuple(rows))  # type: ignore[arg-type]  # none of them is a Named
+            rows.append((pattern, resolve_option(value, table)))
+        return ByName(tuple(rows))  # type: ignore[arg-type]  # none of them is a Named
     if isinstance(option, type) or not all(
         hasattr(option, name) for name in ("talk", "unit", "feedback")
     ):
@@ -59,13 +59,13 @@ def given(option: Any, table: Mapping[str, Any]) -> Compressor | Named | None:
     return chosen
 
 
-def all_of(option: Compressor | Named | None) -> list[Compressor]:
+def list_compressors(option: Compressor | ByName | None) -> list[Compressor]:
     """Return the compressors in what `made` has returned."""
-    found = [code for _, code in option.rows] if isinstance(option, Named) else [option]
+    found = [code for _, code in option.rows] if isinstance(option, ByName) else [option]
     return [code for code in found if code is not None]
 
 
-def codes(
+def assign_compressors(
     compressor: Any, params: Sequence[torch.Tensor], names: Sequence[str] = ()
 ) -> dict[int, Compressor]:
     """Return {index: its Compressor} of the `params`, called `names`, that do not travel dense.
@@ -73,7 +73,7 @@ def codes(
     Biases, norms and other small tensors do: they matter more than they weigh. Raises UsageError
     for a pattern that no name matches.
     """
-    rows = compressor.rows if isinstance(compressor, Named) else (("*", compressor),)
+    rows = compressor.rows if isinstance(compressor, ByName) else (("*", compressor),)
     found: dict[int, Compressor] = {}
     matched: set[str] = set()
     for index, param in enumerate(params):
@@ -93,7 +93,9 @@ def codes(
     return found
 
 
-def usual(codes_of: Mapping[int, Compressor], params: Sequence[torch.Tensor]) -> Compressor | None:
+def dominant_compressor(
+    codes_of: Mapping[int, Compressor], params: Sequence[torch.Tensor]
+) -> Compressor | None:
     """Return the compressor of most of the numbers, None if most travel dense."""
     counts: dict[Compressor | None, int] = {}
     for index, param in enumerate(params):
@@ -102,7 +104,7 @@ def usual(codes_of: Mapping[int, Compressor], params: Sequence[torch.Tensor]) ->
     return max(counts, key=lambda code: counts[code]) if counts else None
 
 
-def phases(codes_used: Iterable[Any], size: int) -> int:
+def max_phases(codes_used: Iterable[Any], size: int) -> int:
     """Return how many messages follow each other in the longest talk of `size` ranks."""
     return max(
         (code.phases(size) if hasattr(code, "phases") else 2 for code in codes_used), default=0

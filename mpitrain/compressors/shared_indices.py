@@ -14,7 +14,7 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors import native
-from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
 from mpitrain.compressors.top_k import check_share, select
 
 
@@ -40,9 +40,9 @@ class RandomK:
         code: RandomK,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Draw places by a seed that all ranks have, and send what is there."""
         every, chosen = round(1 / code.share), []
         for run in runs:
@@ -75,9 +75,9 @@ class ScaleCom:
         code: ScaleCom,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Let one rank choose, and send what is there."""
         counts = [ceil(code.share * (run.end - run.begin)) for run in runs]
         places = torch.empty(sum(counts), dtype=torch.int32, device=values.device)
@@ -90,7 +90,7 @@ class ScaleCom:
                     part,
                     None,
                 )
-        places = yield Ask("broadcast", places, leader)
+        places = yield Request("broadcast", places, leader)
         yield from _exchange(
             values,
             left,
@@ -103,7 +103,9 @@ class ScaleCom:
         )
 
 
-def _exchange(values: torch.Tensor, left: torch.Tensor | None, chosen: torch.Tensor) -> Talk:
+def _exchange(
+    values: torch.Tensor, left: torch.Tensor | None, chosen: torch.Tensor
+) -> ExchangeSteps:
     """Make what is at the `chosen` places the mean over the ranks, and the rest 0."""
     sent = values[chosen]
     if left is not None:
@@ -111,6 +113,6 @@ def _exchange(values: torch.Tensor, left: torch.Tensor | None, chosen: torch.Ten
         left[chosen] = 0
     # what is not finite may be in another place, and is to be seen now
     sent[:1] += torch.where(values.sum().isfinite(), 0.0, torch.nan)
-    yield Ask("all_reduce", sent)
+    yield Request("all_reduce", sent)
     values.zero_()
     values[chosen] = sent

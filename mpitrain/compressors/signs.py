@@ -11,7 +11,7 @@ import torch
 from mpitrain.compressors import native
 from mpitrain.compressors.blocks import BLOCK, Blocks, Grid, Rule, halved, in_blocks
 from mpitrain.compressors.exchange import two_step
-from mpitrain.compressors.protocol import Run, Seat, Talk
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Segment
 from mpitrain.compressors.quantizers import Int8
 
 
@@ -35,9 +35,9 @@ class Sign(Blocks):
         code: Sign,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Count the votes."""
         yield from two_step(code, values, left, runs, seat)
         values.mul_(seat.scale)

@@ -9,8 +9,8 @@ from typing import ClassVar
 import torch
 
 from mpitrain.compressors import native
-from mpitrain.compressors.exchange import dense, shorter
-from mpitrain.compressors.protocol import Ask, Run, Seat, Talk
+from mpitrain.compressors.exchange import break_even_bytes, dense
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
 from mpitrain.errors import UsageError
 
 
@@ -45,16 +45,16 @@ class Threshold:
         code: Threshold,
         values: torch.Tensor,
         left: torch.Tensor | None,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Tell how many there are, then send them."""
         places = above(values, code.size * seat.scale)
         counts = torch.zeros(seat.size, dtype=torch.int64, device=values.device)
         counts[seat.rank] = len(places)
-        counts = yield Ask("all_gather", counts.view(torch.uint8).view(seat.size, 8))
+        counts = yield Request("all_gather", counts.view(torch.uint8).view(seat.size, 8))
         most = int(counts.view(torch.int64).max())
-        if 8 * most >= shorter(values, runs, seat.size):
+        if 8 * most >= break_even_bytes(values, runs, seat.size):
             yield from dense(values, left)
             return
         if most == 0:
@@ -69,7 +69,7 @@ class Threshold:
         if left is not None:
             left.copy_(values)
             left.index_add_(0, places, sent.to(left.dtype), alpha=-1)
-        messages = (yield Ask("all_gather", messages)).view_as(messages)
+        messages = (yield Request("all_gather", messages)).view_as(messages)
         if library := native.fitting(values):
             native.summed(library.mt_sum_largest, messages, values, most)
         else:

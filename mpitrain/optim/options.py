@@ -33,7 +33,7 @@ def checked(
         raise UsageError(f"model={model!r}: pass the torch.nn.Module whose parameters it has")
     check_choice("schedule", options["schedule"], ("auto", *schedules.TABLE))
     options["synchronizer"] = synchronizers.made(options["synchronizer"])
-    options["compressor"] = compressors.made(options["compressor"])
+    options["compressor"] = compressors.make_compressor(options["compressor"])
     check_choice("algorithm", options["algorithm"], ("auto", "library", *ALGORITHMS["all_reduce"]))
     check_choice("buffers", options["buffers"], ("broadcast", "mean", "local"))
     size = options["bucket_bytes"]
@@ -74,7 +74,7 @@ def _check_pairs(options: dict[str, Any], optimizer: Any) -> None:
             "while gradients travel, and none do; leave out schedule"
         )
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
-    for code in compressors.all_of(options["compressor"]):
+    for code in compressors.list_compressors(options["compressor"]):
         if momentum and getattr(code, "momentum", 0):
             raise UsageError(
                 f"compressor={code!r} with an optimizer of momentum {momentum}: it "

@@ -19,11 +19,11 @@ from weakref import WeakKeyDictionary
 import torch
 
 from mpitrain import compressors
-from mpitrain.compressors import Compressor, Kept, Seat
+from mpitrain.compressors import Compressor, RankContext, ResidualBuffer
 from mpitrain.compressors.cast import Auto
-from mpitrain.compressors.error_feedback import TURN
-from mpitrain.compressors.pipeline import Talks
-from mpitrain.compressors.selection import phases, usual
+from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
@@ -86,7 +86,7 @@ class Method:
         self._debts = Debts(params, self._scale)
         self._loaded: dict[str, Any] = {}  # of a checkpoint, for what is not there yet
         self._end_talks: Callable[[], None] = _nothing
-        self._kept: list[tuple[str, Kept]] = []  # with what it is
+        self._kept: list[tuple[str, ResidualBuffer]] = []  # with what it is
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._sends_gradients = getattr(synchronizer, "sends_gradients", False)
         self.stateful = bool(compressor or synchronizer)
@@ -95,7 +95,7 @@ class Method:
         self._keeps = () if self._sends_gradients else getattr(synchronizer, "keeps", ("moves",))
         if self.stateful:
             self._combine(options, optimizer, plain, feed)
-        code = usual(self.codes, params)
+        code = dominant_compressor(self.codes, params)
         if code is not None and not self._nodes and comm.control.timed:
             self._worth = (
                 Tried(code.use, self._largest)
@@ -124,20 +124,22 @@ class Method:
             buffers = Buffers(self._model, options["buffers"], self._all)
             dense = BSP(self._all, options["algorithm"])
         if compressor is not None and comm.size > 1:
-            self.codes = compressors.codes(compressor, params, names)
+            self.codes = compressors.assign_compressors(compressor, params, names)
             messages = [
                 comm.lane(f"messages {number}")
-                for number in range(1, 1 + phases(self.codes.values(), comm.size))
+                for number in range(1, 1 + max_phases(self.codes.values(), comm.size))
             ]
             self.lanes += messages
         talks, seat = (
-            Talks(messages, self._meter, patient=synchronizer is not None),
-            Seat(comm.rank, comm.size),
+            Pipeline(messages, self._meter, lockstep=synchronizer is not None),
+            RankContext(comm.rank, comm.size),
         )
-        self._end_talks = talks.end
+        self._end_talks = talks.wait_all
 
         def carry(*scale: Callable[[], float]) -> Coded:
-            return Coded(dense, talks, seat, usual(self.codes, params), self._meter, *scale)
+            return Coded(
+                dense, talks, seat, dominant_compressor(self.codes, params), self._meter, *scale
+            )
 
         if comm.size > 1 and not self._nodes:
             self.transport = carry(self._scale)
@@ -187,9 +189,9 @@ class Method:
         if isinstance(self.transport, Coded) and not travel and not self._sends_gradients:
             self._debts.take("gradients", self.transport.kept.release())
 
-    def _keep(self, what: str, kept: Kept) -> None:
+    def _keep(self, what: str, kept: ResidualBuffer) -> None:
         """Take into checkpoints what a method keeps by parameter, and there is more now."""
-        kept.load(self._names, self._loaded.get(what, {}))
+        kept.load_state_dict(self._names, self._loaded.get(what, {}))
         self._kept.append((what, kept))
 
     def _lane(self, name: str) -> Any:
@@ -270,7 +272,7 @@ class Method:
         """The gradients are cleared: what has been left behind since the last step is void."""
         self._debts.drop()
         if self._codes_gradients:
-            self.transport.kept.drop()
+            self.transport.kept.discard()
 
     @property
     def _codes_gradients(self) -> bool:
@@ -315,7 +317,7 @@ class Method:
 
         for what, kept in self._kept:
             if what in RESIDUALS:
-                kept.level(mean)
+                kept.average(mean)
         self._debts.level(mean)
         if self.rounds.local:
             level_state(optimizer, self._comm)
@@ -327,7 +329,7 @@ class Method:
         if isinstance(self.rounds, Apart):  # which may not have asked for it yet
             found = {what: dict(tensors) for what, tensors in self._loaded.items()}
         for what, tensors in (
-            *((what, kept.named(self._names)) for what, kept in self._kept),
+            *((what, kept.state_dict(self._names)) for what, kept in self._kept),
             *self._debts.named(self._names).items(),
         ):
             found.setdefault(what, {}).update(tensors)
@@ -341,7 +343,7 @@ class Method:
         held, rest = parted(state.get("kept", {}), self._names, self._goes_on)
         self._loaded = {what: tensors for what, tensors in held.items() if what != "gradients"}
         for what, kept in self._kept:
-            kept.load(self._names, held.get(what, {}))
+            kept.load_state_dict(self._names, held.get(what, {}))
         self._debts.clear()
         for what in RESIDUALS if self._pays else ():
             self._debts.take(what, rest.pop((what, ""), {}))
@@ -361,7 +363,7 @@ class Method:
             and (
                 not self.rounds.level
                 or any(
-                    tensors.keys() - {TURN}
+                    tensors.keys() - {STEPS_KEY}
                     for what, tensors in state["kept"].items()
                     if what in RESIDUALS
                 )

@@ -15,9 +15,15 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import Int8, Kept, Run, Seat, Talk
-from mpitrain.compressors.cast import used
-from mpitrain.compressors.exchange import WIDE, answer, pieces, scattered, spread
+from mpitrain.compressors import ExchangeSteps, Int8, RankContext, ResidualBuffer, Segment
+from mpitrain.compressors.cast import is_active
+from mpitrain.compressors.exchange import (
+    ACCUMULATION_DTYPES,
+    all_gather,
+    chunk_bounds,
+    mean_compressor,
+    reduce_scatter,
+)
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.halves import Halves, code_of
 
@@ -39,13 +45,15 @@ class Coded:
         self,
         plain: Any,
         talks: Any,
-        seat: Seat,
+        seat: RankContext,
         usual: Any,
         meter: Any,
         scale: Callable[[], float] = lambda: 1.0,
     ) -> None:
         self.algorithm = plain.algorithm
-        self.kept = Kept(lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback)
+        self.kept = ResidualBuffer(
+            lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback
+        )
         self._plain = plain
         self._talks = talks
         self._seat = seat
@@ -61,7 +69,7 @@ class Coded:
         Raises UsageError where a compressor cannot take what is added.
         """
         self.kept.begin(arena, adds)
-        for code in (kind[2] for kind in arena.flats if self.kept.again and kind != "flags"):
+        for code in (kind[2] for kind in arena.flats if self.kept.accumulating and kind != "flags"):
             if getattr(code, "once", False):
                 raise UsageError(
                     f"compressor={code!r} takes all gradients of a step at once, and "
@@ -73,25 +81,25 @@ class Coded:
         """Submit `part`; return its Work."""
         probe = part.bucket is None
         code = self._usual if probe else part.bucket.kind and part.bucket.kind[2]
-        if not used(code):
+        if not is_active(code):
             if not probe and part.bucket.slots:
                 self._meter.send(part.span.nbytes, 2)
             return self._plain.start(part)
         _arrive(part)
         talk = self._probe(code, part.span) if probe else self._talk(code, part, code.talk)
-        return self._talks.begin(talk, part.what, counts=not probe)
+        return self._talks.begin(talk, part.what, metered=not probe)
 
     def scatter(self, part: Any) -> Any:
         """Submit the half after which this rank's chunk of `part.bounds` is final."""
         if part.bucket is None:
-            return self._probed_half(part, scattered)
+            return self._probed_half(part, reduce_scatter)
         code = code_of(part)
         if code is None:
             self._meter.send(part.span.nbytes, 1)
             return self._plain.scatter(part)
         _arrive(part)
         return self._talks.begin(
-            self._talk(code, part, partial(scattered, bounds=part.bounds)), part.what
+            self._talk(code, part, partial(reduce_scatter, bounds=part.bounds)), part.what
         )
 
     def hold(self, parts: Sequence[Any]) -> None:
@@ -105,53 +113,55 @@ class Coded:
         Parameters travel as how far they are from what all ranks hold.
         """
         if part.bucket is None:
-            return self._probed_half(part, spread)
+            return self._probed_half(part, all_gather)
         code = code_of(part)
         if code is None:
             self._meter.send(part.span.nbytes, 1)
             return self._plain.gather(part)
-        code = Int8() if code.feedback and not self._halves.holds(part) else answer(code)
+        code = Int8() if code.feedback and not self._halves.holds(part) else mean_compressor(code)
         return self._talks.begin(self._halves.gather(code, part, self._turned(part)), part.what)
 
     def level(self) -> None:
         """Forget by how much parameters were rounded: a checkpoint has them as they are."""
         self._halves.owed.clear()
 
-    def _turned(self, part: Any) -> Seat:
+    def _turned(self, part: Any) -> RankContext:
         return self._seat._replace(
-            turn=self.kept.turn, place=part.span.storage_offset(), scale=self._scale()
+            turn=self.kept.steps, place=part.span.storage_offset(), scale=self._scale()
         )
 
     def _probed_half(self, part: Any, half: Any) -> Any:
         """Submit half an exchange for its price."""
         if self._usual is None:
-            return (self._plain.scatter if half is scattered else self._plain.gather)(part)
+            return (self._plain.scatter if half is reduce_scatter else self._plain.gather)(part)
         span, seat = part.span, self._seat
-        code = self._usual if half is scattered else answer(self._usual)
-        bounds = pieces(span.numel(), seat.size, code.unit)
-        return self._talks.begin(half(code, span, None, [], seat, bounds), part.what, counts=False)
+        code = self._usual if half is reduce_scatter else mean_compressor(self._usual)
+        bounds = chunk_bounds(span.numel(), seat.size, code.unit)
+        return self._talks.begin(half(code, span, None, [], seat, bounds), part.what, metered=False)
 
-    def _probe(self, code: Any, span: torch.Tensor) -> Talk:
+    def _probe(self, code: Any, span: torch.Tensor) -> ExchangeSteps:
         rows = max(
             number
             for number in range(1, int(span.numel() ** 0.5) + 1)
             if span.numel() % number == 0
         )
         yield from code.talk(
-            code, span, None, [Run(0, span.numel(), rows)], self._seat._replace(turn=PROBED)
+            code, span, None, [Segment(0, span.numel(), rows)], self._seat._replace(turn=PROBED)
         )
 
     def turn(self) -> None:
         """Let what is under way go on, if it comes in several phases. Collective."""
-        self._talks.turn()
+        self._talks.next_phase()
 
-    def _talk(self, code: Any, part: Any, talk: Any) -> Talk:
+    def _talk(self, code: Any, part: Any, talk: Any) -> ExchangeSteps:
         """Make the span of `part` the mean of what the ranks send for it."""
         span = part.span
-        values = span.to(WIDE[span.dtype]) if span.dtype in WIDE else span
+        values = (
+            span.to(ACCUMULATION_DTYPES[span.dtype]) if span.dtype in ACCUMULATION_DTYPES else span
+        )
         seat = self._turned(part)
         runs = [
-            Run(lo, hi, _rows(slot.view), self.kept.notes.of(slot.index), slot.used)
+            Segment(lo, hi, _rows(slot.view), self.kept.state.for_param(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
         if hasattr(code, "prepare"):
@@ -169,9 +179,9 @@ class Coded:
         kind: Any,
         span: torch.Tensor,
         values: torch.Tensor,
-        runs: Sequence[Run],
-        seat: Seat,
-    ) -> Talk:
+        runs: Sequence[Segment],
+        seat: RankContext,
+    ) -> ExchangeSteps:
         """Add what is owed, and note what is left behind of all."""
         owed, left = self.kept.spans(kind, span)
         idle = [run for run in runs if not run.used]

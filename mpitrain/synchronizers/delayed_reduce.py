@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import all_of
+from mpitrain.compressors import list_compressors
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.replica import Flats, Replica, trained
@@ -156,7 +156,7 @@ class Flights:
 
 def check_one_at_a_time(option: Any, compressor: Any) -> None:
     """Raise UsageError if several messages under way are too many for the compressor."""
-    for code in all_of(compressor):
+    for code in list_compressors(compressor):
         if code.feedback:
             raise UsageError(
                 f"synchronizer={option!r} with compressor={code!r}: what it leaves "

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import Kept
+from mpitrain.compressors import ResidualBuffer
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging
@@ -104,7 +104,7 @@ class Outer:
     ) -> None:
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._mixing = mixing
-        self._velocity = Kept(lambda kind: kind != "flags")
+        self._velocity = ResidualBuffer(lambda kind: kind != "flags")
         if momentum:
             keep("outer momentum", self._velocity)
 

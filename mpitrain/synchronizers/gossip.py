@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import Any, ClassVar
 
-from mpitrain.compressors import all_of
+from mpitrain.compressors import list_compressors
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, topology
@@ -104,7 +104,7 @@ class Gossip:
                     f"Gossip(graph={self.graph!r}): not all of {size} ranks hear of "
                     "each other; add links until there is a way from each to each"
                 )
-        codes: list[Any] = list(all_of(compressor))
+        codes: list[Any] = list(list_compressors(compressor))
         for code in codes:
             if not all(hasattr(code, name) for name in ("length", "encode", "sum")):
                 raise UsageError(

@@ -26,7 +26,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import Seat
+from mpitrain.compressors import RankContext
 from mpitrain.synchronizers import topology
 from mpitrain.synchronizers.letters import Letter, code_of, lost, read, written
 from mpitrain.synchronizers.rank_status import OTHER, Row
@@ -254,7 +254,9 @@ class Mixing:
                         self._known["to", to, part.index],
                         self._known["from", source, part.index],
                     )
-                    both = written(code, part, known[0], Seat(self._rank, self._size, self._count))
+                    both = written(
+                        code, part, known[0], RankContext(self._rank, self._size, self._count)
+                    )
                 work = self._lane.swap(both, to, source, what=part.what)
                 if to != self._rank:
                     self._tools.meter.message(both.nbytes // 2)

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import Seat, Talk
-from mpitrain.compressors.exchange import WIDE, spread
+from mpitrain.compressors import ExchangeSteps, RankContext
+from mpitrain.compressors.exchange import ACCUMULATION_DTYPES, all_gather
 
 UNEVEN = 1.5  # times the equal chunk that the longest may have: messages are all as long
 
@@ -32,7 +32,7 @@ def code_of(part: Any) -> Any:
 class Halves:
     """Those of one transport."""
 
-    def __init__(self, seat: Seat) -> None:
+    def __init__(self, seat: RankContext) -> None:
         self.owed: dict[Any, torch.Tensor] = {}  # by part, of this rank's chunk
         self._held: dict[Any, torch.Tensor] = {}  # what all ranks have of it, before an update
         self._seat = seat
@@ -46,13 +46,13 @@ class Halves:
         """Say whether `part` has parameters that are being updated."""
         return part in self._held
 
-    def gather(self, code: Any, part: Any, seat: Seat) -> Talk:
+    def gather(self, code: Any, part: Any, seat: RankContext) -> ExchangeSteps:
         """Bring the chunks of `part` to all ranks."""
         span, held = part.span, self._held.pop(part, None)
-        wide = WIDE.get(span.dtype, span.dtype)
+        wide = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
         if held is None:
             values = span.to(wide)
-            yield from spread(code, values, None, [], seat, part.bounds)
+            yield from all_gather(code, values, None, [], seat, part.bounds)
             if values is not span:
                 span.copy_(values)
             return
@@ -62,7 +62,7 @@ class Halves:
             exact.add_(self.owed[part])
         changes = torch.empty_like(span, dtype=wide)
         torch.sub(exact, held, out=changes[lo:hi])
-        yield from spread(code, changes, None, [], seat, part.bounds)
+        yield from all_gather(code, changes, None, [], seat, part.bounds)
         with torch.no_grad():
             span[lo:hi] = held
             span.copy_(changes.add_(span))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from mpitrain.compressors import Seat
+from mpitrain.compressors import RankContext
 from mpitrain.synchronizers.compressed import tensors_of
 
 
@@ -31,7 +31,7 @@ def code_of(part: Any) -> Any:
     return code
 
 
-def written(code: Any, part: Any, known: torch.Tensor, seat: Seat) -> torch.Tensor:
+def written(code: Any, part: Any, known: torch.Tensor, seat: RankContext) -> torch.Tensor:
     """Return a message, with room for another, of what the peer does not know; it does now."""
     change, tensors = part.span - known, tensors_of(part)
     if hasattr(code, "drawn"):

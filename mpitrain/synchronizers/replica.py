@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors.exchange import WIDE
+from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.gradients.arena import Arena
 
 PART_BYTES = 25 << 20  # of what travels at once
@@ -34,14 +34,14 @@ class Replica:
     ) -> None:
         shapes = {
             i: params[i]
-            if params[i].dtype not in WIDE
-            else torch.empty_like(params[i], dtype=WIDE[params[i].dtype])
+            if params[i].dtype not in ACCUMULATION_DTYPES
+            else torch.empty_like(params[i], dtype=ACCUMULATION_DTYPES[params[i].dtype])
             for i in order
         }
         self.arena = Arena(shapes, order, PART_BYTES, codes=codes)  # of what has moved
         self._views = [slot.view for slot in self.arena.slots]
         self._mine = [params[slot.index] for slot in self.arena.slots]
-        self._rounded = bool(WIDE.keys() & {param.dtype for param in self._mine})
+        self._rounded = bool(ACCUMULATION_DTYPES.keys() & {param.dtype for param in self._mine})
         self.anchors: Flats = {}
         self._anchored: list[torch.Tensor] = []
 

@@ -13,7 +13,7 @@ from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import parse_sizes
 from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.statistics import median
-from mpitrain.compressors import TABLE, Ask, Run, Seat
+from mpitrain.compressors import TABLE, RankContext, Request, Segment
 from mpitrain.errors import UsageError
 
 RANKS = 4
@@ -108,15 +108,15 @@ def _talk(code: Any, values: torch.Tensor, out: torch.Tensor, left: Any) -> floa
     """Let rank 0 talk about `values`; return the seconds that it computes."""
     out.copy_(values)  # a talk works in place
     rows = 1 << (values.numel().bit_length() - 1) // 2
-    run = Run(0, values.numel() // rows * rows, rows)
+    run = Segment(0, values.numel() // rows * rows, rows)
     return talked(code, out, left, [run], RANKS)
 
 
 def talked(
-    code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Run], size: int
+    code: Any, values: torch.Tensor, left: torch.Tensor | None, runs: Sequence[Segment], size: int
 ) -> float:
     """Let rank 0 of `size` talk to others that say what it does; return the seconds it computes."""
-    talk, answer = code.talk(code, values, left, runs, Seat(0, size, LATE)), None
+    talk, answer = code.talk(code, values, left, runs, RankContext(0, size, LATE)), None
     seconds = 0.0
     while True:
         begun = time.perf_counter()
@@ -128,7 +128,7 @@ def talked(
         answer = _echo(ask, size)
 
 
-def _echo(ask: Ask, size: int) -> torch.Tensor:
+def _echo(ask: Request, size: int) -> torch.Tensor:
     if ask.collective == "all_gather":
         rows = ask.message.view(size, -1)
         rows[1:] = rows[0]

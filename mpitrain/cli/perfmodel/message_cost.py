@@ -20,8 +20,8 @@ import torch
 
 from mpitrain.cli.perfmodel.event_clock import Message
 from mpitrain.cli.perfmodel.network import Ranks
-from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, Run, ScaleCom, TopK
-from mpitrain.compressors.exchange import answer, gathered, shorter
+from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
+from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
 
 SIDES = 2.5  # both sides of such a matrix together, in units of the root of its area
 
@@ -56,7 +56,7 @@ def exchange(code: Any, count: int, ranks: Ranks) -> Exchange | None:
         return _summed(code, ranks)
     if code.talk is not gathered:
         return _two_step(code, count, ranks)
-    if code.length(count) >= shorter(torch.empty(0), [Run(0, count)], ranks.size):
+    if code.length(count) >= break_even_bytes(torch.empty(0), [Segment(0, count)], ranks.size):
         return None
     return Exchange(
         code.length,
@@ -66,7 +66,7 @@ def exchange(code: Any, count: int, ranks: Ranks) -> Exchange | None:
 
 
 def _two_step(code: Any, count: int, ranks: Ranks) -> Exchange:
-    back = answer(code).length(count) / code.length(count)
+    back = mean_compressor(code).length(count) / code.length(count)
     return Exchange(
         code.length,
         (ranks.exchanged, lambda nbytes: ranks.message("all_gather", back * nbytes)),

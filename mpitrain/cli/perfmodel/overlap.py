@@ -17,8 +17,8 @@ from typing import Any
 from mpitrain.cli.perfmodel.event_clock import Clock
 from mpitrain.cli.perfmodel.message_cost import Exchange
 from mpitrain.cli.perfmodel.network import ENOUGH, Host
-from mpitrain.compressors import Ask, Talk
-from mpitrain.compressors.pipeline import Talks
+from mpitrain.compressors import ExchangeSteps, Request
+from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.stats import Meter
 from mpitrain.gradients import arena
 from mpitrain.gradients.bucket_assignment import prices, trials
@@ -30,7 +30,7 @@ class Processor:
     def __init__(self, made: Exchange, speed: float, cores: float = inf) -> None:
         self.clock = Clock(cores)
         self._made, self._speed = made, speed
-        self._talks = Talks([self.clock] * len(made.phases), Meter(1))
+        self._talks = Pipeline([self.clock] * len(made.phases), Meter(1))
 
     def begin(self, nbytes: int) -> None:
         """Send a bucket."""
@@ -38,16 +38,16 @@ class Processor:
 
     def end(self) -> float:
         """Return when all is done."""
-        self._talks.end()
+        self._talks.wait_all()
         return self.clock.now
 
-    def _talk(self, nbytes: int) -> Talk:
+    def _talk(self, nbytes: int) -> ExchangeSteps:
         phases = self._made.phases
         work = nbytes / self._speed / (len(phases) + 1)
         self.clock.compute(work)
         for phase in phases:
             message: Any = phase(self._made.length(nbytes // 4))
-            yield Ask("all_reduce", message)
+            yield Request("all_reduce", message)
             self.clock.compute(work)
 
 

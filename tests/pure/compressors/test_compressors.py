@@ -18,15 +18,15 @@ from mpitrain.compressors import (
     OneBit,
     PowerSGD,
     RandomK,
-    Run,
+    RankContext,
     ScaleCom,
-    Seat,
+    Segment,
     Sign,
     TernGrad,
     Threshold,
     TopK,
-    codes,
-    made,
+    assign_compressors,
+    make_compressor,
     native,
 )
 from mpitrain.compressors.threshold import above
@@ -43,9 +43,9 @@ OWING = {"int4": Int4(), "one_bit": OneBit(), "ef_sign": EFSign(), "top_k": TopK
 def meaned(code, values, left=None, runs=None, turn=0):
     """Let every rank talk about its row of `values`, which become the means; return bytes sent."""
     size, count = values.shape
-    runs = [Run(*run) for run in runs or [(0, count)]]
+    runs = [Segment(*run) for run in runs or [(0, count)]]
     left = [None] * size if left is None else left
-    talks = [code.talk(code, row, rest, runs, Seat(rank, size, turn))
+    talks = [code.talk(code, row, rest, runs, RankContext(rank, size, turn))
              for rank, (row, rest) in enumerate(zip(values, left, strict=True))]
     asks, sent = [next(talk) for talk in talks], 0
     while asks:
@@ -331,16 +331,17 @@ def test_the_largest_are_found_wherever_they_are(count, least):
 
 def test_biases_norms_and_small_matrices_travel_dense():
     params = [torch.zeros(shape) for shape in ((64, 64), (64,), (4, 4), (70000,), ())]
-    assert set(codes(BF16(), params)) == {0, 3}
+    assert set(assign_compressors(BF16(), params)) == {0, 3}
 
 
 def test_the_first_pattern_that_matches_a_name_counts():
     params = [torch.zeros(64, 64)] * 4
     names = ["embed.weight", "norm.weight", "head.weight", "head.other"]
-    found = codes(made({"embed.*": TopK(0.1), "norm.*": None, "*.weight": "int8"}), params, names)
+    option = make_compressor({"embed.*": TopK(0.1), "norm.*": None, "*.weight": "int8"})
+    found = assign_compressors(option, params, names)
     assert found == {0: TopK(0.1), 2: Int8()}
     with pytest.raises(UsageError, match=r"embd.*did you mean 'embed.weight'"):
-        codes(made({"embd.weight": "int8"}), params, names)
+        assign_compressors(make_compressor({"embd.weight": "int8"}), params, names)
 
 
 @pytest.mark.parametrize("option, said", [
@@ -349,7 +350,7 @@ def test_the_first_pattern_that_matches_a_name_counts():
     ({"*": {"*": "int8"}}, "patterns")])
 def test_what_is_no_compressor_is_refused_with_the_nearest(option, said):
     with pytest.raises(UsageError, match=said):
-        made(option)
+        make_compressor(option)
 
 
 @pytest.mark.parametrize("kind, given", [

@@ -5,8 +5,8 @@ import random
 import pytest
 import torch
 
-from mpitrain.compressors import Ask
-from mpitrain.compressors.pipeline import Talks
+from mpitrain.compressors import Request
+from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.stats import Meter
 
 
@@ -43,11 +43,11 @@ class Lane:
 def test_talks_of_unequal_length_all_end_and_keep_their_order_in_every_lane(seed):
     chance = random.Random(seed)
     lanes = [Lane(chance) for _ in range(3)]
-    talks, heard = Talks(lanes, Meter(2)), {}
+    talks, heard = Pipeline(lanes, Meter(2)), {}
 
     def talk(name, phases):
         for phase in range(phases):
-            answer = yield Ask("all_reduce", torch.full((2,), float(phase)))
+            answer = yield Request("all_reduce", torch.full((2,), float(phase)))
             heard.setdefault(name, []).append(answer[0].item())
 
     phases = {f"talk {number}": chance.choice([1, 2, 3]) for number in range(6)}
