@@ -1,4 +1,4 @@
-"""docs/choosing.md and the figures behind it: its cases are what the command prints."""
+"""docs/choosing.md and the figures behind it: its cases are what the command recommends."""
 
 import re
 import shlex
@@ -12,8 +12,8 @@ from mpitrain.cli import main  # noqa: E402
 from mpitrain.cli.perfmodel import constants  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-CASES = re.findall(r"^    mpitrain (advise [^\n]*)\n\n```\n(.*?)```",
-                   (DOCS / "choosing.md").read_text(), re.DOTALL | re.MULTILINE)
+CASES = re.findall(r"^\| `(--profile [^`]*)` \| (?:`([^`]*)`|none) \| ?([\d.]*) \|$",
+                   (DOCS / "choosing.md").read_text(), re.MULTILINE)
 
 
 def cells(page):
@@ -23,10 +23,14 @@ def cells(page):
     return {row[0]: row[1:] for row in rows}
 
 
-@pytest.mark.parametrize("words, shown", CASES, ids=["cluster", "shared network", "one node"])
-def test_the_cases_of_the_page_are_what_the_command_prints(words, shown, capsys):
-    assert main(shlex.split(words)) == 0
-    assert capsys.readouterr().out == shown
+@pytest.mark.parametrize("case", range(3), ids=["one node", "cluster", "shared network"])
+def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
+    arguments, option, speedup = CASES[case]
+    assert main(["advise", *shlex.split(arguments)]) == 0
+    *_, verdict, call = capsys.readouterr().out.splitlines()
+    expected = f"optimizer, model, {option}" if option else "optimizer, model"
+    assert call.strip() == f"mt.DistributedOptimizer({expected})"
+    assert re.findall(r"\d+\.\d+", verdict) == ([speedup] if option else [])
 
 
 def test_the_speeds_are_those_of_the_page_of_figures():

@@ -1,5 +1,4 @@
-"""docs/schedules.md, docs/validation.md and docs/from-ddp-and-horovod.md are true: their code runs,
-their drawing is what the command prints, their names exist."""
+"""The guides are accurate: their code runs, the drawing matches its command, their names exist."""
 
 import re
 import shlex
@@ -8,6 +7,8 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import h5py
+import numpy
 import pytest
 import torch
 from launched import LIMIT, Launch, mpitrain
@@ -16,11 +17,19 @@ import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
+
+
+def snippets(page):
+    """Return the Python code blocks of a page."""
+    return re.findall("```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+
+
 SCHEDULES = (DOCS / "schedules.md").read_text()
-COMING = (DOCS / "from-ddp-and-horovod.md").read_text()
+MIGRATION = (DOCS / "from-ddp-and-horovod.md").read_text()
 VALIDATION = re.search("```python\n(.*?)```", (DOCS / "validation.md").read_text(), re.DOTALL)[1]
-RESUME = re.search("```python\n(.*?)```", (DOCS / "resume.md").read_text(), re.DOTALL)[1]
-DDP, HOROVOD, OURS = re.findall("```python\n(.*?)```", COMING, re.DOTALL)
+RESUME, WRONG_RESUME, _ = snippets("resume.md")
+SETUP, *VERSIONS, ACCUMULATION = snippets("from-ddp-and-horovod.md")
+DDP, HOROVOD, OURS = (SETUP + version for version in VERSIONS)
 
 # Horovod is not installed here
 STAND_IN = """
@@ -127,7 +136,9 @@ def test_the_snippets_of_the_schedules_run():
 
 
 def test_the_names_of_the_table_exist():
-    ours = " ".join(row.split("|")[3] for row in COMING.splitlines() if row.startswith("| "))
+    table = MIGRATION.partition("## Other equivalents")[2].partition("\n## ")[0]
+    ours = " ".join(row.split("|")[3] for row in table.splitlines() if row.startswith("| "))
+    assert "optimizer.no_sync" in ours
     for name in set(re.findall(r"\bmt\.(\w+)", ours)):
         assert name in mt.__all__, name
     for name in set(re.findall(r"\boptimizer\.(\w+)", ours)):
@@ -153,3 +164,82 @@ def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp
     expected = sorted(printed("whole", 0))
     assert len(expected) == 9
     assert sorted(line for stop in (7, 40, 0) for line in printed("parts", stop)) == expected
+
+
+def run_on_two_ranks(program, environ, folder):
+    """Run a program in `folder`, check that it succeeds, and return how it ended."""
+    script = folder / "train.py"
+    script.write_text(f"import os\nos.chdir({str(folder)!r})\n{program}")
+    with Launch(2, [str(script)], (), (), environ, folder) as running:
+        ended = running.finish()
+    assert ended.code == 0, ended
+    return ended
+
+
+@pytest.mark.long
+def test_the_wrong_loop_of_the_resume_page_gets_a_warning(environ, tmp_path):
+    setup = RESUME.partition("for epoch in")[0]
+    log = "import logging\nlogging.basicConfig(filename='warnings.log')\n"
+    run_on_two_ranks(log + setup + WRONG_RESUME.replace("...", "step += 1"), environ, tmp_path)
+    assert "scheduler.step()" in (tmp_path / "warnings.log").read_text()
+
+
+METHOD_SETUP = """
+import itertools
+import torch
+import mpitrain as mt
+comm = mt.init()
+def make_model():
+    return torch.nn.Linear(32, 32)
+def loss_of(batch):
+    return model(batch).square().mean()
+def check_replicas():
+    weights = comm.all_gather(model.weight.detach())
+    assert torch.equal(weights[0], weights[1])
+torch.manual_seed(comm.rank)
+micro_batches = torch.randn(3, 4, 32)
+batches = itertools.cycle(micro_batches)
+scaler = torch.amp.GradScaler("cpu")
+checkpoints = mt.Checkpoints("runs/mine")
+"""
+THREE_STEPS = """
+for batch in micro_batches:
+    optimizer.zero_grad()
+    loss_of(batch).backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.long
+def test_the_examples_of_the_methods_leave_equal_replicas(environ, tmp_path):
+    examples = [snippets("compressors.md")[0] + ACCUMULATION,
+                snippets("local-sgd.md")[0].replace("...", THREE_STEPS),
+                snippets("stragglers.md")[0]]
+    program = METHOD_SETUP + "".join(f"model = make_model()\n{example}check_replicas()\n"
+                                     for example in examples)
+    run_on_two_ranks(program, environ, tmp_path)
+    assert list((tmp_path / "runs/mine").glob("step-*.h5"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+def test_the_hdf5_dataset_is_read_by_workers(start_method, environ, tmp_path):
+    with h5py.File(tmp_path / "images.h5", "w") as file:
+        file["labels"] = numpy.arange(32)
+        file.create_dataset("images", data=numpy.arange(32.0).repeat(4).reshape(32, 2, 2),
+                            chunks=(1, 2, 2), compression="gzip")
+    program = f"""
+import h5py
+import torch
+import mpitrain as mt
+{snippets("getting-started.md")[1]}
+if __name__ == "__main__":
+    comm = mt.init()
+    dataset = Images("images.h5")
+    loader = torch.utils.data.DataLoader(dataset, batch_sampler=mt.Sampler(len(dataset), 4),
+                                         num_workers=1, multiprocessing_context={start_method!r})
+    images, labels = map(torch.cat, zip(*loader))
+    assert torch.equal(images[:, 1, 1].long(), labels)
+    assert sorted(comm.all_gather(labels).flatten().tolist()) == list(range(32))
+"""
+    run_on_two_ranks(program, environ, tmp_path)

@@ -24,16 +24,16 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.01), model)
 data = [(torch.randn(8, 4), torch.randn(8, 1)) for _ in range(int(sys.argv[2]))]
-loader, sampler = data, mt.Sampler(len(data), 1)
+sampler = mt.Sampler(len(data), 1)
+loader = torch.utils.data.DataLoader(data, batch_sampler=sampler)
 checkpoints = mt.Checkpoints(sys.argv[1])
-step = checkpoints.load(model=model, optimizer=optimizer)
 """
 STEP = """
-    optimizer.zero_grad()
-    (model(x) - y).square().mean().backward()
-    optimizer.step()
-    print("stepping", flush=True)
-    time.sleep(float(sys.argv[3]))
+        optimizer.zero_grad()
+        (model(x) - y).square().mean().backward()
+        optimizer.step()
+        print("stepping", flush=True)
+        time.sleep(float(sys.argv[3]))
 """
 
 
@@ -48,7 +48,7 @@ def loop():
 def test_its_loop_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(loop())
-    with Launch(2, [str(script)], (tmp_path / "out", 3, 0), (), environ, tmp_path) as launched:
+    with Launch(2, [str(script)], (tmp_path / "short", 3, 0), (), environ, tmp_path) as launched:
         ended = launched.finish()
     assert ended.code == 0, ended
     assert outcome.read(launched.run_dir).verdict == "done"
