@@ -31,11 +31,10 @@ from mpitrain.optim.compression_tuner import Tried, Worth
 from mpitrain.optim.residual_carryover import Debts, parted, told
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import Coded
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import Apart, OwnModel
 from mpitrain.synchronizers.optimizer_state import level_state
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import Companions
-from mpitrain.synchronizers.unsynced_warning import OwnModel
 from mpitrain.utils.user_code import warn
 
 _on_node: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # a Communicator: that of a node

@@ -11,7 +11,7 @@ import torch
 
 from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import checks, rates
+from mpitrain.synchronizers import checks, optimizer_state
 from mpitrain.synchronizers.background import DONE, Clerk, Said, training
 from mpitrain.synchronizers.delayed_reduce import Flight, Flights, fill, finish
 from mpitrain.synchronizers.local_base import Apart
@@ -152,7 +152,7 @@ class Served:
         broadcast_parameters(dict(enumerate(self._tools.params)), self._tools.comm)
         self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
         self._flights.replica.hold()
-        rates.take_over(self._tools, [row.steps for row in rows])
+        optimizer_state.take_over(self._tools, [row.steps for row in rows])
         self._calls, self.level = int(max(row.steps for row in rows)), True
 
     @property

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import checks, rates
+from mpitrain.synchronizers import checks, optimizer_state
 from mpitrain.synchronizers.background import DONE, Clerk, Said, training
 from mpitrain.synchronizers.delayed_reduce import (
     Flight,
@@ -109,7 +109,7 @@ class Partial:
         # shared with the clerk, under its `news`:
         self._given: Flight | None = None
         self._missed = False  # whether a step has gone on without that
-        self._numbers = rates.told(tools.optimizer)
+        self._numbers = optimizer_state.told(tools.optimizer)
         self._means: deque[Mean] = deque()
         self._enough = 0.0  # when enough ranks were there; 0: they are not
         self._timely = set(range(tools.comm.size))  # who was there for the last mean
@@ -150,7 +150,7 @@ class Partial:
 
     def finish(self, rows: list[Row]) -> None:
         """All have made the same steps; let schedulers stand where they are farthest."""
-        rates.take_over(self._tools, [row.steps for row in rows])
+        optimizer_state.take_over(self._tools, [row.steps for row in rows])
         self._calls, self.level = int(max(row.steps for row in rows)), True
 
     @property
@@ -177,7 +177,7 @@ class Partial:
         self._fresh = False
         with self.clerk.news:
             self._calls += 1
-            self._numbers = rates.told(self._tools.optimizer)
+            self._numbers = optimizer_state.told(self._tools.optimizer)
             self._given, self._missed = flight, False
             if self._means:
                 self._miss()
@@ -188,7 +188,7 @@ class Partial:
         while self._means:
             mean = self._means[0]
             if mean.factor:
-                with rates.stepping(self._tools.optimizer, mean.numbers):
+                with optimizer_state.stepping(self._tools.optimizer, mean.numbers):
                     step_with(mean.flight, mean.factor, self._tools.optimizer, self._tools.params)
                 finish(mean.flight.replica)
             with self.clerk.news:

@@ -12,9 +12,8 @@ import torch
 from mpitrain.compressors import ResidualBuffer
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging
+from mpitrain.synchronizers.averaging import Averaging, Pace
 from mpitrain.synchronizers.local_base import Apart
-from mpitrain.synchronizers.period import Pace
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import Rounds, Tools
 

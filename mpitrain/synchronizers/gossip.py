@@ -12,8 +12,7 @@ from mpitrain.compressors import list_compressors
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, topology
-from mpitrain.synchronizers.gossip_mixing import Mixing
-from mpitrain.synchronizers.letters import lost
+from mpitrain.synchronizers.gossip_mixing import Mixing, lost
 from mpitrain.synchronizers.local_base import Apart
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

@@ -6,6 +6,11 @@
 
 Each event is a number, so that a rank which is done with its batches can take part in it without
 knowing how far the others are: see `register`.
+
+Own model: says so when a program evaluates or saves a model that is one rank's own.
+
+Between two meetings that is half-way there, and another on each rank. A round cannot end by itself
+where that happens: often one rank alone evaluates, and the others would have to take part.
 """
 
 from __future__ import annotations
@@ -13,12 +18,16 @@ from __future__ import annotations
 import contextlib
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
+
+import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.background import Clerk
 from mpitrain.synchronizers.grad_scaler import Scales
+from mpitrain.synchronizers.optimizer_state import Asked
 from mpitrain.synchronizers.rank_status import (
     FINISH,
     NOTHING,
@@ -28,8 +37,7 @@ from mpitrain.synchronizers.rank_status import (
     event_of,
     parted,
 )
-from mpitrain.synchronizers.rates import Asked
-from mpitrain.synchronizers.rounds import Tools
+from mpitrain.synchronizers.rounds import Rounds, Tools
 
 NOTICE = 120.0  # seconds: batch systems tell of their time limit some minutes before
 LONG = 0.1  # of the seconds after which ranks give up waiting: then rounds count as long
@@ -298,3 +306,43 @@ class Apart:
             else:
                 self._way.act(event, rows)
         self._finish(rows)
+
+
+class OwnModel:
+    """A hook of a model, on forward and state_dict; it warns once. A copy of it says nothing."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self.rounds: Any = weakref.ref(rounds)
+
+    def watch(self, model: torch.nn.Module, owner: Any) -> None:
+        """Look at `model` for as long as `owner` lives. Local."""
+        for handle in (
+            model.register_forward_pre_hook(self.evaluated),
+            model.register_state_dict_pre_hook(self.saved),
+        ):
+            weakref.finalize(owner, handle.remove).atexit = False
+
+    def evaluated(self, module: torch.nn.Module, args: Any) -> None:
+        """A forward begins."""
+        if self.rounds is not None and not module.training:
+            self._look("evaluates")
+
+    def saved(self, module: torch.nn.Module, prefix: str, keep_vars: bool) -> None:
+        """Its state is asked for."""
+        if self.rounds is not None:
+            self._look("saves")
+
+    def _look(self, does: str) -> None:
+        rounds = self.rounds()
+        if rounds is None or rounds.level:
+            return
+        self.rounds = None
+        warnings.warn(
+            f"the program {does} the model of one rank, which trains by itself since the "
+            "ranks last met: call opt.synchronize() on all ranks before, and they have "
+            "one model",
+            stacklevel=5,
+        )
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"rounds": None}

@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging
+from mpitrain.synchronizers.averaging import Averaging, Pace
 from mpitrain.synchronizers.local_base import Apart
-from mpitrain.synchronizers.period import Pace
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 

@@ -17,7 +17,7 @@ from mpitrain.cli.perfmodel.message_cost import Exchange, exchange
 from mpitrain.cli.perfmodel.network import Ranks
 from mpitrain.cli.perfmodel.network import ranks as on
 from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, Stale, topology
-from mpitrain.synchronizers.period import by_time
+from mpitrain.synchronizers.averaging import by_time
 
 DRAWN = 4  # exchanges that stand for gossip whose peers are drawn
 

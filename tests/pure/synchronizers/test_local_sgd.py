@@ -13,7 +13,7 @@ from methods import batch, loss_of, network, sgd, trained, values
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.period import Pace
+from mpitrain.synchronizers.averaging import Pace
 from mpitrain.synchronizers.rank_status import Row
 
 EXACT = 1e-12
