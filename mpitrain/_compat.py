@@ -252,6 +252,12 @@ RENAMED = {
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
     "leftovers": "note=record",
     # synchronizers
+    "synchronizers.apart": "Apart=LocalRounds",
+    "synchronizers.coded": "Coded=CompressedTransport",
+    "synchronizers.graphs": "turns=matchings",
+    "synchronizers.moments": "level_state=average_optimizer_state",
+    "synchronizers.own_model": "OwnModel=UnsyncedWarning",
+    "synchronizers.pace": "by_time=period_from_timing",
     # utils
     "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",
     "fused": "parts=buckets",

@@ -56,7 +56,7 @@ class Agreement:
         scaler = self._companions.active_scaler()
         scaler = None if alone else scaler
         told = (
-            self._hyperparameters.tell(scaler, "", rounds.asked.groups)
+            self._hyperparameters.tell(scaler, "", rounds.user_options.groups)
             if rounds.local
             else self._hyperparameters.tell(scaler, gradients.places.format)
         )

@@ -30,9 +30,9 @@ from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import Tried, Worth
 from mpitrain.optim.residual_carryover import Debts, parted, told
 from mpitrain.synchronizers.bsp import BSP
-from mpitrain.synchronizers.compressed import Coded
-from mpitrain.synchronizers.local_base import Apart, OwnModel
-from mpitrain.synchronizers.optimizer_state import level_state
+from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import Companions
 from mpitrain.utils.user_code import warn
@@ -135,14 +135,14 @@ class Method:
         )
         self._end_talks = talks.wait_all
 
-        def carry(*scale: Callable[[], float]) -> Coded:
-            return Coded(
+        def carry(*scale: Callable[[], float]) -> CompressedTransport:
+            return CompressedTransport(
                 dense, talks, seat, dominant_compressor(self.codes, params), self._meter, *scale
             )
 
         if comm.size > 1 and not self._nodes:
             self.transport = carry(self._scale)
-            self._kept.append(("gradients", self.transport.kept))
+            self._kept.append(("gradients", self.transport.residuals))
         if synchronizer is not None:
             self.rounds = synchronizer.rounds(
                 Tools(
@@ -167,26 +167,30 @@ class Method:
 
     def last_with(self, owner: Any) -> None:
         """Look after the model while `owner` lives; then give back lanes, but for `lane`."""
-        if isinstance(self.rounds, Apart) and self._comm.rank == 0:
-            OwnModel(self.rounds).watch(self._model, owner)
+        if isinstance(self.rounds, LocalRounds) and self._comm.rank == 0:
+            UnsyncedWarning(self.rounds).watch(self._model, owner)
         for comm, lanes in ((self.within, self._beside), (self._comm, self.lanes)):
             for lane in lanes:
                 weakref.finalize(owner, comm.retire, lane, _nothing).atexit = False
 
-    def _carrying(self, carry: Callable[[], Coded]) -> Coded:
+    def _carrying(self, carry: Callable[[], CompressedTransport]) -> CompressedTransport:
         """Return a new transport for moves, or for gradients that go another way from here on."""
         made = carry()
         if self._sends_gradients:
-            made.kept = self.transport.kept
+            made.residuals = self.transport.residuals
         else:
-            self._keep("moves", made.kept)
+            self._keep("moves", made.residuals)
         return made
 
     def _feed(self, feed: Callable[[bool], None], travel: bool) -> None:
         """Gradients are to travel to all ranks from here on, or no more. Local, on all ranks."""
         feed(travel)
-        if isinstance(self.transport, Coded) and not travel and not self._sends_gradients:
-            self._debts.take("gradients", self.transport.kept.release())
+        if (
+            isinstance(self.transport, CompressedTransport)
+            and not travel
+            and not self._sends_gradients
+        ):
+            self._debts.take("gradients", self.transport.residuals.release())
 
     def _keep(self, what: str, kept: ResidualBuffer) -> None:
         """Take into checkpoints what a method keeps by parameter, and there is more now."""
@@ -235,7 +239,7 @@ class Method:
         handed: the attributes of the optimizer, where a GradScaler leaves what it knows.
         """
         rounds, step = self.rounds, self._debts.update(step)
-        if not rounds.local or not isinstance(rounds, Apart):
+        if not rounds.local or not isinstance(rounds, LocalRounds):
             return step(closure)
         return rounds.update(step, closure, handed)
 
@@ -245,7 +249,7 @@ class Method:
         Returns whether a round has ended, which the ranks do together.
         """
         if self._codes_gradients:
-            self.transport.kept.commit()
+            self.transport.residuals.commit()
         self._averaged = False
         met = self.rounds.step()
         self._meter.step(self._nbytes)
@@ -255,7 +259,7 @@ class Method:
 
     def made(self, usual: int) -> int:
         """Return how many steps the model has made since this was last called; mostly `usual`."""
-        return self.rounds.clerk.taken() if self.rounds.clerk else usual
+        return self.rounds.clerk.pop_steps() if self.rounds.clerk else usual
 
     def count(self, owner: Any, least: int) -> int:
         """Return how many steps `owner` has made, which is `least` from here on if it is more."""
@@ -271,12 +275,12 @@ class Method:
         """The gradients are cleared: what has been left behind since the last step is void."""
         self._debts.drop()
         if self._codes_gradients:
-            self.transport.kept.discard()
+            self.transport.residuals.discard()
 
     @property
     def _codes_gradients(self) -> bool:
         """Whether the passes of this rank leave something behind, and not those of a clerk."""
-        return isinstance(self.transport, Coded) and not self.rounds.local
+        return isinstance(self.transport, CompressedTransport) and not self.rounds.local
 
     @property
     def traffic(self) -> Traffic:
@@ -308,8 +312,8 @@ class Method:
         """End the round and make equal what each rank has of its own: before a save. Collective."""
         self.rounds.finish()
         self._end_talks()
-        if isinstance(self.transport, Coded):
-            self.transport.level()
+        if isinstance(self.transport, CompressedTransport):
+            self.transport.clear_rounding_errors()
 
         def mean(flat: torch.Tensor) -> None:
             self._all.all_reduce(flat, what="what is kept").wait()
@@ -319,13 +323,13 @@ class Method:
                 kept.average(mean)
         self._debts.level(mean)
         if self.rounds.local:
-            level_state(optimizer, self._comm)
+            average_optimizer_state(optimizer, self._comm)
         self._averaged = True
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint holds, after `level` the same on every rank. Local."""
         found: dict[str, Any] = {}
-        if isinstance(self.rounds, Apart):  # which may not have asked for it yet
+        if isinstance(self.rounds, LocalRounds):  # which may not have asked for it yet
             found = {what: dict(tensors) for what, tensors in self._loaded.items()}
         for what, tensors in (
             *((what, kept.state_dict(self._names)) for what, kept in self._kept),
@@ -337,8 +341,8 @@ class Method:
     def load(self, state: dict[str, Any]) -> list[str]:
         """Take what `state` has returned; say what is dropped of it. Local."""
         self.rounds.load(state.get("rounds", {}))
-        if isinstance(self.transport, Coded):
-            self.transport.level()
+        if isinstance(self.transport, CompressedTransport):
+            self.transport.clear_rounding_errors()
         held, rest = parted(state.get("kept", {}), self._names, self._goes_on)
         self._loaded = {what: tensors for what, tensors in held.items() if what != "gradients"}
         for what, kept in self._kept:
@@ -397,11 +401,11 @@ class Method:
     def _goes_on(self, what: str, note: str, index: int) -> bool:
         """Say whether the method goes on with what it was, of one parameter. note: see `Notes`."""
         if what == "gradients":
-            here = isinstance(self.transport, Coded) and (
+            here = isinstance(self.transport, CompressedTransport) and (
                 self._sends_gradients or not self.rounds.local
             )
         else:
-            here = isinstance(self.rounds, Apart) and what in self._keeps
+            here = isinstance(self.rounds, LocalRounds) and what in self._keeps
         if what not in RESIDUALS:
             return here
         code: Any = self.codes.get(index)

@@ -14,7 +14,7 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, optimizer_state
 from mpitrain.synchronizers.background import DONE, Clerk, Said, training
 from mpitrain.synchronizers.delayed_reduce import Flight, Flights, fill, finish
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.parameter_server import Servers
 from mpitrain.synchronizers.rank_status import Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
@@ -70,7 +70,7 @@ class ASP:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Served(tools, self), self.start)
+        return LocalRounds(tools, Served(tools, self), self.start)
 
 
 def share(ranks: int, missed: int) -> float:

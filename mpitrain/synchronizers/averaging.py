@@ -22,7 +22,7 @@ from math import ceil, isfinite, sqrt
 from typing import Any, Protocol
 
 from mpitrain.comm.replicas import broadcast_parameters
-from mpitrain.synchronizers.optimizer_state import level, level_state
+from mpitrain.synchronizers.optimizer_state import average_optimizer_state, level
 from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.replica import Flats, Replica, dealt, trained
 from mpitrain.synchronizers.rounds import Tools
@@ -79,7 +79,7 @@ class Share:
         transport.begin(replica.arena, False)
         for part in replica.arena.parts:
             part.work = transport.start(part)
-        transport.kept.commit()
+        transport.residuals.commit()
 
     def go_on(self, delay: int) -> None:
         """A step has been made meanwhile: half-way messages that come in two phases go on."""
@@ -262,7 +262,9 @@ class Averaging:
         self._age = 0  # on ranks that are done with their batches, too
         self._rounds += 1
         if self._moments and self._rounds % self._moments == 0:
-            self._tools.meter.send(level_state(self._tools.optimizer, self._tools.comm), 2)
+            self._tools.meter.send(
+                average_optimizer_state(self._tools.optimizer, self._tools.comm), 2
+            )
 
     def _factor(self, rows: list[Row] | None) -> float:
         """Return by what moves are multiplied so that their mean is that of the ranks that moved.
@@ -309,7 +311,7 @@ class Pace:
                 self.every = by_loss(self._first, self._loss, loss)
         if self._waiting is not None and self._rounds == PROBES:
             # who came last has waited for nobody: its exchange is the shortest
-            self.every = by_time(
+            self.every = period_from_timing(
                 min(row.exchange for row in rows), max(row.step for row in rows), self._waiting
             )
 
@@ -336,12 +338,12 @@ def by_loss(first: int, before: float, loss: float) -> int:
     return max(1, min(first, ceil(sqrt(loss / before) * first)))
 
 
-def by_time(exchange: float, step: float, waiting: float) -> int:
+def period_from_timing(exchange: float, step: float, waiting: float) -> int:
     """Return the steps of a round in which exchanges take the share `waiting` of the time. Pure.
 
     exchange, step: seconds of each.
 
-    >>> by_time(2.0, 1.0, 0.1)
+    >>> period_from_timing(2.0, 1.0, 0.1)
     18
     """
     return max(1, ceil(exchange / max(step, 1e-9) * (1 - waiting) / waiting - 1e-9))

@@ -69,7 +69,7 @@ class Clerk:
         self._apart = 0.0  # seconds between two acts, as far as is known
         on_shutdown(weakref.WeakMethod(self.end))
 
-    def taken(self) -> int:
+    def pop_steps(self) -> int:
         """Return how many steps the model has made since this was last called."""
         with self.news:
             made, self.made = self.made, 0

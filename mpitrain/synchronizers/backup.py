@@ -21,7 +21,7 @@ from mpitrain.synchronizers.delayed_reduce import (
     load,
     step_with,
 )
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rank_status import Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -77,7 +77,7 @@ class Backup:
         checks.takes_one_gradient(self, tools.optimizer)
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Partial(tools, self), self.start)
+        return LocalRounds(tools, Partial(tools, self), self.start)
 
 
 class Mean:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, Pace
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -43,7 +43,7 @@ class CoCoD:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(
+        return LocalRounds(
             tools,
             Averaging(tools, Pace(self.every), Added, delay=self.delay or self.every),
             self.start,

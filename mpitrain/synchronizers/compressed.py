@@ -1,4 +1,4 @@
-"""Coded: buckets that travel as the messages of their compressors.
+"""A transport that sends buckets compressed.
 
 It stands before `bsp`, which does what travels dense: small tensors, the flags, gradients that came
 late. What a compressor leaves behind of a bucket is added to the next values of the same
@@ -43,7 +43,7 @@ ENOUGH = 6  # points after which something is said: 3 for a look at which more w
 #                   there had been, 1 where nothing was sent
 
 
-class Coded:
+class CompressedTransport:
     """A Transport; plain: the one of what travels dense. talks: `talking.Talks`.
 
     usual: the compressor whose messages a price probe sends, or None. meter: a `traffic.Meter`.
@@ -60,7 +60,7 @@ class Coded:
         scale: Callable[[], float] = lambda: 1.0,
     ) -> None:
         self.algorithm = plain.algorithm
-        self.kept = ResidualBuffer(
+        self.residuals = ResidualBuffer(
             lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback
         )
         self._plain = plain
@@ -77,8 +77,10 @@ class Coded:
 
         Raises UsageError where a compressor cannot take what is added.
         """
-        self.kept.begin(arena, adds)
-        for code in (kind[2] for kind in arena.flats if self.kept.accumulating and kind != "flags"):
+        self.residuals.begin(arena, adds)
+        for code in (
+            kind[2] for kind in arena.flats if self.residuals.accumulating and kind != "flags"
+        ):
             if getattr(code, "once", False):
                 raise UsageError(
                     f"compressor={code!r} takes all gradients of a step at once, and "
@@ -130,13 +132,13 @@ class Coded:
         code = Int8() if code.feedback and not self._halves.holds(part) else mean_compressor(code)
         return self._talks.begin(self._halves.gather(code, part, self._turned(part)), part.what)
 
-    def level(self) -> None:
+    def clear_rounding_errors(self) -> None:
         """Forget by how much parameters were rounded: a checkpoint has them as they are."""
         self._halves.owed.clear()
 
     def _turned(self, part: Any) -> RankContext:
         return self._seat._replace(
-            turn=self.kept.steps, place=part.span.storage_offset(), scale=self._scale()
+            turn=self.residuals.steps, place=part.span.storage_offset(), scale=self._scale()
         )
 
     def _probed_half(self, part: Any, half: Any) -> Any:
@@ -170,7 +172,7 @@ class Coded:
         )
         seat = self._turned(part)
         runs = [
-            Segment(lo, hi, _rows(slot.view), self.kept.state.for_param(slot.index), slot.used)
+            Segment(lo, hi, _rows(slot.view), self.residuals.state.for_param(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
         if hasattr(code, "prepare"):
@@ -192,7 +194,7 @@ class Coded:
         seat: RankContext,
     ) -> ExchangeSteps:
         """Add what is owed, and note what is left behind of all."""
-        owed, left = self.kept.spans(kind, span)
+        owed, left = self.residuals.spans(kind, span)
         idle = [run for run in runs if not run.used]
         still = [owed[run.begin : run.end].clone() for run in idle]
         values.add_(owed, alpha=seat.scale)

@@ -50,7 +50,7 @@ class Flight:
         transport.begin(self.replica.arena, False)
         for part in self.parts:
             part.work = transport.start(part)
-        transport.kept.commit()
+        transport.residuals.commit()
         self.work = lane.all_reduce(self.told, op="sum", what="who has trained")
 
     def done(self) -> bool:

@@ -13,7 +13,7 @@ from mpitrain.compressors import ResidualBuffer
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, Pace
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import Rounds, Tools
 
@@ -82,7 +82,7 @@ class DiLoCo:
         def outer() -> Outer:
             return Outer(self.lr, self.momentum, self.nesterov, self.mixing, tools.keep)
 
-        return Apart(
+        return LocalRounds(
             tools, Averaging(tools, Pace(self.every), outer, self.fragments, self.delay), self.start
         )
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, Pace
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -38,7 +38,7 @@ class EASGD:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(
+        return LocalRounds(
             tools,
             Averaging(tools, Pace(self.every), lambda: Spring(self.pull, tools.comm.size)),
             self.start,

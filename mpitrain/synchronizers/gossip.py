@@ -13,7 +13,7 @@ from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, topology
 from mpitrain.synchronizers.gossip_mixing import Mixing, lost
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
@@ -131,7 +131,7 @@ class Gossip:
         size = tools.comm.size
         if size == 1:
             return EveryStep()
-        return Apart(
+        return LocalRounds(
             tools,
             Mixing(
                 tools,

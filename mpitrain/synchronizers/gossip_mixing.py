@@ -82,8 +82,6 @@ class Mixing:
         self._weights = torch.ones(self._size, dtype=torch.float64)  # of push-sum
         self._owed: Flats = {}  # the sum less the model, likewise
 
-    # -- what `Apart` asks -----------------------------------------------------------------------
-
     def hold(self) -> None:
         """Note where all ranks are: what pairs know of each other begins there."""
         self._replica = self._replica or Replica(
@@ -234,7 +232,7 @@ class Mixing:
             return
         replica.read()
         for number in range(self._period):
-            for turn in topology.turns(self._edges(number), self._size):
+            for turn in topology.matchings(self._edges(number), self._size):
                 for part in replica.arena.parts:
                     if code_of(part) is not None:
                         for way, peer in (("to", turn.to), ("from", turn.source)):
@@ -246,7 +244,7 @@ class Mixing:
         for kind, owed in self._owed.items():
             replica.arena.flats[kind].add_(owed)
         edges = self._edges(self._count)
-        for number, turn in enumerate(topology.turns(edges, self._size)):
+        for number, turn in enumerate(topology.matchings(edges, self._size)):
             to, source = turn.to[self._rank], turn.source[self._rank]
             for part in replica.arena.parts:
                 code = code_of(part)

@@ -1,4 +1,4 @@
-"""Apart: ranks that train by themselves between meetings. What they do there is their Way.
+"""Rounds of local steps.
 
     begin    the parameters are about to change: the way notes where all ranks are
     step     count, and do together what is due, one event after the other
@@ -95,7 +95,7 @@ class Way(Protocol):
         """Take that; the parameters are others. Local."""
 
 
-class Apart:
+class LocalRounds:
     """Rounds of ranks that go their own ways from step `start` on; until then see `EveryStep`.
 
     loss(): the last loss, which the ranks tell each other if the way goes by it.
@@ -106,7 +106,7 @@ class Apart:
     ) -> None:
         self.local = start == 0
         self.scales = Scales(tools.companions)
-        self.asked = Asked(tools.optimizer)
+        self.user_options = Asked(tools.optimizer)
         self._tools, self._way, self._start = tools, way, start
         self._loss = loss or float  # which is 0.0
         self._steps = 0
@@ -157,7 +157,7 @@ class Apart:
         handed: what a GradScaler has given the optimizer.
         """
         self.begin()
-        with self.asked.stepping():
+        with self.user_options.stepping():
             return self.scales.update(
                 lambda closure: self._way.update(step, closure), closure, self._tools.params, handed
             )
@@ -308,7 +308,7 @@ class Apart:
         self._finish(rows)
 
 
-class OwnModel:
+class UnsyncedWarning:
     """A hook of a model, on forward and state_dict; it warns once. A copy of it says nothing."""
 
     def __init__(self, rounds: Rounds) -> None:

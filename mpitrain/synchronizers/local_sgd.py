@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, Pace
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
@@ -62,4 +62,6 @@ class LocalSGD:
         if self.every == 1 and fixed or checks.one_place(self, tools.comm):
             return EveryStep()
         pace = Pace(self.every, self.grow, self.waiting, self.loss)
-        return Apart(tools, Averaging(tools, pace, moments=self.moments), self.start, self.loss)
+        return LocalRounds(
+            tools, Averaging(tools, pace, moments=self.moments), self.start, self.loss
+        )

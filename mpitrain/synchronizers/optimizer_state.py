@@ -23,7 +23,7 @@ from mpitrain.utils import flatten
 from mpitrain.utils.torch_compat import tree_map
 
 
-def level_state(optimizer: torch.optim.Optimizer, comm: Any) -> int:
+def average_optimizer_state(optimizer: torch.optim.Optimizer, comm: Any) -> int:
     """Let every rank's state be the mean of all, where it is numbers; return its bytes. Collective.
 
     Of a parameter of which the ranks do not hold the same (some have not trained it), or what has

@@ -11,7 +11,7 @@ from typing import Any
 from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.delayed_reduce import ROUND, Flights, check_one_at_a_time, fill
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.replica import Flats
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
@@ -49,7 +49,7 @@ class SSP:
         """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Bounded(tools, self.bound), self.start)
+        return LocalRounds(tools, Bounded(tools, self.bound), self.start)
 
 
 class Bounded:

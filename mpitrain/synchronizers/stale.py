@@ -18,7 +18,7 @@ from mpitrain.synchronizers.delayed_reduce import (
     load,
     step_with,
 )
-from mpitrain.synchronizers.local_base import Apart
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rank_status import OTHER, Row
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -56,7 +56,7 @@ class Stale:
         checks.takes_one_gradient(self, tools.optimizer)
         if tools.comm.size == 1:
             return EveryStep()
-        return Apart(tools, Delayed(tools, self.steps), self.start)
+        return LocalRounds(tools, Delayed(tools, self.steps), self.start)
 
 
 class Delayed:

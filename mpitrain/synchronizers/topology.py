@@ -113,7 +113,7 @@ def _shifted(size: int, offsets: Sequence[int]) -> list[Edge]:
     ]
 
 
-def turns(edges: Iterable[Edge], size: int) -> list[Turn]:
+def matchings(edges: Iterable[Edge], size: int) -> list[Turn]:
     """Divide `edges` into turns, in each of which a rank sends and receives one message at most."""
     sending: list[dict[int, Edge]] = []
     receiving: list[dict[int, Edge]] = []

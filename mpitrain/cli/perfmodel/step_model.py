@@ -17,7 +17,7 @@ from mpitrain.cli.perfmodel.message_cost import Exchange, exchange
 from mpitrain.cli.perfmodel.network import Ranks
 from mpitrain.cli.perfmodel.network import ranks as on
 from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, Stale, topology
-from mpitrain.synchronizers.averaging import by_time
+from mpitrain.synchronizers.averaging import period_from_timing
 
 DRAWN = 4  # exchanges that stand for gossip whose peers are drawn
 
@@ -101,7 +101,9 @@ def _apart(profile: Any, synchronizer: Any, code: Any, ranks: Ranks, speed: floa
     turns = _round(synchronizer)
     if getattr(synchronizer, "waiting", None):
         turns = turns._replace(
-            every=by_time(moved.message.seconds + moved.work, near.seconds, synchronizer.waiting)
+            every=period_from_timing(
+                moved.message.seconds + moved.work, near.seconds, synchronizer.waiting
+            )
         )
     return Step(
         apart.averaged(near.seconds, turns, moved.message, moved.work, ranks),
@@ -143,7 +145,9 @@ def _packed(profile: Any, made: Exchange) -> float:
 def _mixed(profile: Any, gossip: Gossip, code: Any, ranks: Ranks, speed: float) -> Step:
     """Return a step of ranks that send messages to a few others."""
     numbers = range(gossip.period(ranks.size) or DRAWN)
-    exchanges = [topology.turns(gossip.edges(ranks.size, number), ranks.size) for number in numbers]
+    exchanges = [
+        topology.matchings(gossip.edges(ranks.size, number), ranks.size) for number in numbers
+    ]
     nbytes = profile.nbytes if code is None else code.length(profile.nbytes // 4)
     seconds = apart.mixed(
         profile.forward + profile.backward,

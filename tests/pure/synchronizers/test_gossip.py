@@ -49,7 +49,7 @@ def test_turns_hold_each_edge_once_and_a_message_a_rank(name, size):
                              if a < b or b == 0 < a])
              if name == "one way" else topology.TABLE[name](size, 1, 0))
     seen = []
-    for to, source, weight in topology.turns(edges, size):
+    for to, source, weight in topology.matchings(edges, size):
         for rank in range(size):
             assert to[rank] == rank or source[to[rank]] == rank
             if source[rank] != rank:
