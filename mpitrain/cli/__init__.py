@@ -8,21 +8,21 @@ from mpitrain import __version__, config, errors
 
 # command: the module whose main(arguments) -> exit code does it, and what it does
 COMMANDS = {
-    "advise": ("advise.main", "say which method pays on your network, or none"),
-    "bench": ("bench.main", "time collectives against their bound and other libraries"),
-    "ckpt": ("inspect", "look at checkpoints, tidy, convert, export them"),
-    "compare": ("compare.main", "train with each method: loss, accuracy, bytes, time"),
-    "doctor": ("doctor.main", "check this environment: what is wrong, what to do"),
-    "jobs": ("launcher.jobs", "say what a run's ranks did last; ask it to stop or save"),
-    "trace": ("reports.merge", "put the ranks' traces into one file, on one clock"),
-    "report": ("reports.report", "tell what came of a run, from the files it left"),
-    "tune": ("tuning.main", "measure this machine, for algorithm='auto' to use"),
-    "prove": ("describe.prove", "prove the collectives on symbols, for any ranks"),
-    "draw": ("describe.draw", "draw what a collective moves, round by round"),
-    "simulate": ("describe.simulate", "say what collectives, or a step, cost elsewhere"),
+    "advise": ("advise.main", "recommend a schedule, compressor or synchronizer for a network"),
+    "bench": ("bench.main", "benchmark collectives, training steps and checkpoints"),
+    "ckpt": ("inspect", "inspect, clean up, convert and export checkpoints"),
+    "compare": ("compare.main", "train with several methods; compare loss, bytes and time"),
+    "doctor": ("doctor.main", "check the installation and suggest fixes"),
+    "jobs": ("launcher.jobs", "show the status of a run's ranks; ask it to stop or save"),
+    "trace": ("reports.merge", "merge the traces of all ranks into one timeline"),
+    "report": ("reports.report", "summarize a run from its metrics and trace"),
+    "tune": ("tuning.main", "measure this machine to tune algorithm='auto'"),
+    "prove": ("describe.prove", "verify the collective algorithms symbolically"),
+    "draw": ("describe.draw", "draw a collective algorithm, round by round"),
+    "simulate": ("describe.simulate", "predict the time of collectives or of a training step"),
     "submit": ("submit.main", "render a batch script for a site, and submit it"),
-    "preflight": ("preflight.main", "compare the nodes of a job; name the slow ones"),
-    "launch": ("launcher.main", "start a program on n ranks of this environment's MPI"),
+    "preflight": ("preflight.main", "find slow nodes in a job"),
+    "launch": ("launcher.main", "run a program on n ranks with this environment's MPI"),
 }
 
 
@@ -43,8 +43,8 @@ def main(argv=None):
         print(f"mpitrain: {error}", file=sys.stderr)
         return 2
     except ModuleNotFoundError as error:
-        print(f"mpitrain {argv[0]} needs {error.name}, which is not installed: pip install "
-              "'mpitrain[mpich,train]'", file=sys.stderr)
+        print(f"mpitrain {argv[0]} needs {error.name}, which is not installed; "
+              "pip install mpi4py mpich torch h5py covers most commands", file=sys.stderr)
         return 2
     except BrokenPipeError:  # nobody reads the output any more: `mpitrain ... | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -53,4 +53,4 @@ def main(argv=None):
 
 def _usage():
     rows = [f"  {name:<10} {what}" for name, (_, what) in COMMANDS.items()]
-    return "\n".join(["usage: mpitrain COMMAND ...   (mpitrain COMMAND -h tells more)", *rows])
+    return "\n".join(["usage: mpitrain COMMAND ...   (mpitrain COMMAND -h for details)", *rows])

@@ -40,7 +40,7 @@ def test_plot_without_matplotlib_says_what_to_install(environ, tmp_path):
     environ = {**environ, "PYTHONPATH": str(tmp_path)}
     ended = mpitrain("bench", "broadcast", "-n", "2", "--plot", tmp_path / "p.png",
                      environ=environ)
-    assert (ended.returncode, "pip install mpitrain[plot]" in ended.stderr) == (2, True)
+    assert (ended.returncode, "pip install matplotlib" in ended.stderr) == (2, True)
 
 
 def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):

@@ -57,10 +57,10 @@ def test_a_killed_run_leaves_valid_files_and_its_report_tells_how_to_go_on(envir
     for path in (tmp_path / "trace").glob("rank-*.json"):
         assert json.loads(path.read_text())[2]["name"] == "run"
     said = mpitrain("trace", "merge", tmp_path / "trace", environ=environ, code=0).stdout
-    assert "did not end in order" in said
+    assert "did not end cleanly" in said
     page = mpitrain("report", tmp_path / "out", "--run-dir", tmp_path / "run", environ=environ,
                     code=0).stdout
-    assert "SIGKILL" in page and "to go on: " in page
+    assert "SIGKILL" in page and "to resume: " in page
 
 
 @pytest.mark.rare

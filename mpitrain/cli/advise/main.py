@@ -167,7 +167,7 @@ def head(chosen: Any) -> list[str]:
         )
     return [
         f"{step.name}: {step.nbytes / 1e6:.1f} MB of gradients, computes "
-        f"{1e3 * (step.forward + step.backward):.0f} ms a step; {where}",
+        f"{1e3 * (step.forward + step.backward):.0f} ms per step; {where}",
         "",
     ]
 
@@ -175,7 +175,7 @@ def head(chosen: Any) -> list[str]:
 def across(found: dict[int, list[Row]]) -> list[str]:
     """Return the table of all numbers of ranks."""
     width = max(len(row.arguments) for row in next(iter(found.values())))
-    lines = [f"{'ms a step on ranks':<{width}}" + "".join(f"{size:>8}" for size in found)]
+    lines = [f"{'ms per step, by ranks':<{width}}" + "".join(f"{size:>8}" for size in found)]
     taken = {size: best(table) for size, table in found.items()}
     for place, row in enumerate(next(iter(found.values()))):
         lines.append(
@@ -193,7 +193,7 @@ def table(size: int, found: list[Row]) -> list[str]:
     width = max(len(row.arguments) for row in found)
     taken = best(found)
     return [
-        f"{f'on {size} ranks':<{width}} {'ms':>7}  waiting {'MB sent':>8}  training",
+        f"{f'on {size} ranks':<{width}} {'ms':>7}  waiting {'MB sent':>8}  effect on training",
         *(
             f"{row.arguments:<{width}} {1e3 * row.seconds:7.0f}{'*' if row is taken else ' '}"
             f"{100 * row.waiting:7.0f} % {row.sent / 1e6:8.1f}  {row.training}"
@@ -217,13 +217,13 @@ def advice(found: dict[int, list[Row]]) -> list[str]:
         where = f"{low} ranks" if low == high else f"{low} to {high} ranks"
         if row.arguments == PLAIN:
             lines += [
-                f"On {where} take none: nothing gains enough over plain wait-free.",
+                f"On {where}, use the defaults: no method gains enough over wait_free.",
                 "    mt.DistributedOptimizer(optimizer, model)",
             ]
         else:
             lines += [
-                f"On {where} take this, {plain.seconds / row.seconds:.1f} times as fast as "
-                f"plain wait-free{'' if low == high else f' on {high}'}:",
+                f"On {where}, use this, {plain.seconds / row.seconds:.1f} times as fast as "
+                f"wait_free{'' if low == high else f' on {high}'}:",
                 f"    mt.DistributedOptimizer(optimizer, model, {row.arguments})",
             ]
     return lines

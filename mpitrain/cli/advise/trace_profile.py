@@ -46,8 +46,8 @@ def profile(folder: str) -> Profile:
     seen = [step for step in _steps(rank) if step.backward and step.nbytes and not packed]
     if not seen:
         raise UsageError(
-            f"--profile={folder!r}: no gradients travelled as they are; trace a run "
-            "on 2 ranks without compressor and synchronizer, or measure the layers: "
+            f"--profile={folder!r}: the trace has no uncompressed gradient buckets; trace a run "
+            "on 2 ranks without a compressor or synchronizer, or profile the layers with "
             "mpitrain simulate measure mine.csv train.py"
         )
     seen = [step for step in seen if step.nbytes == seen[-1].nbytes]

@@ -91,6 +91,6 @@ def told(pauses: Pauses, size: int, step: float, turn: int) -> str:
         for ahead in (0, 1, 2, 3, turn)
     )
     return (
-        "ms a step with these pauses, if messages cost nothing and a rank may be so many steps "
-        f"ahead: {found}"
+        "expected ms per step with these pauses and free communication, by the number of steps "
+        f"that a rank may run ahead: {found}"
     )

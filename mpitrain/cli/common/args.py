@@ -56,5 +56,5 @@ def parse_size(text: str) -> int:
     text = text.strip()
     number, unit = (text[:-1], text[-1].upper()) if text[-1:].isalpha() else (text, "")
     if not number.isdigit() or int(number) < 1 or unit not in UNITS:
-        raise UsageError(f"{text!r} is no size: give bytes, or a number and K, M or G")
+        raise UsageError(f"{text!r} is not a size: give bytes, or a number and K, M or G")
     return int(number) * UNITS[unit]

@@ -1,4 +1,4 @@
-"""Where pictures come from: matplotlib, which `pip install mpitrain[plot]` adds."""
+"""Where pictures come from: matplotlib, which `pip install matplotlib` adds."""
 
 import os
 import textwrap
@@ -16,7 +16,7 @@ def pyplot(option, path=""):
     try:
         import matplotlib
     except ImportError:
-        raise UsageError(f"{option} needs matplotlib: pip install mpitrain[plot]") from None
+        raise UsageError(f"{option} needs matplotlib: pip install matplotlib") from None
     matplotlib.use("Agg")
     from matplotlib import pyplot
     from matplotlib.backend_bases import FigureCanvasBase
@@ -26,9 +26,9 @@ def pyplot(option, path=""):
     kinds = FigureCanvasBase.get_supported_filetypes()
     path = Path(path)
     if path.suffix and path.suffix[1:].lower() not in kinds:
-        raise UsageError(f"{option}={str(path)!r}: no picture ends so; try {path.stem}.png or .svg")
+        raise UsageError(f"{option}={str(path)!r}: unknown image type; try {path.stem}.png or .svg")
     if not os.access(path.parent, os.W_OK):
-        raise UsageError(f"{option}={str(path)!r}: {str(path.parent)!r} is no folder to write to")
+        raise UsageError(f"{option}={str(path)!r}: {str(path.parent)!r} is not a writable folder")
     return pyplot
 
 

@@ -40,13 +40,13 @@ def draw(
     names = list(next(iter(found.values())))
     panels = [
         Panel(
-            "told right, %",
+            "accuracy, %",
             {name: [right(runs[name]) for runs in found.values()] for name in names},
             "{:.1f}",
             share=True,
         ),
         Panel(
-            "MB that a rank sends",
+            "MB sent per rank",
             {name: [runs[name][0].sent[-1] / 1e6 for runs in found.values()] for name in names},
             "{:.3g}",
         ),

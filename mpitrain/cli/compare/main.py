@@ -134,9 +134,9 @@ def on(size: int, crew: Crew, chosen: Any) -> Found:
     seeds = f"{chosen.seeds} seed{'s' * (chosen.seeds > 1)}"
     crew.say(
         f"# {size} ranks in one process, {chosen.steps} steps of {chosen.batch} samples "
-        f"each, {seeds}; {task.unit} of held-out samples, least .. most\n"
-        f"{'method':<28} {'loss':>7} {'':16} {'to the first':>13} {'told right':>11} "
-        f"{'sent a step':>12} {'of dense':>9}"
+        f"each, {seeds}; {task.unit} on held-out samples, min .. max\n"
+        f"{'method':<28} {'loss':>7} {'':16} {'vs. first':>13} {'accuracy':>11} "
+        f"{'bytes/step':>12} {'of dense':>9}"
     )
     found: dict[str, list[Run]] = {}
     for name in methods:
@@ -146,7 +146,7 @@ def on(size: int, crew: Crew, chosen: Any) -> Found:
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
             print(
-                f"# {name}: ranks lose {100 * gap:.0f} % of their distance in an exchange "
+                f"# {name}: each exchange brings the replicas {100 * gap:.0f} % closer "
                 f"(spectral gap {gap:.3f})"
             )
     seconds = chosen.timed | (

@@ -40,7 +40,7 @@ def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, ch
         nbytes,
         lines,
         {name: [sent / 1e6 for sent in runs[0].sent] for name, runs in last.runs.items()},
-        "MB that a rank has sent",
+        "MB sent per rank",
         "Loss by bytes",
         log=True,
     )
@@ -67,7 +67,7 @@ def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, ch
             ends,
             {name: list(found) for name in lines},
             "ranks",
-            "In the end, by ranks",
+            "Final loss by ranks",
             log=True,
             all_of=True,
         )
@@ -77,7 +77,7 @@ def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, ch
         figure,
         chosen.plot,
         f"{chosen.sizes[-1]} ranks in one process, {chosen.batch} samples "
-        f"each a step, the same for every method; {task.about}.",
+        f"per rank and step, the same for every method; {task.about}.",
     )
 
 

@@ -27,9 +27,9 @@ def tables(found: Found, unit: str) -> str:
 
     return "\n".join(
         [
-            table(f"{unit}, others beside the first", found, loss),
-            table("told right", found, accuracy),
-            table("MB that a rank has sent", found, sent),
+            table(f"{unit}, difference from the first", found, loss),
+            table("accuracy", found, accuracy),
+            table("MB sent per rank", found, sent),
         ]
     )
 

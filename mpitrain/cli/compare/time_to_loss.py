@@ -60,8 +60,8 @@ def until(
 def table(found: dict[str, Reached], seconds: dict[str, list[float]]) -> str:
     """Return what is printed: steps, and on each link the time and how much sooner that is."""
     lines = [
-        f"\n{'to the loss of the first':<36} {'steps':>7}"
-        + "".join(f" {link:>16} {'sooner':>7}" for link in seconds)
+        f"\n{'to reach the loss of the first':<36} {'steps':>7}"
+        + "".join(f" {link:>16} {'speedup':>7}" for link in seconds)
     ]
     for number, (name, (steps, _)) in enumerate(found.items()):
         row = f"{name:<36} {steps or '-':>7}"

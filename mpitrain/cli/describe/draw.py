@@ -8,9 +8,9 @@ from mpitrain.errors import UsageError
 
 def main(argv):
     """Print the drawings; return the exit code."""
-    parser = options.parser("draw", "draw what each chunk of each rank holds after each round")
+    parser = options.parser("draw", "Draw what each rank's chunks hold after each round.")
     parser.add_argument("-n", "--ranks", type=options.count, default=4, help="default 4")
-    parser.add_argument("--root", type=int, default=0, help="of broadcast and reduce")
+    parser.add_argument("--root", type=int, default=0, help="root of broadcast and reduce")
     parser.add_argument("--docs", action="store_true", help="print docs/collectives.md instead")
     chosen = parser.parse(argv)
     if chosen.docs:

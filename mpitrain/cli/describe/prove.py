@@ -7,7 +7,7 @@ from mpitrain.collectives.prove import Refuted, prove
 
 def main(argv):
     """Print a line for each proof; return 1 if one fails."""
-    parser = options.parser("prove", "prove what the algorithms do; see mpitrain.collectives.prove")
+    parser = options.parser("prove", "Verify collective algorithms by running them on symbols.")
     parser.add_argument("-n", "--ranks", default="1..16", help="4, or 2..16 (default 1..16)")
     chosen = parser.parse(argv)
     failed = False
@@ -23,7 +23,7 @@ def _proved(row, size, nodes):
     """Return what is to be said, and whether it is well."""
     reason = row.refuses(size, nodes)
     if reason:
-        return f"refuses: {reason}", True
+        return f"not applicable: {reason}", True
     try:
         proofs = [prove(row, size, nodes, root)
                   for root in (range(size) if row.collective in ROOTED else [0])]

@@ -90,8 +90,8 @@ def seconds(profile, ranks, method, price):
 def table():
     """Return what `mpitrain simulate step --published` prints."""
     found = rows()
-    lines = ["milliseconds a step on 10 Gbit/s Ethernet, four GPUs a node, by a link fitted to the",
-             "two other models; best: predicted for the exact cut", "",
+    lines = ["ms per step on 10 Gbit/s Ethernet, four GPUs per node, with link parameters fitted",
+             "to the two other models; best: predicted for the optimal bucket assignment", "",
              f"{'model':12} {'ranks':>5}  {'method':8} {'predicted':>10} {'published':>10} "
              f"{'error':>8} {'best':>8}"]
     lines += [f"{row.model:12} {row.ranks:5}  {row.method:8} {1e3 * row.predicted:10.1f} "

@@ -42,21 +42,21 @@ def main(argv):
 
 def parse(argv):
     """Return the checked options."""
-    parser = Parser(prog="mpitrain simulate step", allow_abbrev=False, description="Say how long "
-                    "a step takes on a clock: no ranks are started.")
+    parser = Parser(prog="mpitrain simulate step", allow_abbrev=False, description="Predict the "
+                    "time of a training step. No ranks are started.")
     add = parser.add_argument
     add("--profile", default="resnet50", help=f"{', '.join(profiles.names())}, or a CSV file: "
-        "mpitrain simulate measure makes one of your model (%(default)s)")
-    add("--machine", default="10gbe", help=f"a file of mpitrain tune, or "
+        "mpitrain simulate measure writes one for your model (%(default)s)")
+    add("--machine", default="10gbe", help=f"a table written by mpitrain tune, or "
         f"{', '.join(links.MACHINES)} (%(default)s)")
     add("--ranks", default="2..64", help="4, or 2..4096: by powers of two (%(default)s)")
-    add("--per-node", type=int, default=1, help="ranks on a node (%(default)s)")
+    add("--per-node", type=int, default=1, help="ranks per node (%(default)s)")
     add("--schedule", default="all", help=f"all, or names: {','.join(TABLE)}")
-    add("--algorithm", default="auto", help="auto or the row of each collective's table to use")
-    add("--bucket-bytes", default="auto", help="at most so many bytes in a bucket; auto: the best "
-        "cut for each number of ranks")
-    add("--draw", action="store_true", help="draw a step on the fewest ranks instead, each layer "
-        "a bucket of its own, 0 what has no gradient")
+    add("--algorithm", default="auto", help="auto, or the collective algorithm to use")
+    add("--bucket-bytes", default="auto", help="maximum size of a bucket; auto: the best bucket "
+        "assignment for each number of ranks")
+    add("--draw", action="store_true", help="draw the timeline of a step on the fewest ranks, with "
+        "one bucket per layer; 0 marks layers without gradients")
     add("--plot", default="", metavar="FILE", help="draw the efficiencies; needs matplotlib")
     add("--published", action="store_true", help="compare with a paper's measurements instead")
     chosen = parser.parse(argv)
@@ -108,7 +108,7 @@ def _fitting(algorithm):
     except UsageError:
         raise
     except KeyError:
-        raise UsageError(f"--algorithm={algorithm!r}: not a row for every collective that "
+        raise UsageError(f"--algorithm={algorithm!r}: not available for every collective that "
                          "the schedules need") from None
     except ValueError as error:   # an algorithm that refuses these ranks
         raise UsageError(f"--algorithm={algorithm!r}: {error}") from None
@@ -129,8 +129,8 @@ def table(profile, rows, chosen):
     gradients = len(profile.gradients()[0])
     lines = [f"{profile.name}: {gradients} gradients, {profile.nbytes / 1e6:.1f} MB, forward "
              f"{1e3 * profile.forward:.1f} ms, backward {1e3 * profile.backward:.1f} ms",
-             f"on {chosen.machine}, {chosen.per_node} ranks a node; milliseconds a step, "
-             "efficiency, buckets; the least is marked", "",
+             f"on {chosen.machine}, {chosen.per_node} ranks per node; ms per step, scaling "
+             "efficiency, buckets; * marks the fastest", "",
              f"{'ranks':>6}" + "".join(f"{name:>24}" for name in chosen.schedules)]
     for size, steps in rows.items():
         least = min(step.seconds for step in steps)
@@ -154,7 +154,7 @@ def draw(profile, rows, chosen):
     axes.set(xlabel="ranks", ylabel="efficiency, %", ylim=(0, 105),
              title=f"Simulated, not measured: training {profile.name}")
     axes.legend(title="schedule")
-    finish(figure, chosen.plot, "Efficiency: the time of a step on one rank over that on so many; "
+    finish(figure, chosen.plot, "Efficiency: the time of a step on one rank over that on N ranks; "
            f"100 % if communication were free. A step computes for {1e3 * alone:.0f} ms and has "
            f"{profile.nbytes / 1e6:.0f} MB of gradients. Network: {chosen.machine}, "
-           f"{chosen.per_node} ranks a node")
+           f"{chosen.per_node} ranks per node")

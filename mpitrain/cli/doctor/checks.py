@@ -57,7 +57,7 @@ def check_cores(ranks):
                     f"threads = {threads} on {cores} cores",
                     f"export OMP_NUM_THREADS={share}, or start fewer ranks" if share else
                     f"start at most {cores} ranks on that host")
-    return "PASS", f"{_counted((r.threads for r in ranks), 'thread')} a rank", ""
+    return "PASS", f"{_counted((r.threads for r in ranks), 'thread')} per rank", ""
 
 
 def check_hyperthreads(ranks):
@@ -66,7 +66,7 @@ def check_hyperthreads(ranks):
             return ("WARN", f"rank {r.rank} on {r.host} computes on both hardware threads of cores "
                     f"({_cores(r.siblings[0])})", "try --hint=nomultithread, or half of the "
                     "threads; which is faster depends on the machine")
-    return "PASS", "no core computes twice", ""
+    return "PASS", "no core runs two compute threads", ""
 
 
 def check_versions(ranks):
@@ -147,11 +147,11 @@ def check_gpus(ranks):
     for r in ranks:
         for gpu in r.gpus:
             if (r.host, gpu) in seen:
-                return ("FAIL", f"ranks {seen[r.host, gpu]} and {r.rank} on {r.host} take the same "
-                        "GPU", "start as many ranks a node as it has GPUs, with "
+                return ("FAIL", f"ranks {seen[r.host, gpu]} and {r.rank} on {r.host} use the same "
+                        "GPU", "start as many ranks per node as it has GPUs, with "
                         "--gpus-per-node and --gpu-bind=none")
             seen[r.host, gpu] = r.rank
-    return "PASS", f"{_counted([len(seen)], 'GPU')}, none taken twice" if seen else "no GPU", ""
+    return "PASS", f"{_counted([len(seen)], 'GPU')}, none shared" if seen else "no GPU", ""
 
 
 def check_ports(ranks):
@@ -164,9 +164,9 @@ def check_ports(ranks):
         for name, speed in r.ports.items():
             if speed < fastest[name]:
                 return ("WARN", f"{name} runs at {_gigabits(speed)} on {r.host}, elsewhere at "
-                        f"{_gigabits(fastest[name])}", "leave that node out, and tell the centre")
+                        f"{_gigabits(fastest[name])}", "exclude that node, and report it")
     told = ", ".join(f"{name} {_gigabits(speed)}" for name, speed in sorted(fastest.items())[:4])
-    return "PASS", told or "no port says its speed", ""
+    return "PASS", told or "no port reports its speed", ""
 
 
 def check_links(ranks):
@@ -183,7 +183,7 @@ def check_links(ranks):
             return ("WARN", f"{r.host} to {r.peer}: {_gigabits(r.link)}, of the "
                     f"{_gigabits(r.ports[name])} of {name}",
                     "RDMA is in use: look for a slower port, congestion or busy cores" if over_rdma
-                    else "the MPI may go by TCP or by another port: use the site's own, built for "
+                    else "the MPI may be using TCP or another port: use the site's own, built for "
                     "this network; see ucx_info -d, fi_info")
     return "PASS", found, ""
 

@@ -79,10 +79,10 @@ def check(facts):
     """Return what the `gpu` check of `mpitrain doctor` has found."""
     if facts.gpu_files and not facts.gpus:
         return ("WARN", f"{facts.gpu_files} GPUs in /dev, and torch {facts.torch} sees none",
-                "install a torch for CUDA and a driver that it takes; see CUDA_VISIBLE_DEVICES")
+                "install a torch for CUDA and a matching driver; see CUDA_VISIBLE_DEVICES")
     said = [f"{facts.gpus} GPUs, on which mpitrain was never run" if facts.gpus else "no GPU",
             facts.kernels or "kernels built",
-            facts.pointers and f"{facts.pointers} (used once `mpitrain tune` has noted it)"]
+            facts.pointers and f"{facts.pointers} (used once `mpitrain tune` has recorded it)"]
     return "PASS", "; ".join(filter(None, said)), ""
 
 

@@ -29,7 +29,7 @@ COPIED = 0.32  # of these, that copying takes: a Zen 1 copies 0.63 times as fast
 POLLS = 0.14  # of a core while messages are under way
 START = 50e-6  # seconds for any message: an all-reduce of 8 bytes without the delay, on a Zen 3
 SAME = "same result"
-UNKNOWN = "no figure known: try mpitrain compare"
+UNKNOWN = "no published figure: try mpitrain compare"
 
 
 class Known(NamedTuple):
@@ -52,19 +52,19 @@ SCHEDULES = {
 COMPRESSORS = {
     "bf16": Known(1.1, "finer than 8 bits, see int8", 3.0),
     "fp16": Known(1.15, "finer than 8 bits, see int8", 2.4),
-    "int8": Known(1.15, "published: BERT 82.9 %, plain 83.2 % (ColossalAI)", 2.5),
+    "int8": Known(1.15, "published: BERT 82.9 %, dense 83.2 % (ColossalAI)", 2.5),
     "int4": Known(1.3, "published: no loss (LoCo)", 2.1),
     "qsgd": Known(inf, "published: full accuracy (QSGD)", 1.9),
     "terngrad": Known(inf, UNKNOWN, 2.3),
     "natural": Known(inf, UNKNOWN, 1.6),
-    "one_bit": Known(1.5, "published: CIFAR-100 70.6 %, plain 71.4 % (BytePS)", 1.1),
-    "ef_sign": Known(1.5, "published: CIFAR-100 70.6 %, plain 71.4 % (BytePS)", 1.9),
+    "one_bit": Known(1.5, "published: CIFAR-100 70.6 %, dense 71.4 % (BytePS)", 1.1),
+    "ef_sign": Known(1.5, "published: CIFAR-100 70.6 %, dense 71.4 % (BytePS)", 1.9),
     "sign": Known(inf, "needs a learning rate of its own", 2.3),
-    "top_k": Known(1.5, "published: CIFAR-100 70.4 %, plain 71.4 % (BytePS)", 1.3, 29.6),
-    "random_k": Known(1.7, "published: CIFAR-100 69.9 %, plain 71.4 % (BytePS)", 1.7),
+    "top_k": Known(1.5, "published: CIFAR-100 70.4 %, dense 71.4 % (BytePS)", 1.3, 29.6),
+    "random_k": Known(1.7, "published: CIFAR-100 69.9 %, dense 71.4 % (BytePS)", 1.7),
     "gtop_k": Known(1.5, "drops more than top_k", 0.5),
     "scale_com": Known(1.7, UNKNOWN, 1.1),
-    "dgc": Known(inf, "published: ImageNet 76.3 .. 76.8 %, plain 76.2 % (its authors)", 1.4, 29.6),
+    "dgc": Known(inf, "published: ImageNet 76.3 .. 76.8 %, dense 76.2 % (its authors)", 1.4, 29.6),
     "power_sgd": Known(1.5, "published: on par (PowerSGD)", 0.9),
 }
 SYNCHRONIZERS = {

@@ -14,9 +14,9 @@ def parser(command, what):
     """Return the Parser of `mpitrain command COLLECTIVE [ALGORITHM] ...`."""
     made = Parser(prog=f"mpitrain {command}", allow_abbrev=False, description=what)
     made.add_argument("collective", nargs="?", default="all", help="all, or one of "
-                      + ", ".join(TABLE) + "; or an algorithm, in all that have it")
-    made.add_argument("algorithm", nargs="?", default="all", help="all, or one of its rows")
-    made.add_argument("--nodes", default="", help="the node of every rank: 0,0,1,1; default: one")
+                      + ", ".join(TABLE) + "; or the name of an algorithm")
+    made.add_argument("algorithm", nargs="?", default="all", help="all, or one algorithm")
+    made.add_argument("--nodes", default="", help="each rank's node: 0,0,1,1; default: one node")
     return made
 
 

@@ -52,10 +52,10 @@ def line(facts):
 def describe(rank, found):
     """Say in one line how the clock of `rank` stands to rank 0's."""
     if found is None:
-        return f"rank {rank}: its clock was not compared; its times are its own"
-    text = f"rank {rank}: clock {1e3 * found.first.seconds:+.3f} ms to rank 0's"
+        return f"rank {rank}: no clock offset was measured; its times are not aligned"
+    text = f"rank {rank}: clock offset {1e3 * found.first.seconds:+.3f} ms from rank 0"
     if not found.known:
         return (f"{text}, error {1e6 * found.first.error:.0f} us and {1e6 * STRAY:.0f} more each "
-                "second: the run did not end in order, or the file was full")
+                "second: the run did not end cleanly, or the file was full")
     worst = max(found.first.error, found.last.error)
     return f"{text}, drift {1e6 * found.drift:+.1f} ppm, error at most {1e6 * worst:.0f} us"

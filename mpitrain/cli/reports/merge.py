@@ -20,13 +20,13 @@ from mpitrain.errors import UsageError
 def main(argv):
     """Run `mpitrain trace VERB ...`; return the exit code. Raises UsageError."""
     parser = Parser(prog="mpitrain trace", allow_abbrev=False, usage="%(prog)s merge DIR [options]",
-                    description="Put the traces of all ranks into one file, on one clock.")
+                    description="Merge the traces of all ranks into one file, with aligned clocks.")
     parser.add_argument("verb", help="merge")
-    parser.add_argument("directory", help="where the trace lies: what --trace was given")
+    parser.add_argument("directory", help="the directory that was given to --trace")
     parser.add_argument("--out", default="", help="default: merged.json beside the ranks' files")
     parser.add_argument("--picture", default="", metavar="FILE", help="draw one step into this "
                         "file (.png, .svg, .pdf); needs matplotlib")
-    parser.add_argument("--step", type=int, default=0, help="which; default: one of median length")
+    parser.add_argument("--step", type=int, default=0, help="to draw; default: a median one")
     chosen = parser.parse(argv)
     config.check_choice("verb", chosen.verb, ("merge",))
     if chosen.picture:
@@ -39,10 +39,10 @@ def main(argv):
     except OSError as error:
         raise UsageError(f"--out={str(out)!r}: {error.strerror}") from None
     said = [clocks.describe(rank, found) for rank, found in lines.items() if rank > 0]
-    said += [f"rank {rank.rank}: its file is torn; what is whole of it is here"
+    said += [f"rank {rank.rank}: its file is truncated; the complete events were merged"
              for rank in ranks if rank.torn]
     said += [f"rank {rank.rank}: its file was full at {rank.facts['full']['limit'] >> 20} MiB; "
-             "what came later is missing" for rank in ranks if "full" in rank.facts]
+             "later events are missing" for rank in ranks if "full" in rank.facts]
     missing = ranks[0].size - len(ranks)
     said += [f"{missing} of {ranks[0].size} ranks left no file, or an empty one"] * (missing > 0)
     print("\n".join([*said, f"{count} events of {len(ranks)} ranks in {out}; open it at "

@@ -7,9 +7,9 @@ from mpitrain.errors import UsageError
 COLORS = {"data": "tab:olive", "forward": "tab:green", "backward": "tab:blue",
           "optimizer": "tab:purple", "checkpoint": "tab:brown", "wait": "tab:red"}
 TRAVELS, AWAITS = "tab:orange", "moccasin"
-MEANING = {"data": "gets data", "checkpoint": "saves", "wait": "program waits",
-           TRAVELS: "travels", AWAITS: "awaits other ranks"}
-LANES = {"buckets": "gradients", "verbs": "the program's own calls"}
+MEANING = {"data": "data loading", "wait": "blocked",
+           TRAVELS: "communication", AWAITS: "waiting for other ranks"}
+LANES = {"buckets": "gradients", "verbs": "program's collectives"}
 
 
 def draw(ranks, number, path):
@@ -37,11 +37,14 @@ def draw(ranks, number, path):
     axes.invert_yaxis()
     hosts = list(dict.fromkeys(rank.host for rank in ranks))
     where = ", ".join(hosts[:4]) + (", ..." if len(hosts) > 4 else "")
-    axes.set(xlabel="milliseconds", xlim=(0, 1e3 * (end - begin)), title=f"Step {number} on "
-             f"{ranks[0].size} ranks ({where}): what each did, and what travelled meanwhile")
+    axes.set(xlim=(0, 1e3 * (end - begin)), title=f"Step {number} on "
+             f"{ranks[0].size} ranks ({where}): computation and communication")
     figure.legend(handles=[patches.Patch(color=color, label=MEANING.get(name, name))
                            for name, color in {**COLORS, TRAVELS: TRAVELS, AWAITS: AWAITS}.items()],
                   loc="outside lower center", ncol=8, fontsize="small")
+    concurrent = any(name.endswith(", concurrent") for name, _ in bars)
+    axes.set_xlabel("milliseconds" + concurrent * "\nconcurrent: collectives that were launched "
+                    "while one in the row above was still in flight")
     finish(figure, path)
 
 
@@ -71,11 +74,11 @@ def window(ranks, number):
     common = sorted(set.intersection(*map(set, by_number)))
     if number and number not in common:
         raise UsageError(f"--step={number}: not recorded on all ranks; "
-                         + (f"{common[0]} to {common[-1]} are, some left out" if common
+                         + (f"{common[0]} to {common[-1]} are, with gaps" if common
                             else "no step is"))
     if not common:
-        raise UsageError("no step was recorded on all ranks: steps are those of a "
-                         "DistributedOptimizer")
+        raise UsageError("no step was recorded on all ranks: only a DistributedOptimizer "
+                         "records steps")
     if not number:
         ordered = sorted(common[1:] or common,
                          key=lambda step: by_number[0][step].end - by_number[0][step].begin)
@@ -95,6 +98,6 @@ def rows(rank, begin, end):
                  and (track != steps.PROGRAM or span.name in COLORS)]
         lane, _, place = track.removeprefix("world ").partition(": ")
         if spans and track != "steps" and lane != "control":
-            beside = f" ({int(place) + 1})" if place not in ("", "0") else ""  # several at once
+            beside = ", concurrent" if place not in ("", "0") else ""  # several at once
             found.append((f"rank {rank.rank}: {LANES.get(lane, lane)}{beside}", spans))
     return found

@@ -55,7 +55,7 @@ def rank_of(text, name):
     events, torn = events_of(text)
     run = next((event["args"] for event in events if event["name"] == "run"), None)
     if run is None:
-        raise UsageError(f"{name}: no trace of mpitrain, for it does not say of which rank")
+        raise UsageError(f"{name}: not an mpitrain trace: it has no 'run' event with the rank")
     tracks = {event["tid"]: event["args"]["name"] for event in events
               if event["name"] == "thread_name"}
     rank = Rank(run["rank"], run["size"], run["host"], events, torn=torn)

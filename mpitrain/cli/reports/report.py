@@ -30,7 +30,7 @@ TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are
 def main(argv):
     """Print the report; return the exit code. Raises UsageError."""
     parser = Parser(prog="mpitrain report", allow_abbrev=False, usage="%(prog)s RUN [options]",
-                    description="Tell what came of a run, from the files it left.")
+                    description="Summarize a run from its metrics and trace.")
     parser.add_argument("run", help="the directory with its metrics.jsonl, or with its trace")
     parser.add_argument("--trace", default="", metavar="DIR", help="default: the one that "
                         "metrics.jsonl names, RUN/trace, or RUN itself")
@@ -38,7 +38,7 @@ def main(argv):
                         "launch; default RUN")
     chosen = parser.parse(argv)
     if not os.path.isdir(chosen.run):
-        raise UsageError(f"{chosen.run!r} is no directory; give that of the run's metrics.jsonl")
+        raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
     rows = metrics(Path(chosen.run, "metrics.jsonl"))
     directory = chosen.trace or trace_directory(chosen.run, rows)
     ranks = read.ranks(directory) if directory else []
@@ -131,8 +131,8 @@ def exposed(rows):
     if not steps:
         return []
     share = statistics.median(row["exposed_per_step"] / row["seconds_per_step"] for row in steps)
-    return ["", f"exposed communication {100 * share:.1f} % of a step on rank 0; for the rest of "
-            "it, record a trace (--trace DIR)"]
+    return ["", f"exposed communication {100 * share:.1f} % of a step on rank 0; for a full "
+            "breakdown, record a trace (--trace DIR)"]
 
 
 def time_of_steps(ranks):
@@ -149,8 +149,8 @@ def time_of_steps(ranks):
                                          list(zip(*found, strict=True))[1:], strict=True)]
         lines.append(f"rank {rank.rank:<5} {len(found):>6} "
                      + " ".join(f"{1e3 * figure:9.2f}" for figure in figures))
-    lines.append("exposed: it only waited for others; hidden: travelled while it did not wait; "
-                 "checkpoints: the mean")
+    lines.append("exposed: waiting for communication; hidden: communication overlapped with other "
+                 "work; checkp.: a mean")
     return lines
 
 
@@ -161,9 +161,9 @@ def layout(ranks):
         return []
     tried = "; ".join(f"{schedule} in {buckets}: {1e3 * seconds:.2f} ms"
                       for schedule, buckets, seconds in found["tried"])
-    return ["", f"gradients left by {found['schedule']} in {found['buckets']} "
-            f"bucket{'s' * (found['buckets'] != 1)} of {found['nbytes'] / 1e6:.2f} MB in all"
-            + (f", chosen in the first steps ({tried})" if tried else "")]
+    return ["", f"gradients were reduced with schedule {found['schedule']} in {found['buckets']} "
+            f"bucket{'s' * (found['buckets'] != 1)} ({found['nbytes'] / 1e6:.2f} MB in total)"
+            + (f", autotuned in the first steps ({tried})" if tried else "")]
 
 
 def moved(ranks):
@@ -172,17 +172,17 @@ def moved(ranks):
         return []
     hosts = len({rank.host for rank in ranks})
     found = traffic(ranks[0], hosts)
-    lines = ["", f"rank {ranks[0].rank} moved", f"{'lane':22} {'collective':15} {'through':16} "
-             f"{'algorithm':22} {'calls':>7} {'MB':>9} {'GB/s':>7}"]
+    lines = ["", f"communication of rank {ranks[0].rank}", f"{'channel':22} {'collective':15} "
+             f"{'through':16} {'algorithm':22} {'calls':>7} {'MB':>9} {'GB/s':>7}"]
     for one in found[:SHOWN]:
         rate = f"{one.nbytes / one.seconds / 1e9:7.3f}" if one.seconds else f"{'':7}"
         lines.append(f"{one.lane:22} {one.collective:15} {one.link:16} {one.algorithm[:22]:22} "
                      f"{one.operations:7} {one.nbytes / 1e6:9.2f} {rate}")
     rest = found[SHOWN:]
     if rest:
-        lines.append(f"and {len(rest)} ways more, {sum(one.nbytes for one in rest) / 1e6:.2f} MB")
-    return [*lines, "GB/s: bytes of the buffers over the time in which any was under way, the wait "
-            "for later ranks included"]
+        lines.append(f"and {len(rest)} more rows, {sum(one.nbytes for one in rest) / 1e6:.2f} MB")
+    return [*lines, "GB/s: buffer bytes divided by the time in flight, which includes waiting for "
+            "slower ranks"]
 
 
 def slowest(ranks):
@@ -195,7 +195,7 @@ def slowest(ranks):
     typical = statistics.median(every[0][step].total for step in common)
     found = arrivals.slowest(waits, typical)
     if found is None:
-        return ["", "no rank is slower than the others, by order of arrival"]
+        return ["", "no straggler: no rank is consistently the last to reach a collective"]
     number = ranks[found.rank].rank
     return ["", arrivals.describe(found._replace(rank=number)) + f" (on {ranks[found.rank].host})"]
 
@@ -219,8 +219,8 @@ def ending(rows, run_dir):
         return ["", "ended: done"], True
     if not any(row["kind"] == "start" for row in rows):  # by `mpitrain.record`, which says no more
         return [], True
-    lines = ["", f"ended: unknown; the last word is of kind {last['kind']!r}, step "
-             f"{last.get('step', '?')}: it still runs, or it was killed"]
+    lines = ["", f"ended: unknown; the last record is of kind {last['kind']!r}, step "
+             f"{last.get('step', '?')}: the run is still going or was killed"]
     if os.path.isdir(os.path.join(run_dir, "pages")):
         lines += why.report(run_dir)
     return lines, False
@@ -230,9 +230,9 @@ def next_command(rows, directory, well):
     """Say what to do next: go on, or look closer."""
     commands = [row["command"] for row in rows if row["kind"] == "start" and "command" in row]
     if not well and commands:
-        return [f"to go on: {commands[-1]}"]
+        return [f"to resume: {commands[-1]}"]
     if directory:
-        return [f"to look closer: mpitrain trace merge {directory}"]
+        return [f"for a timeline: mpitrain trace merge {directory}"]
     return []
 
 

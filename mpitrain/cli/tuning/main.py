@@ -33,22 +33,23 @@ def main(argv):
 
 def check(argv):
     """Return the options; raises UsageError for what can be seen to be wrong without ranks."""
-    parser = Parser(prog="mpitrain tune", allow_abbrev=False)
+    parser = Parser(prog="mpitrain tune", allow_abbrev=False, description="Time the collective "
+                    "algorithms on this machine, and write the table that algorithm='auto' uses.")
     add = parser.add_argument
-    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
-    add("--output", help="where to write the table; default: the user's own for this MPI and kind "
-        "of host, which every later run on it uses")
+    add("-n", "--ranks", help="ranks to launch when not inside a job; default 2")
+    add("--output", help="where to write the table; default: a per-user file for this MPI and "
+        "type of host, which later runs use automatically")
     add("--sizes", default="8..64M:8", help="bytes, as for mpitrain bench")
-    add("--collectives", default=",".join(TABLE), help="which; default all")
+    add("--collectives", default=",".join(TABLE), help="comma-separated; default all")
     add("--pairs", type=int, default=15, help="rounds in which each algorithm is timed once")
     add("--export-openmpi", help="also write Open MPI's rules file (coll_tuned_dynamic_rules)")
     add("--table", help="measure nothing: export this table, with --export-openmpi")
-    add("--aware", default="", help="links on which MPI takes pointers to device memory, intra and "
-        "inter; found by a trial where this command starts the ranks")
+    add("--aware", default="", help="links on which MPI is CUDA-aware: intra, inter; detected "
+        "automatically if this command launches the ranks")
     add("--mapped", action="store_true", help="the ranks of a node can map each other's device "
-        "memory; found in the same way")
-    add("--gates", action="store_true", help="streams of a device can wait for the host; found in "
-        "the same way")
+        "memory; detected like --aware")
+    add("--gates", action="store_true", help="CUDA streams can wait for the host; detected like "
+        "--aware")
     chosen = parser.parse(argv)
     chosen.sizes = sorted(parse_sizes(chosen.sizes))
     chosen.collectives = parse_names("collective", chosen.collectives, TABLE)
@@ -76,7 +77,7 @@ def run(argv):
             print(text, flush=True)
 
     measured, notes = machine.measure(comm)
-    tell(f"intra {measured.intra}, inter {measured.inter}, gamma {measured.gamma:.3g} s a byte")
+    tell(f"intra {measured.intra}, inter {measured.inter}, gamma {measured.gamma:.3g} s/byte")
     found = {name: search.best(comm, name, chosen.sizes, chosen.pairs, measured, tell)
              for name in chosen.collectives}
     about = provenance(comm, ["mpitrain", "tune", *map(shlex.quote, argv)])

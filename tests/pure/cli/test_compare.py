@@ -88,7 +88,7 @@ def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
              "--seeds", "1", "--links", "1 Gbit/s, 50 us", "--plot", str(tmp_path / "a.svg")]
     assert main(words) == 0
     said = capsys.readouterr().out
-    for title in ("cross entropy, others beside the first", "told right", "MB that a rank has sent",
+    for title in ("cross entropy, difference from the first", "accuracy", "MB sent per rank",
                   "seconds, 1 Gbit/s, 50 us"):
         lines = said[said.index("\n" + title):].splitlines()[1:4]
         assert [line.split()[0] for line in lines[1:]] == ["dense", "int8"]

@@ -30,7 +30,7 @@ def test_a_simulation_says_so_and_what_efficiency_is(texts, capsys):
     words = ["simulate", "step", "--ranks", "2..16", "--per-node", "4", "--plot"]
     found = texts(lambda path: main([*words, path]))
     assert "Simulated, not measured: training resnet50" in found and "2 4 8 16 ranks" in found
-    assert "Efficiency: the time of a step on one rank" in found and "10gbe, 4 ranks a" in found
+    assert "Efficiency: the time of a step on one rank" in found and "10gbe, 4 ranks per" in found
 
 
 def test_a_picture_goes_elsewhere_from_a_folder_that_cannot_be_written(tmp_path, monkeypatch):
@@ -64,7 +64,7 @@ def test_a_step_names_its_rows_and_nothing_travels_before_the_last_rank_has_come
     assert picture.pieces(ranks[0].spans[2], complete) == [(0.5, 0.8, picture.AWAITS),
                                                            (0.8, 0.9, picture.TRAVELS)]
     found = texts(lambda path: picture.draw(ranks, 1, path))
-    for said in ("Step 1 on 2 ranks (n1)", "rank 1: gradients", "milliseconds", "awaits other"):
+    for said in ("Step 1 on 2 ranks (n1)", "rank 1: gradients", "milliseconds", "for other ranks"):
         assert said in found
 
 

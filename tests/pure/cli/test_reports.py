@@ -94,7 +94,7 @@ def test_a_run_that_died_has_an_error_that_grows():
         for true in (10.0, 100.0, 3000.0):
             shown = 5.0 + true * (1 + drift)
             assert abs(line.moment(shown) - true) <= line.error(shown)
-        assert line.error(3000.0) > 0.5 and "did not end in order" in clocks.describe(1, line)
+        assert line.error(3000.0) > 0.5 and "did not end cleanly" in clocks.describe(1, line)
     assert clocks.line({}) is None
 
 
@@ -177,18 +177,19 @@ def test_the_report_says_which_layout_was_fastest(tmp_path, capsys):
                tried=[("at_end", 1, 0.25), ("wait_free", 3, 0.5)])
     trace.stop()
     report.main([str(tmp_path)])
-    assert ("gradients left by at_end in 1 bucket of 14.00 MB in all, chosen in the first "
-            "steps (at_end in 1: 250.00 ms; wait_free in 3: 500.00 ms)") in capsys.readouterr().out
+    assert ("gradients were reduced with schedule at_end in 1 bucket (14.00 MB in total), "
+            "autotuned in the first steps (at_end in 1: 250.00 ms; wait_free in 3: 500.00 ms)"
+            ) in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("row, said", [
     ({"kind": "stopped", "step": 7}, "stopped on request and saved, after step 7"),
-    (STEP, "unknown; the last word is of kind 'step', step 10")])
+    (STEP, "unknown; the last record is of kind 'step', step 10")])
 def test_a_run_that_is_not_done_is_told_how_to_go_on(tmp_path, capsys, row, said):
     lines_of(tmp_path / "metrics.jsonl", [START, STEP, row])
     report.main([str(tmp_path)])
     out = capsys.readouterr().out
-    assert said in out and "to go on: GO ON" in out and "20.0 % of a step" in out
+    assert said in out and "to resume: GO ON" in out and "20.0 % of a step" in out
 
 
 def test_the_report_names_the_rank_that_failed_first(tmp_path, capsys):
@@ -203,7 +204,7 @@ def test_the_launchers_verdict_counts_where_it_left_one(tmp_path, capsys):
     outcome.write(tmp_path, outcome.Outcome(outcome.REQUEUE, "rank 1 was killed"))
     report.main([str(tmp_path)])
     said = capsys.readouterr().out
-    assert "ended, to requeue: rank 1 was killed" in said and "to go on: GO ON" in said
+    assert "ended, to requeue: rank 1 was killed" in said and "to resume: GO ON" in said
 
 
 def test_the_curve_of_a_program_that_records_its_loss_is_drawn(tmp_path, capsys):
