@@ -93,8 +93,8 @@ MOVED = {
     "traffic": "compressors.stats",
     # data
     "datasets": "data.checks",
-    "loops": "data.loops",
-    "pace": "data.pace",
+    "loops": "data.legacy_resume",
+    "pace": "data.legacy_resume",
     "resume": "data.resume",
     "sequel": "data.legacy_resume",
     # executors
@@ -241,6 +241,9 @@ RENAMED = {
     "scattered=reduce_scatter shorter=break_even_bytes spread=all_gather",
     "talking": "Talked=ExchangeWork Talks=Pipeline",
     # data
+    "data": "Pass=data.legacy_resume:EpochIterator",
+    "loops": "For=ForLoop Pass=EpochIterator PASSED_ON=FETCHING",
+    "pace": "Pace=SchedulerTracker",
     "datasets": "beside=optim.consistency:beside",
     # executors
     # gradients

@@ -23,8 +23,8 @@ included, however far workers or a prefetcher have read ahead: see `resume`.
 **Without `epochs`** a frozen fallback serves released programs. Every loop over the loader counts
 as training, by the count of the loader's iterator, which is the caller of `Sampler.__iter__`, or by
 `advance()`. After a save at the last batch of an epoch, `epoch` is still that epoch and its loop is
-empty, if the code after the loop can run so (`loops`, `sequel`). Otherwise the next epoch begins,
-and its first batch makes up the scheduler's step if that is still missing (`pace`).
+empty, if the code after the loop can run so (`legacy_resume`). Otherwise the next epoch begins,
+and its first batch makes up the scheduler's step if that is still missing.
 
 **Random numbers.** A DataLoader draws a seed for its workers from torch's global generator whenever
 a loop begins. A loop that continues a saved epoch would draw once more than the run it continues,
@@ -42,8 +42,7 @@ import torch
 
 from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.data import checks
-from mpitrain.data.loops import Pass
-from mpitrain.data.pace import Pace
+from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.errors import Mismatch, UsageError
 
@@ -94,7 +93,7 @@ class Sampler(torch.utils.data.Sampler):
         self._epoch, self._start, self._pass = 0, 0, None
         self._marked = Position(self.rank)  # which only `epochs` and `batches` move
         self._begun = None      # (epoch, first sample) of the last loop over the marked position
-        self._pace = Pace()     # see `follow_scheduler`
+        self._pace = SchedulerTracker()     # see `follow_scheduler`
         self._resumed = False   # whether a saved epoch is to be continued
         self._generator = None  # what torch's generator was before the loader drew from it
 
@@ -102,7 +101,7 @@ class Sampler(torch.utils.data.Sampler):
         return self.length // self.global_batch
 
     def __setstate__(self, state):
-        vars(self).update({"_pace": Pace(), "_begun": None, **state})
+        vars(self).update({"_pace": SchedulerTracker(), "_begun": None, **state})
         if "_marked" not in state:  # pickled by an earlier version
             self._marked = Position(self.rank)
             self._marked.seek(self._epoch, self._start)
@@ -186,7 +185,7 @@ class Sampler(torch.utils.data.Sampler):
             if self._generator is None:  # a loader with workers calls this twice
                 self._generator = torch.get_rng_state()
             return self._indices(*self._begun)
-        new = Pass(self, sys._getframe(1))
+        new = EpochIterator(self, sys._getframe(1))
         self._note((new.loader or {}).get("_dataset"))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
             self._epoch, self._start = self._epoch + 1, 0
@@ -300,7 +299,7 @@ class Sampler(torch.utils.data.Sampler):
 
         `Checkpoints.load` does it, with the scheduler that it is given.
         """
-        self._pace = Pace(scheduler)
+        self._pace = SchedulerTracker(scheduler)
 
     def _skip(self, step):
         """Begin this epoch without what follows the loop over the one before."""
@@ -331,9 +330,9 @@ class Sampler(torch.utils.data.Sampler):
             return "follow" if self._pending else "step" if self._step_due else ""
         verdict = last.analyze(self._pace.scheduler)
         first, self._catches_up = verdict.steps_before, not verdict.steps_inside
-        lacks = (self._catches_up and self._pace.rests() and self._pace.lacks_a_step(epoch)
+        lacks = (self._catches_up and self._pace.is_unchanged() and self._pace.lacks_a_step(epoch)
                  and not first)
-        left = last.is_left(self._told)
+        left = last.has_exited(self._told)
         if not lacks and (left or self._pace.is_at(epoch)):
             return "next" if first and not left else ""
         if verdict.can_replay:
@@ -342,7 +341,8 @@ class Sampler(torch.utils.data.Sampler):
 
     def _position(self):
         """Return (epoch, consumed), in the next epoch if this one holds no further batch."""
-        consumed = self._start + (self._pass.handed() if self._pass else 0) * self.global_batch
+        batches = self._pass.batches_yielded() if self._pass else 0
+        consumed = self._start + batches * self.global_batch
         if self.length - consumed < self.global_batch:
             return self._epoch + 1, 0
         return self._epoch, consumed
@@ -405,7 +405,7 @@ class Seeded(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         if not isinstance(index, Sample):
-            raise UsageError(f"index={index!r} is none of a Sampler's, so that its epoch is not "
+            raise UsageError(f"index={index!r} does not come from a Sampler, so its epoch is not "
                              "known")
         before = torch.get_rng_state(), numpy.random.get_state(), random.getstate()
         seed = index.generator_seed()

@@ -1,7 +1,13 @@
-"""Frozen fallback: reads the bytecode of a training loop that does not use `Sampler.epochs`.
+"""Frozen fallback that resumes a training loop which does not use `Sampler.epochs`.
 
-Released programs that saved at the last batch of an epoch resume with an empty loop, so that the
-code after the loop still runs. That is safe only if this code can do without the batches:
+A save after the last batch of an epoch has the same sample position whether or not the code after
+the loop (scheduler step, validation) has run. `EpochIterator` tells the two apart: that code has
+run if the loop got StopIteration, or fetched its batches with next(). It has not if the `for` still
+runs or was left by `break`. Since zip and islice also end a loop early, a `break` is assumed only
+in a `for` directly over the loader, or if the previous epoch's loop got StopIteration.
+
+If that code has not run, the program resumes with an empty loop, so that it runs. `analyze` reads
+the bytecode to check that it can do without the batches:
 
     for epoch in ...:
         total = 0.0                     top
@@ -14,7 +20,9 @@ code after the loop still runs. That is safe only if this code can do without th
         print(seconds / step)           not safe: may be zero or empty, which fails here
 
 The three parts include the callers up to the loop over epochs, and the program's own functions that
-they name. Variables and attributes are matched by name.
+they name. Variables and attributes are matched by name. If the tail is not safe, the next epoch
+starts, and `SchedulerTracker` makes up the missing scheduler step.
+
 Do not extend this: new programs mark their loop, see `resume`.
 """
 
@@ -24,32 +32,26 @@ import dis
 import inspect
 import sys
 import sysconfig
+import traceback
+import weakref
 from argparse import Namespace
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from itertools import accumulate
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 VARIABLES = ("FAST", "NAME", "GLOBAL", "DEREF")
 PLAIN = (int, float, str, type(None))  # no call changes such a value
 MUTATORS = (".add", ".insert", ".setdefault", ".update", "COPY", "DUP_TOP_TWO")  # x[key] += ...
-NEED_ITEMS = (
-    "min",
-    "max",
-    ".min",
-    ".max",
-    ".stack",
-    ".cat",
-    ".concatenate",
-    ".mean",
-    ".pop",
-    ".compute",
-)
+NEED_ITEMS = {"min", "max", ".min", ".max", ".stack", ".cat", ".concatenate", ".mean", ".pop"}
+NEED_ITEMS |= {".compute"}  # of torchmetrics
 IMPLICIT = ("__call__", "__str__", "__repr__", "__format__", "__getitem__")
 DIVISIONS = ("/", "//", "/=", "BINARY_TRUE_DIVIDE", "BINARY_FLOOR_DIVIDE", "INPLACE_TRUE_DIVIDE")
 SUBSCRIPTS = ("BINARY_SUBSCR", "[]")
+LOADERS = ("torch", "torchdata")  # packages whose frames lie between a loop and its Sampler
+FETCHING = ("FOR_ITER", "SEND", "YIELD_FROM")  # instructions of a generator that fetches a batch
 
 
 class Site(NamedTuple):
@@ -76,6 +78,259 @@ class Operation(NamedTuple):
     name: str  # "x" for a variable, ".x" for an attribute, else the operator
     line: tuple[CodeType, int | None]
     effect: int  # on the depth of the stack
+
+
+class ForLoop(NamedTuple):
+    """A running `for` statement."""
+
+    frame: int  # id
+    code: CodeType
+    offset: int  # of its FOR_ITER
+
+    def runs(self, frame: FrameType | None) -> bool:
+        """Say whether `frame`, or one that called it, is in the body of this statement."""
+        own = self.find_frame(frame)
+        return own is not None and self.offset < own.f_lasti < self.end
+
+    def find_frame(self, frame: FrameType | None) -> FrameType | None:
+        """Return the frame of this statement, if it is `frame` or has called it."""
+        while frame is not None and not (id(frame) == self.frame and frame.f_code is self.code):
+            frame = frame.f_back
+        return frame
+
+    @property
+    def end(self) -> int:
+        """The offset of the code after the loop."""
+        return dict(_for_loops(self.code)).get(self.offset, 0)
+
+
+class EpochIterator:
+    """One loop over a Sampler, to the end of the epoch. `frame` has called Sampler.__iter__."""
+
+    # Class-level defaults: pickles of earlier versions lack these attributes.
+    direct = False
+    tried = False  # whether next() was called
+    ended = False  # whether the loop got StopIteration
+    empty = False  # resumed at the end of the epoch
+    last: ForLoop | None = None  # the loop that got the last batch
+    sites: Sequence[Site] = ()  # the call stack at that time
+
+    def __init__(self, sampler: Any, frame: FrameType) -> None:
+        self.sampler = sampler
+        self.loader = _watch_loader(frame)  # the attributes of the loader's iterator, or None
+        self.direct = _is_direct(_user_frame(frame))  # a `for` over the loader itself
+        self.asked = 0  # batches fetched
+        self.told: int | None = None  # batches reported through `Sampler.advance`
+
+    def begin(self, epoch: int, start: int) -> EpochIterator:
+        """Start at sample `start` of `epoch`."""
+        self.epoch, self.next = epoch, start
+        return self
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return self
+
+    def __next__(self) -> list[int]:
+        self.tried = True
+        if self._is_exhausted():
+            self.sampler._restore_generator()
+            if self.loader is None:
+                self.ended = True
+            raise StopIteration
+        batch: list[int] = self.sampler._batch(self.epoch, self.next)
+        self.next += self.sampler.global_batch
+        self.asked += 1
+        if self.loader is None and self._is_exhausted():
+            self.note_last_batch(sys._getframe(1))
+        return batch
+
+    def _is_exhausted(self) -> bool:
+        return bool(self.sampler.length - self.next < self.sampler.global_batch)
+
+    def batches_yielded(self) -> int:
+        """Count the batches that reached the training loop, not those prefetched."""
+        if self.told is not None:
+            return self.told
+        if self.loader is None:
+            return self.asked
+        return self.loader.get("_num_yielded", 0) if self.is_in_use() else 0
+
+    def replaced_by(self, other: EpochIterator) -> bool:
+        """A loader with workers makes two iterators and uses only the second."""
+        return not self.tried and self.loader is not None and self.loader is other.loader
+
+    def is_in_use(self) -> bool:
+        return self.loader is None or self.loader.get("_sampler_iter") is self
+
+    def has_exited(self, previous_ended: bool) -> bool:
+        """After the last batch, say whether the program has reached the code after the loop."""
+        if self.ended or self.last is None or self.told is not None:
+            return True
+        return not (self.direct or previous_ended or self.last.runs(sys._getframe(1)))
+
+    def analyze(self, scheduler: Any) -> Verdict:
+        """Return what the code of the loop says about a resume after its last batch."""
+        if not self.sites:
+            return Verdict(can_replay=self.empty)  # which it has just shown
+        running = {
+            (id(frame), frame.f_code): frame for frame, _ in traceback.walk_stack(sys._getframe())
+        }
+        variables = [running[site[:2]].f_locals for site in self.sites if site[:2] in running]
+        try:
+            verdict = analyze(self.sites, variables, scheduler)
+        except Exception:  # it walks over arbitrary objects, and must not fail a save
+            return Verdict()
+        return verdict if self.told is None else verdict._replace(can_replay=False)
+
+    def note_last_batch(self, frame: FrameType | None) -> None:
+        """Record which code fetches the last batch through `frame`.
+
+        Generators in between, such as a progress bar, are passed through.
+        """
+        while frame is not None and _is_generator(frame) and _opname(frame) in FETCHING:
+            frame = frame.f_back
+        if frame is None:
+            return
+        self.sites = [
+            Site(id(caller), caller.f_code, _offset(caller), caller.f_globals)
+            for caller, _ in traceback.walk_stack(frame)
+        ]
+        if _opname(frame) == "FOR_ITER":
+            self.last = ForLoop(id(frame), frame.f_code, _offset(frame))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "last": None, "sites": ()}
+
+
+def _watch_loader(frame: FrameType) -> dict[str, Any] | None:
+    """Return the attributes of the DataLoader iterator that runs in `frame`, None if none does.
+
+    The attributes, not the iterator: they can still be read after a loop was left by `break`, and
+    holding them keeps no worker process alive. `_next_data` is wrapped to see the last batch,
+    which workers have prefetched from the Sampler earlier.
+    """
+    loader: Any = frame.f_locals.get("self")
+    if not type(loader).__name__.endswith("DataLoaderIter"):
+        return None
+    if hasattr(type(loader), "_next_data") and "_next_data" not in vars(loader):
+        loader_ref: Callable[[], Any] = weakref.ref(loader)
+
+        def next_data() -> Any:
+            loader = loader_ref()
+            current: Any = vars(loader).get("_sampler_iter")
+            try:
+                data = type(loader)._next_data(loader)
+            except StopIteration:
+                if isinstance(current, EpochIterator):
+                    current.ended = True
+                raise
+            tracked = isinstance(current, EpochIterator) and current._is_exhausted()
+            if tracked and current.batches_yielded() + 1 == current.asked:
+                current.note_last_batch(sys._getframe(2))
+            return data
+
+        loader._next_data = next_data
+    attributes: dict[str, Any] = vars(loader)
+    return attributes
+
+
+def _user_frame(frame: FrameType | None) -> FrameType | None:
+    """Return the first of `frame` and its callers that is outside the loader."""
+    while frame is not None and frame.f_globals.get("__name__", "").split(".")[0] in LOADERS:
+        frame = frame.f_back
+    return frame
+
+
+def _is_direct(frame: FrameType | None) -> bool:
+    """Say whether `frame` begins a `for` statement, outside a generator, which may be dropped."""
+    return frame is not None and not _is_generator(frame) and _opname(frame) == "GET_ITER"
+
+
+def _is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def _opname(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[_offset(frame)]]
+
+
+def _offset(frame: FrameType) -> int:
+    """Return the offset of the current instruction; f_lasti may point into its inline cache."""
+    offset, code = max(frame.f_lasti, 0), frame.f_code.co_code
+    while offset and dis.opname[code[offset]] == "CACHE":
+        offset -= 2
+    return offset
+
+
+class SchedulerTracker:
+    """Uses a scheduler that steps once per epoch (or None) to tell how far the program got."""
+
+    _loaded: Sequence[float] = ()  # the learning rates at the resume
+
+    def __init__(self, scheduler: Any = None) -> None:
+        # A ChainedScheduler has no counter; its first scheduler does.
+        self._scheduler = scheduler
+        self._counts = (
+            scheduler
+            if hasattr(scheduler, "last_epoch")
+            else next(iter(getattr(scheduler, "_schedulers", ())), None)
+        )
+        self._began: list[Any] | None = None  # its counters when the last loop began
+
+    @property
+    def scheduler(self) -> Any:
+        return self._scheduler
+
+    def begin(self) -> None:
+        """Note the start of a loop over an epoch."""
+        self._began = self._counters()
+
+    def is_unchanged(self) -> bool:
+        """Say whether it has made no step since the last loop began."""
+        return self._began == self._counters()
+
+    def is_at(self, epoch: int) -> bool:
+        """Say whether it has made a step after each epoch before `epoch`."""
+        return getattr(self._counts, "last_epoch", None) == epoch
+
+    def lacks_a_step(self, epoch: int) -> bool:
+        """Say whether it has made a step after each epoch before `epoch` but the last.
+
+        One that steps with every batch has made more, or has a fractional T_cur.
+        """
+        return epoch > 0 and self.is_at(epoch - 1) and getattr(self._counts, "T_cur", 0) % 1 == 0
+
+    def resume(self) -> None:
+        """Silence torch's step-order warning: the optimizer stepped before the save."""
+        optimizer = getattr(self._counts, "optimizer", None)
+        if optimizer is not None:
+            optimizer._opt_called = True
+        self._loaded = [float(group["lr"]) for group in self._groups()]
+
+    def catch_up(self) -> None:
+        """Make the missing step, unless it needs a metric.
+
+        A learning rate that the program has set since `resume` stays.
+        """
+        changed = [
+            (group, group["lr"])
+            for group, rate in zip(self._groups(), self._loaded, strict=False)
+            if float(group["lr"]) != rate
+        ]
+        try:
+            inspect.signature(self._scheduler.step).bind()
+        except TypeError:
+            return
+        self._scheduler.step()
+        for group, rate in changed:
+            group["lr"] = rate
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return getattr(getattr(self._counts, "optimizer", None), "param_groups", [])
+
+    def _counters(self) -> list[Any]:
+        names = ("last_epoch", "T_cur", "_step_count")
+        return [getattr(self._counts, name, None) for name in names]
 
 
 def analyze(
@@ -105,7 +360,7 @@ def analyze(
         outer = [loop for loop in _for_loops(site.code) if loop[0] < site.offset < loop[1]]
         first, last = outer[-1] if outer else (0, len(site.code.co_code))
         # the call that leads to the loop names the function with the loop: leave that out
-        top += program.operations(site.code, first, site.offset, [one.code for one in sites])
+        top += program.operations(site.code, first, site.offset, [each.code for each in sites])
         tail += program.operations(site.code, after, last)
         if outer:
             break
@@ -156,12 +411,8 @@ class Program:
             if not self._is_own(value.__module__):
                 return []
             return [*value.__globals__.items(), *inspect.getclosurevars(value).nonlocals.items()]
-        owners = (
-            [value]
-            if kind in (SimpleNamespace, Namespace)
-            or (kind is ModuleType and self._is_own(value.__name__))
-            else []
-        )
+        own_module = kind is ModuleType and self._is_own(value.__name__)
+        owners = [value] if own_module or kind in (SimpleNamespace, Namespace) else []
         classes = [base for base in kind.__mro__ if self._is_own(base.__module__)]
         owners += [value, *classes] if classes else []
         return [
@@ -237,10 +488,8 @@ class Program:
         if any(op.name in NEED_ITEMS and not counter or self._divides(op.name) for op in line):
             return True
         return any(
-            op.name in DIVISIONS
-            and _slot(line, number, later) == 0
-            or op.name in SUBSCRIPTS
-            and _slot(line, number, later) == 1
+            (op.name in DIVISIONS and _slot(line, number, later) == 0)
+            or (op.name in SUBSCRIPTS and _slot(line, number, later) == 1)
             for later, op in enumerate(line)
             if later > number
         )
@@ -273,11 +522,8 @@ class Program:
 
     def _initialized(self) -> set[str]:
         """Return the attributes that a constructor sets to a value other than None."""
-        ops = [
-            op
-            for code in self._functions(".__init__")
-            for op in self.operations(code, 0, len(code.co_code))
-        ]
+        constructors = self._functions(".__init__")
+        ops = [op for code in constructors for op in self.operations(code, 0, len(code.co_code))]
         return {
             op.name
             for number, op in enumerate(ops)
@@ -291,35 +537,21 @@ class Program:
             for number, op in enumerate(line):
                 values = self._values.get(op.name, ()) if op.kind == "LOAD" else ()
                 changed = _is_appended(line, number) or any(
-                    later.name == "STORE_SUBSCR"
-                    and _slot(line, number, place) == 1
-                    or place - number < 4
-                    and (
-                        later.name in MUTATORS or later.kind == "CALL" and later.name.endswith("_")
-                    )
+                    (later.name == "STORE_SUBSCR" and _slot(line, number, place) == 1)
+                    or (place - number < 4 and _mutates(later))
                     for place, later in enumerate(line)
                     if place > number
                 )
-                if (
-                    op.kind == "LOAD"
-                    and not values
-                    and changed
-                    or any(
-                        type(value) in (list, deque)
-                        or changed
-                        and _is_container(value)
-                        or op.name in reset
-                        and not issubclass(type(value), PLAIN)
-                        for value in values
-                    )
-                ):
+                mutable = any(
+                    type(value) in (list, deque)
+                    or (changed and _is_container(value))
+                    or (op.name in reset and not issubclass(type(value), PLAIN))
+                    for value in values
+                )
+                if mutable or (op.kind == "LOAD" and not values and changed):
                     names.add(op.name)
-        ids = {
-            id(value)
-            for name in names
-            for value in self._values.get(name, ())
-            if _is_container(value)
-        }
+        found = (value for name in names for value in self._values.get(name, ()))
+        ids = set(map(id, filter(_is_container, found)))
         return names | {name for name, values in self._values.items() if ids & set(map(id, values))}
 
 
@@ -331,6 +563,10 @@ def _statements(operations: list[Operation]) -> list[list[Operation]]:
             statements.append([])
         statements[-1].append(op)
     return statements
+
+
+def _mutates(op: Operation) -> bool:
+    return op.name in MUTATORS or (op.kind == "CALL" and op.name.endswith("_"))
 
 
 def _is_container(value: Any) -> bool:
@@ -390,11 +626,7 @@ def _operations(code: CodeType, begin: int, end: int, called: bool) -> list[Oper
 
 def _for_loops(code: CodeType) -> list[tuple[int, int]]:
     """Return where each `for` statement begins and ends, outer ones first."""
-    return [
-        (instruction.offset, instruction.argval)
-        for instruction in dis.get_instructions(code)
-        if instruction.opname == "FOR_ITER"
-    ]
+    return [(op.offset, op.argval) for op in dis.get_instructions(code) if op.opname == "FOR_ITER"]
 
 
 def _innermost_loop(code: CodeType, offset: int) -> tuple[int, int] | None:

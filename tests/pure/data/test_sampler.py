@@ -290,5 +290,5 @@ def test_a_seed_of_its_own_for_each_sample_epoch_and_seed():
 
 
 def test_an_index_that_knows_no_epoch_is_refused():
-    with pytest.raises(UsageError, match="index=3 is none of a Sampler's"):
+    with pytest.raises(UsageError, match="index=3 does not come from a Sampler"):
         Seeded(Augmented())[3]
