@@ -25,12 +25,12 @@ def parser():
     add = options.add_argument
     add("--data", default="", metavar="PATH", help="a file, or a folder whose files are all read; "
         "default: the language reference inside this Python")
-    add("--encoding", default="", help="of files in none of Unicode's, such as cp1252; default: "
-        "their bytes as they are")
-    add("--out", default="", metavar="DIR", help="where checkpoints and metrics.jsonl go; one that "
-        "holds checkpoints is gone on with; default: a new folder in runs/")
+    add("--encoding", default="", help="encoding of files that are not Unicode, such as cp1252; "
+        "default: use their bytes")
+    add("--out", default="", metavar="DIR", help="directory for checkpoints and metrics.jsonl; "
+        "resumes if it holds a checkpoint; default: a new one in runs/")
     add("--fresh", action="store_true", help="refuse an --out that holds checkpoints")
-    add("--steps", type=at_least(1), default=600, help="updates to do in all (%(default)s)")
+    add("--steps", type=at_least(1), default=600, help="total training steps (%(default)s)")
     # Many small steps at a high rate learn most from as many bytes: where 32 windows a step reach
     # 2.64 bits per byte, 8 reach 1.93. Fewer would be too short beside their communication.
     add("--batch", type=at_least(1), default=8, help="windows per rank and step (%(default)s)")
@@ -40,23 +40,23 @@ def parser():
     add("--heads", type=at_least(1), default=4, help="attention heads (%(default)s)")
     add("--lr", type=positive, default=0.01, help="peak learning rate of a new run (%(default)s); "
         "lower it for wider models, and if the loss diverges")
-    add("--seed", type=at_least(0), default=1, help="of weights and order of data (%(default)s)")
-    add("--save-every", type=at_least(1), metavar="STEPS", help="steps per checkpoint; default: by "
-        "the clock, as often as costs least, from what saving takes")
-    add("--time-limit", type=positive, metavar="SECONDS", help="save and stop before so long; "
-        "default: the batch job's own limit")
+    add("--seed", type=at_least(0), default=1, help="seed of weights and data order (%(default)s)")
+    add("--save-every", type=at_least(1), metavar="STEPS", help="steps per checkpoint; default: an "
+        "interval computed from the time a save takes")
+    add("--time-limit", type=positive, metavar="SECONDS", help="save and stop before this much "
+        "time has passed; default: the batch job's limit")
     add("--eval-every", type=at_least(1), default=200, help="steps per validation (%(default)s)")
     add("--log-every", type=at_least(1), default=10, help="steps per progress line (%(default)s)")
     add("--workers", type=at_least(0), default=0, help="processes per rank that read data; for "
         "data that is slow to read (%(default)s)")
-    add("--schedule", default="auto", help="when gradients leave: auto, at_end, wait_free, "
+    add("--schedule", default="auto", help="when gradients are reduced: auto, at_end, wait_free, "
         "priority, dear; at_end may be faster where ranks fill all cores (%(default)s)")
     add("--bucket-bytes", type=bytes_or_auto, default="auto", metavar="N",
-        help="gradient bytes that travel at once (%(default)s)")
-    add("--method", default="dense", help="what travels between ranks, and how often: int8, "
-        "local_sgd(every=8) and others, joined by +; see mpitrain compare (%(default)s)")
-    add("--trace", default="", metavar="DIR", help="record there what every rank does and when; "
-        "see mpitrain trace and mpitrain report")
+        help="size of a gradient bucket (%(default)s)")
+    add("--method", default="dense", help="compressor and synchronizer: int8, local_sgd(every=8) "
+        "and others, joined by +; see mpitrain compare (%(default)s)")
+    add("--trace", default="", metavar="DIR", help="write a trace to this directory; see mpitrain "
+        "trace and mpitrain report")
     return options
 
 

@@ -77,7 +77,7 @@ def main():
                     checkpoints.save(step, **state)
             if stopping:
                 progress.record("stopped", step=step)
-                progress.say(f"stopped after step {step}, saved in {out}; to go on:\n"
+                progress.say(f"stopped after step {step}, saved in {out}; to resume:\n"
                              f"{command_line(args, comm.size, out)}")
                 return ending.stopped(step)
             if step % args.eval_every == 0 and not last:
@@ -123,7 +123,7 @@ def train_step(step, model, opt, scheduler, read, told):
     norm = float(opt.clip_grad_norm_(1.0))     # so this is the same number on every rank
     if not math.isfinite(norm):
         raise SystemExit(f"step {step}: loss {loss.item():g}, gradient norm {norm:g}: the run has "
-                         "diverged; lower --lr and begin anew, or from an earlier checkpoint")
+                         "diverged; lower --lr and start again, or from an earlier checkpoint")
     opt.step()
     scheduler.step()
     return loss.detach()
@@ -171,7 +171,7 @@ def text_of(checkpoints, text, args, comm):
     last = checkpoints.load(extra=saved, verify=False)
     if last and args.fresh:
         raise mt.errors.UsageError(f"--fresh: --out {args.out!r} holds checkpoints up to step "
-                                   f"{last}; give another directory, or go on without --fresh")
+                                   f"{last}; give another directory, or resume without --fresh")
     for known in (lambda: text, lambda: read_bytes(args.data) if args.data else text):
         if not last or saved.get("text") == digest(known()):
             return known()
@@ -199,7 +199,7 @@ def introduce(progress, args, comm, model, text, told, out, first):
                     threads=torch.get_num_threads(), parameters=parameters,
                     text_bytes=len(text), tokens_per_step=tokens(args, comm), options=vars(args),
                     command=command_line(args, comm.size, out))
-    where = f"going on from step {first} in {out}" if first else f"writing to {out}"
+    where = f"resuming from step {first} in {out}" if first else f"writing to {out}"
     progress.say(f"{metric(parameters)} parameters, {metric(len(text))} bytes of text, "
                  f"{comm.size} ranks on {comm.node_count} nodes, "
                  f"{metric(tokens(args, comm))} tokens a step; {where}")
@@ -213,7 +213,7 @@ def summarise(progress, args, comm, opt, out, first, bits, bigram, text):
                     exposed_seconds=opt.waited, bits_per_byte=bits, bigram_bits_per_byte=bigram,
                     layout=opt.layout, text=text)
     if steps and opt.layout["buckets"]:
-        progress.say("gradients left by {schedule}, buckets: {buckets}".format(**opt.layout))
+        progress.say("schedule: {schedule}, buckets: {buckets}".format(**opt.layout))
     if args.method != "dense":
         progress.say(f"{args.method}: {opt.traffic}")
     progress.say(f"the model writes:\n{text.strip()}\n")

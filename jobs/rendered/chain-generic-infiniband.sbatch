@@ -33,7 +33,7 @@ mkdir -p "$run_dir"
 if [[ -s $run_dir/outcome ]]; then
     read -r outcome < "$run_dir/outcome"
     if [[ $outcome != requeue ]]; then
-        echo "nothing to do: the run is $outcome; to go on nevertheless, remove $run_dir/outcome"
+        echo "nothing to do: the run is $outcome; to resume anyway, remove $run_dir/outcome"
         exit 0
     fi
 fi

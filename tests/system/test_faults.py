@@ -122,7 +122,7 @@ def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_p
     for rank in range(3):
         assert re.search(rf"^rank {rank} on \S+ \(pid \d+\), .*at faults.py:\d+", told, re.M), told
     if fault == "stuck":  # the stack of the rank that held Python's lock, written without it
-        assert "rank 1 held Python's lock" in told
+        assert "rank 1 held the GIL" in told
         assert "faults.py" in (tmp_path / "stacks.1").read_text()
 
 

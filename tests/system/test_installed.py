@@ -104,6 +104,6 @@ def test_outside_a_checkout_the_example_trains_saves_and_goes_on(install, enviro
         'name = "more"\nranks_per_node = 1\n'
         f'program = {json.dumps(["jobs/train_text.py", "--steps=3", *SMALL])}\n')
     again = mpitrain("submit", "run.toml", "--site", "local", **options)   # its script goes on
-    assert "going on from step 2 in runs/mine" in again.stdout
+    assert "resuming from step 2 in runs/mine" in again.stdout
     assert {path.name for path in tmp_path.glob("runs/mine/checkpoints/*.h5")} == {
         "step-00000002.h5", "step-00000003.h5"}

@@ -128,7 +128,7 @@ def test_twelve_steps_sigkill_and_eight_more_are_twenty_steps_bit_for_bit(tmp_pa
     assert ended(process).returncode != 0
 
 
-    assert "going on from step 12" in finished(*options, f"--out={killed}")
+    assert "resuming from step 12" in finished(*options, f"--out={killed}")
     one, other = checkpoint(straight, 20), checkpoint(killed, 20)
     assert bits_saved(one) == bits_saved(other)
     assert {name.split("/")[0] for name in bits_saved(one)} >= {"model", "optimizer", "rng"}
@@ -158,13 +158,13 @@ def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, h
     assert 0 < step < 60 and rows(out, "step")[-1]["step"] == step
     assert checkpoint(out, step).exists()
 
-    command = stopped.out.partition("to go on:\n")[2].splitlines()[0].removeprefix("[0]")
+    command = stopped.out.partition("to resume:\n")[2].splitlines()[0].removeprefix("[0]")
     assert f"--out={out}" in command
     if not how.startswith("a file"):
         return  # the command is the same whoever asked: once is enough
     again = ended(started(shlex.split(command)))
     assert again.returncode == 0, again.out + again.err
-    assert f"going on from step {step}" in again.out
+    assert f"resuming from step {step}" in again.out
     assert rows(out, "summary")[0]["step"] == 60 and checkpoint(out, 60).exists()
 
 

@@ -43,12 +43,13 @@ def check(argv):
                     description="Time saving and loading a checkpoint against raw file access.")
     add = parser.add_argument
     add("benchmark")
-    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--mib", type=int, default=1024, help="state in MiB (%(default)s)")
-    add("--tensors", type=int, default=96, help="in so many tensors (%(default)s)")
-    add("--rounds", type=int, default=7, help="turns of each way (%(default)s)")
+    add("--tensors", type=int, default=96, help="number of tensors (%(default)s)")
+    add("--rounds", type=int, default=7, help="repetitions (%(default)s)")
     add("--peers", default="", help="dcp (torch.distributed.checkpoint over gloo), torch_save")
-    add("--directory", default="bench-ckpt.tmp", help="on the file system to time; removed after")
+    add("--directory", default="bench-ckpt.tmp", help="a new directory on the file system to time; "
+        "it is removed afterwards")
     add("--cold", action="store_true", help="drop files from the page cache before they are read")
     chosen = parser.parse(argv)
     for option in ("mib", "tensors", "rounds"):
@@ -282,9 +283,9 @@ def table(samples, chosen, where):
     """Return what rank 0 prints."""
     lines = [*where.values(),
              f"{chosen.mib} MiB in {chosen.tensors} tensors, {chosen.rounds} rounds, reads "
-             f"{'from disk' if chosen.cold else 'from the page cache'}; seconds of the "
-             "slowest rank, median and quartiles; of the roof: median of the ratios in rounds",
-             f"{'':<12} {'s':>8} {'quartiles':>17} {'GiB/s':>7} {'removal':>8}  of the roof"]
+             f"{'from disk' if chosen.cold else 'from the page cache'}; seconds of the slowest "
+             "rank, median and quartiles; relative speed: median of the ratios per round",
+             f"{'':<12} {'s':>8} {'quartiles':>17} {'GiB/s':>7} {'removal':>8}  relative speed"]
     for name, (seconds, removal) in samples.items():
         middle, (low, high) = median(seconds), quartiles(seconds)
         gone = f"{median(removal):>8.3f}" if name in WRITES else f"{'':>8}"

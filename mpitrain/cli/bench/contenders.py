@@ -122,8 +122,8 @@ def ours(task, name):
     if collective == "all_to_all":
         direct = all_to_all.pays(comm.nodes, task.nbytes // comm.size)
         if name not in ("auto", "direct" if direct else "library"):
-            raise UsageError("all_to_all has one way on these ranks, auto; --peers mpi is the MPI "
-                             "library's own")
+            raise UsageError("all_to_all has one algorithm on these ranks, auto; --peers mpi is "
+                             "the MPI library's own")
         rows = x.reshape(comm.size, -1)
         return Contender(task, name, lambda: comm.all_to_all(rows),
                          lambda result: result.reshape(-1))

@@ -14,10 +14,11 @@ BENCHMARKS = {
     "all_gather": (COLLECTIVE, "the chunks of all ranks, on all ranks"),
     "broadcast": (COLLECTIVE, "one rank's buffer, on all ranks"),
     "all_to_all": (COLLECTIVE, "from every rank a block to every rank"),
-    "p2p": (COLLECTIVE, "from the first rank to the last, half of there and back"),
+    "p2p": (COLLECTIVE, "latency between the first and last rank: half a round trip"),
     "ckpt": ("mpitrain.cli.bench.ckpt", "saving and loading a checkpoint"),
-    "step": ("mpitrain.cli.bench.step", "a training step: our schedules, DDP over gloo, and none"),
-    "codes": ("mpitrain.cli.bench.compressors", "compressors, beside a plain copy; in one process"),
+    "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
+             "communication"),
+    "codes": ("mpitrain.cli.bench.compressors", "throughput of the compressors, in one process"),
 }
 WITHOUT_RANKS = {"codes"}
 

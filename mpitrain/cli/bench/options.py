@@ -18,18 +18,17 @@ def parse(argv):
     parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s BENCHMARK [options]")
     add = parser.add_argument
     add("benchmark")
-    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--sizes", default="8..64M", help="bytes of the whole buffer: 8..64M, with :2 after it "
         "for steps of 2 instead of 4; or a list: 1K,64K,4M")
     add("--dtype", default="float32", help=", ".join(DTYPES))
-    add("--algorithms", default="auto", help="all, or names: auto,ring; bound is auto, bound "
-        "to its buffer beforehand, reproducible is auto in fixed order")
-    add("--device", default="cpu", help="cpu, or gpu: buffers in the memory of this rank's")
+    add("--algorithms", default="auto", help="all, or names: auto,ring; bound is auto through "
+        "comm.bind, reproducible is auto with a fixed reduction order")
+    add("--device", default="cpu", help="cpu or gpu: where the buffers are")
     add("--executor", default="", help="auto, native (messages only), python")
-    add("--peers", default="", help="library (the MPI's own, through us and raw), gloo, "
-        "torch (torch.distributed over mpitrain)")
-    add("--pairs", type=int, default=30, help="rounds in which each is timed once; 30 or more for "
-        "figures to publish")
+    add("--peers", default="", help="mpi (the MPI library), library (that, also through mpitrain), "
+        "gloo, torch (torch.distributed over mpitrain)")
+    add("--pairs", type=int, default=30, help="repetitions; use 30 or more for published figures")
     add("--format", default="table", help=", ".join(FORMATS))
     add("--plot", help="draw the medians into this file; needs matplotlib")
     add("--baseline", help="compare with what --format json printed earlier, from this file")

@@ -100,7 +100,7 @@ def baseline(path):
 class Table:
     """For reading: a line per contender."""
 
-    HEAD = (f"{'size':>6} {'what':<20} {'us':>10} {'half between':>21} {'ratio':>7} "
+    HEAD = (f"{'size':>6} {'what':<20} {'us':>10} {'quartiles':>21} {'ratio':>7} "
             f"{'95 %':>13} {'algbw':>7} {'busbw':>7} {'bound us':>10} {'of it':>6} {'cores':>5}")
 
     def __init__(self, sheet):

@@ -32,32 +32,32 @@ ALONE, FREE = "alone", "no_exchange"
 def check(argv):
     """Return the options of `mpitrain bench step ...`; raises UsageError. Local."""
     parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s step [options]",
-                    description="Time a training step of our schedules and of others.")
+                    description="Time a training step with each schedule, and with DDP.")
     add = parser.add_argument
     add("benchmark")
-    add("-n", "--ranks", help="how many to start, outside of a job; default 2")
+    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), resnet50 "
         "(25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or replay:PROFILE, whose layers sleep "
         f"for the times in a file or of {', '.join(profiles.names())} (%(default)s)")
     add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
         f"auto,{','.join(SCHEDULES)} (%(default)s)")
-    add("--bucket-bytes", default="auto", help="of our buckets (%(default)s)")
+    add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
         "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, all over gloo; "
         "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; mpi (one all-reduce of "
         "the library after backward); more between commas (%(default)s)")
-    add("--methods", default="", help="compressors and synchronizers beside them, as for mpitrain "
-        "compare: 'int8,local_sgd(every=8)'; for rounds let --steps be a multiple of theirs")
-    add("--rounds", type=int, default=30, help="turns of each way (%(default)s)")
-    add("--steps", type=int, default=4, help="steps in a turn, whose last one "
-        "is awaited to the end: with 1, dear has no next forward (%(default)s)")
-    add("--pauses", default="", help="let each rank be late now and then: 0.2:50 for 50 ms in a "
-        "fifth of its steps; take many --steps")
-    add("--slow", type=float, default=1.0, help="let the last rank take so many times as long for "
-        "each step of a replay; a step is then as many batches as there are ranks")
-    add("--device", default="cpu", help="cpu, or gpu: this rank's (%(default)s)")
-    add("--overhead", action="store_true", help="instead, what hooks, arena and engine cost where "
-        "the collectives do nothing: CPU seconds beside those of a plain step")
+    add("--methods", default="", help="compressors and synchronizers to add: "
+        "'int8,local_sgd(every=8)'; make --steps a multiple of their period")
+    add("--rounds", type=int, default=30, help="repetitions (%(default)s)")
+    add("--steps", type=int, default=4, help="steps per repetition; with 1, dear has no next "
+        "forward to overlap with (%(default)s)")
+    add("--pauses", default="", help="random stragglers: 0.2:50 delays each rank by 50 ms in a "
+        "fifth of its steps; use many --steps")
+    add("--slow", type=float, default=1.0, help="slow the last rank of a replay by this factor; a "
+        "step is then one batch per rank, on any rank")
+    add("--device", default="cpu", help="cpu or gpu (%(default)s)")
+    add("--overhead", action="store_true", help="measure mpitrain's CPU overhead instead, with "
+        "collectives that do nothing")
     return _checked(parser.parse(argv))
 
 
@@ -217,11 +217,11 @@ def table(samples, forecasts, ideals, model, name, where):
     lines = [f"step of {name}: {count / 1e6:.1f} M parameters in {len(parameters)} tensors, "
              f"{nbytes / 1e6:.1f} MB of gradients",
              f"{where['when']}: {where['how']}", f"on {where['where']}",
-             f"median of {len(samples[FREE])} rounds, quartiles; within rounds, with 95 % "
-             "intervals of the median: efficiency (alone by this), exposed (beyond no_exchange)",
-             "clock: what the model of a step predicts; ideal: max(t_bp, t_ar) and the like", "",
+             f"median of {len(samples[FREE])} rounds, quartiles; efficiency (time of one rank "
+             "alone over this) and exposed communication (beyond no_exchange) with 95 % intervals",
+             "predicted: by the step model; ideal: with perfect overlap", "",
              f"{'':12} {'ms':>8} {'quartiles':>17} {'effic.':>7} {'95 %':>13} "
-             f"{'exposed ms':>11} {'95 %':>17} {'clock ms':>9} {'ideal ms':>9}"]
+             f"{'exposed ms':>11} {'95 %':>17} {'predicted':>9} {'ideal ms':>9}"]
     for way, seconds in samples.items():
         low, high = quartiles(seconds)
         efficiency = ratios(samples[ALONE], seconds)

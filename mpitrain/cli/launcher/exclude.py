@@ -1,8 +1,6 @@
-"""The list of nodes to leave out, `--exclude FILE`: as `mpitrain preflight` writes it, or a person.
+"""Reads `--exclude FILE`, the nodes to avoid, written by `mpitrain preflight` or by hand.
 
-# one name a line; a note
-node7
-node[12-15]     Slurm's own notation
+The file has one name per line, such as node7 or node[12-15], and comments after #.
 """
 
 import re
@@ -11,35 +9,14 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import filesystem, textfile
 
 NODE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\d,-]+\][\w.-]*)*(?<![.-])")
-# what tells a sentence from names on one line
-SMALL_WORDS = {
-    "and",
-    "are",
-    "for",
-    "from",
-    "has",
-    "have",
-    "in",
-    "is",
-    "node",
-    "nodes",
-    "not",
-    "of",
-    "on",
-    "or",
-    "the",
-    "these",
-    "this",
-    "to",
-    "was",
-    "were",
-    "with",
-}
+# words that mark a line as a sentence, not a list of names
+SMALL_WORDS = {"and", "are", "for", "from", "has", "have", "in", "is", "node", "nodes", "not"}
+SMALL_WORDS |= {"of", "on", "or", "the", "these", "this", "to", "was", "were", "with"}
 HEADINGS = ("nodes", "node", "hostnames", "hostname", "hosts", "host", "nodelist")  # sinfo's, too
 
 
 def read(path: str | None) -> list[str]:
-    """Return the names in the file; one that is not there names none. Raises UsageError."""
+    """Return the names in the file; none if it does not exist. Raises UsageError."""
     if not path:
         return []
     filesystem.revalidate(path)  # the preflight may have written it on another node
@@ -49,18 +26,18 @@ def read(path: str | None) -> list[str]:
         return []
     except OSError as error:
         raise UsageError(f"--exclude={path!r}: {error.strerror}") from None
-    found: list[str] = []
+    nodes: list[str] = []
     heading: list[str] = []
     for number, line in enumerate(text.split("\n"), 1):
         names = re.findall(r"(?:\[[^\]]*\]|[^\s,;\"'\[])+", line.partition("#")[0])
-        if not found and len(names) == 1 and names[0].rstrip(":").lower() in HEADINGS:
+        if not nodes and len(names) == 1 and names[0].rstrip(":").lower() in HEADINGS:
             heading = names
             continue
-        wrong = next((name for name in names if not NODE.fullmatch(name)), None)
-        if wrong or (len(names) > 1 and any(name.lower() in SMALL_WORDS for name in names)):
+        invalid = next((name for name in names if not NODE.fullmatch(name)), None)
+        if invalid or (len(names) > 1 and any(name.lower() in SMALL_WORDS for name in names)):
             raise UsageError(
                 f"--exclude={path!r}, line {number}: {line.strip()!r} does not name "
                 "nodes; give one name a line, and begin a note with #"
             )
-        found += names
-    return found or heading  # a node may have such a name
+        nodes += names
+    return nodes or heading  # a node may have such a name

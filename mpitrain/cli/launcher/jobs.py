@@ -20,14 +20,14 @@ def main(argv):
     """Run `mpitrain jobs VERB RUN`; return its exit code. Raises UsageError."""
     parser = argparse.ArgumentParser(prog="mpitrain jobs", description=__doc__)
     parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
-                        help="status: where the run is, what became of it; tail: the last lines "
-                        "of a rank; why: what each rank did last; stop: save and end at the next "
-                        "step; save-now: save at the next step and go on")
+                        help="status: progress and outcome; tail: the last output of a rank; why: "
+                        "the last activity of each rank; stop: save and exit at the next step; "
+                        "save-now: save at the next step and continue")
     parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`")
     parser.add_argument("--rank", type=int, default=0, help="of tail (%(default)s)")
     parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")
     parser.add_argument("--after-checkpoint", action="store_true",
-                        help="of stop: as it does in any case")
+                        help="no effect: stop always saves")
     options, unknown = parser.parse_known_args(argv)
     config.check_names(unknown, parser._option_string_actions)
     config.check_names([options.verb], VERBS, what="verb")

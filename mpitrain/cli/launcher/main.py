@@ -52,23 +52,23 @@ def _options(argv):
                      "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
                      usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "
                      "...")
-    parser.add_argument("-n", "-np", "--ranks", help="how many; default: the hosts' slots, or "
-                        "inside Slurm its tasks")
+    parser.add_argument("-n", "-np", "--ranks", help="number of ranks; default: the hosts' slots, "
+                        "or the Slurm job's tasks")
     parser.add_argument("-H", "--hosts", metavar="HOST:SLOTS,...", help="hosts that mpiexec "
                         "reaches by ssh, filled in this order; they must share the run directory")
     parser.add_argument("-hostfile", "--hostfile", metavar="FILE", help="the same from a file with "
                         "one host a line: HOST slots=N, or HOST:N")
     parser.add_argument("--mpi", default="auto",
-                        help="path of the mpiexec to use, where the one chosen is not right")
-    parser.add_argument("--by", metavar="COMMAND", help="a launcher with all its options, for what "
-                        "is not found here: 'jsrun -n 8 -c 7', 'mpiexec -n 8 --ppn 4', 'flux run'")
-    parser.add_argument("--nodes", help="in Slurm: use so many of the job's nodes")
+                        help="path of mpiexec; default: that of the MPI that mpi4py loads")
+    parser.add_argument("--by", metavar="COMMAND", help="another launcher with all its options: "
+                        "'jsrun -n 8 -c 7', 'mpiexec -n 8 --ppn 4', 'flux run'")
+    parser.add_argument("--nodes", help="in Slurm: the number of nodes to use")
     parser.add_argument("--exclude", metavar="FILE", help="in Slurm: leave out the nodes named in "
                         "this file, one a line, as mpitrain preflight writes it")
-    parser.add_argument("--run-dir", help="where ranks leave records and look for a request to "
-                        "stop; default: a temporary one. Give it to stop the job from elsewhere")
-    parser.add_argument("--keep-stop", action="store_true", help="heed a request to stop that is "
-                        "in --run-dir already: a batch script may hear a signal before this starts")
+    parser.add_argument("--run-dir", help="directory for logs, status and stop requests; default: "
+                        "a temporary one. `mpitrain jobs` needs it")
+    parser.add_argument("--keep-stop", action="store_true", help="honour a stop request that is "
+                        "already in --run-dir: a batch script may get a signal before the launch")
     parser.add_argument("--tag-output", dest="tag", default=True,
                         action=argparse.BooleanOptionalAction, help="prefix lines with [rank]")
     parser.add_argument("--timeout", type=float, help="seconds after which all ranks are ended")
@@ -214,6 +214,6 @@ def _claimed(names):
         claim = records.claim(folder)
         if claim is not None:
             return folder, claim
-    print(f"mpitrain launch: another launch seems to use {str(folder)!r}: if it still runs, each "
-          "ends with the other; give each its own --run-dir", file=sys.stderr, flush=True)
+    print(f"mpitrain launch: another launch seems to use {str(folder)!r}: if it still runs, "
+          "stopping one stops both; give each its own --run-dir", file=sys.stderr, flush=True)
     return folder, contextlib.nullcontext()

@@ -29,7 +29,7 @@ def settle(job, code):
     asked = acted_on(request, bool(heeded) or not job.records.processes,
                      outcome.noted(job.run_dir, outcome.EXIT_CODE))
     if code == 0 and left is None and step and request and asked:
-        print(f"mpitrain launch: stopped as asked; step {step} is saved, the same command goes on",
+        print(f"mpitrain launch: stopped as asked; step {step} is saved, the same command resumes",
               file=sys.stderr, flush=True)
     if code == 0 and left is None and request and not asked:
         print("mpitrain launch: the program did not act on the request to stop and has finished; "

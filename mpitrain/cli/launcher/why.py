@@ -90,5 +90,5 @@ def report(run_dir):
     for name in sorted(os.listdir(run_dir)):
         path = os.path.join(run_dir, name)
         if name.startswith("stacks.") and os.path.getsize(path):
-            lines.append(f"rank {name.partition('.')[2]} held Python's lock; its stacks: {path}")
+            lines.append(f"rank {name.partition('.')[2]} held the GIL; its stacks: {path}")
     return lines or ["no rank has left anything here: is it a run directory, and on this node?"]

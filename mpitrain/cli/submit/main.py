@@ -46,7 +46,7 @@ def main(argv):
         run = here(run)
     if options.chain > 1 and site.scheduler != "slurm":
         raise UsageError(f"--chain={options.chain}: only under Slurm; the script for "
-                         f"{site.scheduler} goes on by itself until the run is done")
+                         f"{site.scheduler} resubmits itself until the run is done")
     kind = "chain" if options.chain > 1 else options.kind
     script = unused(f"{run.name}-{time.strftime('%Y%m%d-%H%M%S')}",
                     plan.TEMPLATES[site.scheduler][1])
@@ -141,10 +141,10 @@ def _options(argv):
     add("--nodes", type=int, help="default: CONFIG's nodes, or 1")
     add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
         "(default: CONFIG's time, or 60)")
-    add("--chain", type=int, default=1, metavar="K", help="K jobs, each goes on after the one "
-        "before: for sites that allow no requeue")
-    add("--array", default="", metavar="TASKS", help="as many runs as tasks, 0-9 or 1,3,5, or "
-        "0-9%%2, two at once; {task} in the program's words is the task's number")
+    add("--chain", type=int, default=1, metavar="K", help="submit K jobs, each resuming the one "
+        "before: for sites without requeue")
+    add("--array", default="", metavar="TASKS", help="a job array: 0-9, 1,3,5, or 0-9%%2 for two "
+        "at a time; {task} in the program's arguments is the task's index")
     add("--kind", default="train", help=f"which template: {', '.join(plan.KINDS)}")
     add("--print", action="store_true", help="print the script and nothing else")
     add("--explain", action="store_true", help="print it with the reason above each line")

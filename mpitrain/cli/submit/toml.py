@@ -1,4 +1,4 @@
-"""Read a TOML file as people save it. What it may hold: see `plan`."""
+"""Read a TOML file in any common encoding. `plan` defines its keys."""
 
 import contextlib
 import importlib
@@ -12,24 +12,16 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import resources, textfile
 
 EXAMPLE = "jobs/train_text.toml"
-# what word processors, chats and web pages write instead of what was typed
-TYPESET = {
-    "\u201c": "straight quotes",
-    "\u201d": "straight quotes",
-    "\u201e": "straight quotes",
-    "\u2018": "straight quotes",
-    "\u2019": "straight quotes",
-    "\u00a0": "plain spaces",
-    "\u2013": "a plain minus",
-    "\u2014": "a plain minus",
-}
+# typographic characters that word processors substitute, and their remedies
+TYPESET = dict.fromkeys("\u201c\u201d\u201e\u2018\u2019", "straight quotes")
+TYPESET |= {"\u00a0": "plain spaces", "\u2013": "a plain minus", "\u2014": "a plain minus"}
 
 
 def _parser() -> Any:
     for name in ("tomllib", "tomli"):  # Python 3.10 has the second, if somebody installed it
         with contextlib.suppress(ImportError):
             return importlib.import_module(name)
-    raise UsageError(f"Python 3.10 reads no TOML by itself: {REMEDY}")
+    raise UsageError(f"Python 3.10 needs tomli to read TOML: {REMEDY}")
 
 
 def read(path: str | Path) -> dict[str, Any]:
@@ -38,9 +30,9 @@ def read(path: str | Path) -> dict[str, Any]:
     try:
         text = textfile.read(resources.find(str(path)) or path)
     except FileNotFoundError:
-        there = sorted(map(str, Path(path).parent.glob("*.toml")))
+        others = sorted(map(str, Path(path).parent.glob("*.toml")))
         raise UsageError(
-            f"{str(path)!r}: there is no such file; " + config.nearest(path, [*there, EXAMPLE])
+            f"{str(path)!r}: there is no such file; " + config.nearest(path, [*others, EXAMPLE])
         ) from None
     except OSError as error:
         raise UsageError(
@@ -57,7 +49,7 @@ def read(path: str | Path) -> dict[str, Any]:
         remedy = next((f"; write {plain}" for mark, plain in TYPESET.items() if mark in line), "")
         raise UsageError(f"{path}: {error}{f': {line!r}' if line else ''}{remedy}") from None
     if tomllib.loads(textfile.plain(text)) != table:  # letters of an older encoding, in a value
-        for place, line in enumerate(lines, 1):
+        for index, line in enumerate(lines, 1):
             if textfile.plain(line) != line and not line.lstrip().startswith("#"):
-                textfile.refuse(line, f"{path}, line {place}")
+                textfile.refuse(line, f"{path}, line {index}")
     return table

@@ -91,7 +91,7 @@ def test_of_a_folder_every_text_is_read_and_the_rest_is_told(folder, monkeypatch
 def test_a_name_in_an_older_encoding_can_be_printed(tmp_path):
     (tmp_path / os.fsdecode(b"gr\xfc\xdfe.txt")).write_bytes(b"a")
     (tmp_path / os.fsdecode(b".gr\xfc\xdfe")).write_bytes(b"b")
-    assert read_text(str(tmp_path)).told.encode().endswith(b"1 left out: 1 hidden (.gr??e)")
+    assert read_text(str(tmp_path)).summary.encode().endswith(b"1 left out: 1 hidden (.gr??e)")
 
 
 def test_a_named_file_is_read_whatever_it_holds(tmp_path):

@@ -21,5 +21,5 @@ def test_nothing_of_an_older_installation_is_packed_again(tmp_path):
                           cwd=ROOT, env=environ, capture_output=True, text=True, timeout=100,
                           check=True).stderr
     assert "native part not built: no C compiler" in told
-    assert (package / "optim" / "optimizer.py").exists() and (package / "jobs" / "train_text.py").exists()
+    assert (package / "errors.py").exists() and (package / "jobs" / "train_text.py").exists()
     assert not any(file.exists() for file in old)
