@@ -142,18 +142,18 @@ MOVED = {
     "executors.windows": "executors.devices.windows",
     # gradients
     "buffers": "gradients.buffers",
-    "gradients.attendance": "gradients.join_state",
-    "gradients.flags": "gradients.used_flags",
+    "gradients.attendance": "gradients.reducer_state",
+    "gradients.flags": "gradients.reducer_state",
     "gradients.fusion": "gradients.bucket_assignment.fusion",
-    "gradients.late": "gradients.late_grads",
+    "gradients.late": "gradients.reducer_state",
     "gradients.learning": "gradients.bucket_assignment.learning",
-    "gradients.lent": "gradients.aliasing",
-    "gradients.places": "gradients.layout",
+    "gradients.lent": "gradients.reducer_state",
+    "gradients.places": "gradients.reducer_state",
     "gradients.prices": "gradients.bucket_assignment.prices",
     "gradients.remembered": "gradients.bucket_assignment.remembered",
-    "gradients.standing": "gradients.grad_state",
+    "gradients.standing": "gradients.reducer_state",
     "gradients.trials": "gradients.bucket_assignment.trials",
-    "gradients.untouched": "gradients.change_tracker",
+    "gradients.untouched": "gradients.reducer_state",
     "phases": "gradients.phases",
     # horovod
     "horovod.rounds": "horovod.negotiation",
@@ -247,6 +247,13 @@ RENAMED = {
     "datasets": "beside=optim.consistency:beside",
     # executors
     # gradients
+    "gradients.attendance": "Attendance=JoinState",
+    "gradients.flags": "length=count_flags read=read_flags write=write_flags",
+    "gradients.late": "Late=LateGrads",
+    "gradients.lent": "Lent=AliasTracker",
+    "gradients.places": "Places=BufferLayout",
+    "gradients.standing": "GRAPH=CREATE_GRAPH_WARNING Standing=GradState",
+    "gradients.untouched": "Untouched=ChangeTracker",
     # horovod
     # optim
     "hyperparameters": "warn=utils.user_code:warn",

@@ -1,90 +1,70 @@
-"""Buffers: those of a model (running statistics of a batch norm), kept equal beside the gradients.
+"""Keeps a model's persistent buffers, such as batch norm statistics, equal on all ranks.
 
-A buffer may be needed by a graph whose backward is still to come: the second of two losses, or one
-that is kept. Such a buffer is left as it is until the next update, after which no graph of these
-parameters is of use; the others are overwritten as backward ends. To autograd neither is a change
-(`data`): it would refuse a backward through a mask that was overwritten with the same mask.
+Buffers are overwritten at the end of backward, except those that a live graph still needs (a
+second loss, retain_graph=True): they wait for the next update, which invalidates that graph.
+Writes go through `.data`, or autograd would refuse a backward through an unchanged mask.
 """
-
-from __future__ import annotations
-
-from typing import Any
 
 import torch
 
 from mpitrain.utils import flatten
+from mpitrain.utils.protocols import Channel, Work
 
 
 class Buffers:
-    """The persistent buffers of a model, made equal in every pass.
+    """Synchronizes buffers in every pass. No call is needed unless `enabled` is true.
 
-    mode: "broadcast": rank 0's, what DDP does; "mean": floating ones averaged, others left alone;
-    "local": left alone. Buffers that no state dict holds (masks, tables) are left alone. lane: with
-    broadcast and all_reduce -> Work.
+    `mode` is "broadcast" (from rank 0, as DDP), "mean" (floating-point buffers only) or "local".
     """
 
-    def __init__(self, model: torch.nn.Module, mode: str, lane: Any) -> None:
-        self.mode = mode
-        self.lane = lane
-        self._places = (
-            []
-            if mode == "local"
-            else [
-                (module, name)
-                for module in model.modules()
-                for name in module._buffers
-                if name not in module._non_persistent_buffers_set
-            ]
-        )
-        self._moving: list[Any] = []
-        self._needed: list[tuple[torch.Tensor, ...]] = []  # memory, value there, value to be
-
-    def start(self) -> None:
-        """Submit the buffers as they are now."""
-        self._needed.clear()  # what they are to be is on its way anew
-        if self._places:
-            self._submit()
+    def __init__(self, model: torch.nn.Module, mode: str, channel: Channel) -> None:
+        self._mode, self._channel = mode, channel
+        self._names = [
+            (module, name)
+            for module in model.modules()
+            for name in module._buffers
+            if mode != "local" and name not in module._non_persistent_buffers_set
+        ]
+        self.enabled = bool(self._names)
+        self._in_flight: list[tuple[Work, torch.Tensor, list[torch.Tensor]]] = []
+        self._deferred: list[tuple[torch.Tensor, ...]] = []  # (buffer, old value, new value)
 
     @torch.no_grad()
-    def _submit(self) -> None:
-        for part in flatten.buckets(self._tensors()):
-            flat = flatten.join(part)
-            if self.mode == "mean":
-                work = self.lane.all_reduce(flat, op="mean", what="buffers")
+    def start(self) -> None:
+        """Launch the collectives, which supersede any deferred values."""
+        self._deferred.clear()
+        for buffers in flatten.buckets(self._tensors()):
+            flat = flatten.join(buffers)
+            if self._mode == "mean":
+                work = self._channel.all_reduce(flat, op="mean", what="buffers")
             else:
-                work = self.lane.broadcast(flat, root=0, what="buffers")
-            self._moving.append((work, flat, part))
+                work = self._channel.broadcast(flat, root=0, what="buffers")
+            self._in_flight.append((work, flat, buffers))
 
+    @torch.no_grad()
     def finish(self) -> None:
         """Wait, and overwrite the buffers that no graph needs."""
-        if self._moving:
-            self._overwrite()
-
-    @torch.no_grad()
-    def _overwrite(self) -> None:
-        for work, flat, part in self._moving:
+        for work, flat, buffers in self._in_flight:
             work.wait()
-            pairs = flatten.split(flat, [buffer.data for buffer in part])
-            for buffer, (memory, value) in zip(part, pairs, strict=True):
+            pairs = flatten.split(flat, [buffer.data for buffer in buffers])
+            for buffer, (data, value) in zip(buffers, pairs, strict=True):
                 if buffer._use_count() == 1:
-                    memory.copy_(value)
-                elif not torch.equal(memory, value):
-                    self._needed.append((memory, memory.clone(), value))
-        self._moving.clear()
+                    data.copy_(value)
+                elif not torch.equal(data, value):
+                    self._deferred.append((data, data.clone(), value))
+        self._in_flight.clear()
 
     def update(self) -> None:
-        """Overwrite those that a graph has needed, unless the program has changed them since."""
-        if self._needed:
-            with torch.no_grad():
-                for memory, before, value in self._needed:
-                    if torch.equal(memory, before):
-                        memory.copy_(value)
-            self._needed.clear()
+        """Overwrite the deferred buffers, except those that the program has changed meanwhile."""
+        for data, old, new in self._deferred:
+            if torch.equal(data, old):
+                data.copy_(new)
+        self._deferred.clear()
 
     def _tensors(self) -> list[torch.Tensor]:
-        found = {}  # by identity: a shared module is met once
-        for module, name in self._places:
+        unique = {}  # modules may share a buffer
+        for module, name in self._names:
             buffer = module._buffers.get(name)
-            if buffer is not None and (self.mode != "mean" or buffer.is_floating_point()):
-                found[id(buffer)] = buffer
-        return list(found.values())
+            if buffer is not None and (self._mode != "mean" or buffer.is_floating_point()):
+                unique[id(buffer)] = buffer
+        return list(unique.values())

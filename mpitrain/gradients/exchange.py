@@ -17,11 +17,7 @@ It is not concerned with what becomes of a bucket, see `synchronizers`, or with 
 import contextlib
 import time
 
-from mpitrain.gradients import used_flags
-from mpitrain.gradients.grad_state import Standing
-from mpitrain.gradients.join_state import Attendance
-from mpitrain.gradients.late_grads import Late
-from mpitrain.gradients.layout import Places
+from mpitrain.gradients import reducer_state as state
 
 
 class Gradients:
@@ -43,10 +39,11 @@ class Gradients:
         self.synchronizer = synchronizer
         self.limit = limit
         self.layout = layout
-        self.places = Places(params, lane, schedule, limit, reorder, sparse, place[1], layout)
-        self.standing = Standing()
-        self.late = Late(self.places, rows)
-        self.attendance = Attendance(*place)
+        self.places = state.BufferLayout(params, lane, schedule, limit, reorder, sparse, place[1],
+                                         layout)
+        self.standing = state.GradState()
+        self.late = state.LateGrads(self.places, rows)
+        self.attendance = state.JoinState(*place)
         self.attached = False    # hooks feed it; they do not where there is one rank
         self.syncing = True      # False within no_sync
         self.settled = False     # a pass has ended since the last update
@@ -95,9 +92,9 @@ class Gradients:
     def renew(self):
         """A backward begins, which will write to the arena: see what has become of it since."""
         if self.arena is not None:
-            if self.places.outgrown():
+            if self.places.is_stale():
                 self._extend()
-            self.standing.renew(self.places.lent)
+            self.standing.begin_backward(self.places.aliases)
 
     # -- what the optimizer calls ----------------------------------------------------------------
 
@@ -131,7 +128,7 @@ class Gradients:
         Call it between passes, on every rank, when nothing is under way and p.grad is readable.
         """
         self.standing.hold(None)
-        self.places.recut(schedule, groups)
+        self.places.reassign(schedule, groups)
 
     # -- a pass ----------------------------------------------------------------------------------
 
@@ -142,7 +139,7 @@ class Gradients:
         self.attendance.announce("pass")
         self.open, first = False, self.arena is None
         if first:
-            self.places.learn()
+            self.places.build()
             self.synchronizer.begin(self.arena, False)
         for bucket in self.arena.buckets:  # all before any part leaves: the flags tell of all
             if not bucket.started:
@@ -150,16 +147,18 @@ class Gradients:
         remaining = self.places.schedule.end()
         self.early = len(self.arena.parts) - len(remaining)
         self._start(remaining)
-        self._buffers.start()
+        if self._buffers.enabled:
+            self._buffers.start()
         if self.keeper is None or self.keeper.waits:
             self._await(block=first)  # the first pass learns how long it takes
         if first:
             self.learning.end_first(self.arena)
-            self.places.agree_departures()
-        else:
+            self.places.agree_launch_order()
+        elif self.learning.on:
             self.learning.end()
         self._hand_out()
-        self._buffers.finish()
+        if self._buffers.enabled:
+            self._buffers.finish()
         self.seconds += time.perf_counter() - self._begun
         self.settled = True
 
@@ -186,26 +185,26 @@ class Gradients:
             bucket.wait(block=block)
 
     def _write_flags(self):
-        late, used = self.late.told(), None
-        if self.standing.lacks or None in self.slots:
+        late, used = self.late.mark_used(), None
+        if self.standing.any_unused or None in self.slots:
             used = [p.grad is not None if slot is None else slot.used
                     for p, slot in zip(self.params, self.slots, strict=True)]
-        used_flags.write(self.arena.flags, len(self.params), used, late, self.attendance.mark)
-        self.standing.lacks = False
+        state.write_flags(self.arena.flags, len(self.params), used, late, self.attendance.active_rank)
+        self.standing.any_unused = False
 
     def _hand_out(self):
         """Read the flags, reduce what they tell of, and let p.grad be the means."""
         self.arena.buckets[-1].wait()
-        used, late, self.attendance.present = used_flags.read(self.arena.flags, len(self.params))
-        unfrozen = self.late.unplaced(used) if None in self.slots else []
+        used, late, self.attendance.present = state.read_flags(self.arena.flags, len(self.params))
+        unfrozen = self.late.reduce_sparse(used) if None in self.slots else []
         if late or unfrozen:
             self._await()
             self.late.reduce([*late, *unfrozen], self.standing.put, self.synchronizer.start)
         factor = self.attendance.factor()
         if factor != 1:
             self._scale(factor)
-        self.places.lent.note()
-        self.standing.hand_out(self.arena.slots, used)
+        self.places.aliases.record_baseline()
+        self.standing.assign_means(self.arena.slots, used)
         for bucket in self.arena.buckets:
             bucket.reset()
         if unfrozen:
@@ -231,4 +230,4 @@ class Gradients:
     def _extend(self, indices=()):
         """Lay out the arena again. On every rank, in the same pass."""
         self.standing.complete()
-        self.places.extend(indices)
+        self.places.rebuild(indices)

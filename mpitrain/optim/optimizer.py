@@ -25,10 +25,10 @@ from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.gradients import schedule as schedules
 from mpitrain.gradients.arena import BUCKET_BYTES
 from mpitrain.gradients.bucket_assignment.trials import Trials, crowded
-from mpitrain.gradients.change_tracker import Untouched
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.gradients.hooks import Hooks
 from mpitrain.gradients.phases import Phases
+from mpitrain.gradients.reducer_state import ChangeTracker
 from mpitrain.gradients.rows import exchange_rows, sparse_parameters
 from mpitrain.optim import options as choices
 from mpitrain.optim import updates
@@ -114,7 +114,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             rows=lambda found: exchange_rows(found, lane, within.rank, within.size),
             place=(within.rank, within.size),
             **{**updates.layout(first, within.size, self._method.on_device), **self._method.layout})
-        self._untouched = Untouched(self.gradients, self._method.control)
+        self._untouched = ChangeTracker(self.gradients, self._method.control)
         self._update = updates.make(first, optimizer, self.gradients, model, comm, shard_state)
         self._trials = Trials(self.gradients, schedule, crowded(comm.local_size),
                               bucket_bytes == "auto" and comm.size > 1, comm,
@@ -243,7 +243,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _end_round(self):
         """Learn what all ranks agree on: whether to stop or to save, and how to go on."""
-        self._method.buffers.update()
+        if self._method.buffers.enabled:
+            self._method.buffers.update()
         self._agreement.reach(self.steps, self.gradients, self._method.rounds)
         self._saves = self._saves[1], self.comm.control.saves
         if not self._method.rounds.local:
@@ -276,7 +277,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         nothing, and costs 64 bytes. gradients=False: p.grad is not read, which dear would gather.
         """
         if self.steps or gradients:  # else nothing is deferred, and no buckets are to be learned
-            self.gradients.settle(self._untouched.everywhere)
+            self.gradients.settle(self._untouched.unchanged_on_all_ranks)
         self.gradients.attendance.announce("synchronize", (gradients,))
         self._update.synchronize(gradients)
         self.steps += self._method.finish()
