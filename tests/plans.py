@@ -27,6 +27,7 @@ class Suite(NamedTuple):
     mpi: str = ""             # mpich or openmpi: that environment; else the caller's
     variables: tuple = ()     # ("NAME", "value") of the environment
     part: int = 0             # of pure: 1 for the folders of FIRST, 2 for the others, 0 for all
+    after: int = 0            # it starts when so many suites of its turn have ended
 
     @property
     def title(self):
@@ -45,7 +46,7 @@ ENDS = f"test_launch or test_exits or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
 FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning"
-FIRST = {"checkpoint", "cli", "collectives", "compressors"}  # half of the time of tests/pure
+FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time of tests/pure
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
 
@@ -62,18 +63,18 @@ TEST = [
 REST = [  # of a landing; what finds most comes first
     [Suite("system", f"not ({ENDS} or {STARTS})", LONG, note="(the long ones)"),
      Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
-     Suite("slurm", FAULTS, "not rare", note="(faults)")],
-    [Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi"),
-     Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi")],
+     Suite("slurm", FAULTS, "not rare", note="(faults)"),
+     Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
+     Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi", after=3)],
     [Suite("rdma", marks="not rare")],
     [Suite("cluster", marks="not rare")],
-    [Suite("4", ROUNDS, "not long", note="(what has other rounds there)")],
     [Suite("2", marks=LONG, note="(the long ones)"),
      Suite("pure", marks=LONG, note="(the long ones)"),
-     Suite("system", ENDS, LONG, note="(how jobs end, the long ones)")],
-    [Suite("5", "twenty_steps", "not rare", "(a few)")],
-    [Suite("3", "test_verbs or twenty_steps", "not rare", "(without the native part)",
-           variables=PYTHON)],
+     Suite("system", ENDS, LONG, note="(how jobs end, the long ones)"),
+     Suite("3", "test_verbs or twenty_steps", "not rare", "(without the native part)",
+           variables=PYTHON, after=1),
+     Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=3),
+     Suite("5", "twenty_steps", "not rare", "(a few)", after=4)],
 ]
 ALL = [
     [Suite("pure", part=1, note="(part 1)"), Suite("pure", part=2, note="(part 2)")],

@@ -67,10 +67,13 @@ def turn(suites, options, quiet):
     The output of the first is shown at once unless `quiet`; any other only if its suite fails.
     """
     with tempfile.TemporaryDirectory(prefix="tests-") as folder:
-        running = [Running(suite, options, Path(folder, str(place)), quiet or place > 0)
-                   for place, suite in enumerate(suites)]
+        waiting, running = dict(enumerate(suites)), []
         try:
-            while running:
+            while waiting or running:
+                ended = len(suites) - len(waiting) - len(running)
+                for place in [place for place, suite in waiting.items() if suite.after <= ended]:
+                    running.append(Running(waiting.pop(place), options, Path(folder, str(place)),
+                                           quiet or place > 0))
                 for each in [each for each in running if each.ended()]:
                     running.remove(each)
                     outcomes = each.outcomes()

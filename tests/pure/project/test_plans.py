@@ -17,6 +17,11 @@ def test_every_suite_has_a_command_and_a_limit(suite):
     assert run.SECONDS["ranks" if suite.name.isdigit() else suite.name] > 0
 
 
+def test_every_suite_of_a_turn_can_start():
+    for turn in (turn for turns in plans.TABLE.values() for turn in turns):
+        assert all(suite.after <= place for place, suite in enumerate(turn))
+
+
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
     with pytest.raises(SystemExit, match="unknown suite 'systen': choose test, landing, all, pure"):
         run.main(["pure", "systen"])
