@@ -19,31 +19,31 @@ SIZES = (4, 5, 16)         # of the overview
 
 HEAD = """# Collective algorithms
 
-Made from the table in `mpitrain/collectives` by `mpitrain draw --docs`; a test holds it to that.
+`mpitrain draw --docs` generates this page from `mpitrain/collectives`. `mpitrain draw`, `prove`,
+`simulate` and `bench` draw, verify, predict and time an algorithm on any number of ranks.
 
-P ranks, a message of M bytes; alpha seconds a message, beta seconds a byte, gamma seconds a byte
-combined. In a drawing each column is a rank and each entry one chunk of its buffer. {reading}
-`mpitrain draw` draws any row for any ranks, `mpitrain prove` proves it, `mpitrain simulate` lets
-the clock run, and `mpitrain bench` measures it.
+Costs are for P ranks and M bytes: alpha is the latency of a message, beta the transfer time per
+byte, and gamma the reduction time per byte.
 
-The MPI library's own call is `algorithm="library"`. `all_to_all` is that, except with MPICH on 3 to
-32 ranks of several nodes: there blocks from 64 KiB on travel all at once. Among the ranks of
-one node `direct` runs through shared slots instead of messages, and is what `auto` takes there, as
-it does for long messages among 3 to 8 nodes of a rank each.
+In the diagrams, each column is a rank and each entry a chunk of its buffer. A partial sum lists the
+ranks that it includes, and `*` is a complete sum. Without a reduction, an entry names the chunk's
+source rank, and `.` is not yet received. Each rank numbers its own rounds.
+
+`algorithm="library"` calls MPI's own collective. So does `all_to_all`, except with MPICH on 3 to 32
+ranks across nodes, where blocks of 64 KiB or more are all sent at once. Within a node, `auto`
+selects `direct` over shared memory. It also selects `direct` for long messages among 3 to 8 nodes
+with one rank each.
 
 ## Overview
 
-Rounds, and bytes sent by the busiest rank in units of M, for {sizes} ranks (hierarchical: on nodes
-of two ranks; a dash: these ranks are refused).
+Each cell gives the number of rounds and the bytes that the busiest rank sends. `hierarchical` uses
+two ranks per node, and a dash marks an unsupported layout.
 """
 
 
 def page():
     """Return the page as text. Pure."""
-    reading = inspect.getdoc(drawing).split("\n\n")[-1]
-    reading = " ".join(reading.split()).partition("A cell lists the chunks. ")[2]
-    sizes = ", ".join(map(str, SIZES[:-1])) + f" and {SIZES[-1]}"
-    parts = [_wrapped(HEAD.format(reading=reading, sizes=sizes)), _overview()]
+    parts = [_wrapped(HEAD), _overview()]
     for module in dict.fromkeys(row.program.__module__ for row in _rows()):
         opening = inspect.getdoc(importlib.import_module(module))
         parts.append(f"## {module.rpartition('.')[2]}\n\n{_text(opening)}")
@@ -79,11 +79,11 @@ def _row(row):
     ranks = "any number of ranks"
     if row.needs_nodes:
         refused = row.refuses(3, (0, 0, 1))
-        ranks += ", if every node has as many" if refused else " on nodes of any shape"
+        ranks += ", the same number on every node" if refused else " on each node"
     order = ""
     if row.collective in REDUCING:
-        order = ("; sums over the fixed tree, so allowed with `reproducible=True`"
-                 if row.reproducible else "; each chunk is summed in an order of its own")
+        order = ("; sums in a fixed order, so it supports `reproducible=True`"
+                 if row.reproducible else "; the summation order differs between chunks")
     facts = [f"- Cost: {cost}", f"- Limits: {ranks}{order}.", f"- Source: {source}"]
     picture = drawing.draw(row, RANKS, nodes)
     return "\n\n".join([f"### {row.collective} {row.name}", about, "\n".join(facts),
@@ -108,7 +108,7 @@ def _source(function, said):
     named = getattr(importlib.import_module(function.__module__), other[1])
     theirs = " ".join(inspect.getdoc(named).split()).partition("Source:")[2].strip()
     rest = other[2].strip(" .,")
-    return _source(named, theirs) + (f" For this one: {rest}." if rest else "")
+    return _source(named, theirs) + (f" Here: {rest}." if rest else "")
 
 
 def _text(opening):
