@@ -19,15 +19,14 @@ STATISTICS, GRADIENT = "batch norm statistics", "batch norm gradient"
 
 
 class SyncBatchNorm(AnyBatchNorm):
-    """Batch norm over the batches of all ranks, for inputs of shape (batch, channels, ...).
+    """Normalize inputs of shape (batch, channels, ...) with the statistics of all ranks.
 
-    Most programs call `convert` instead. Parameters, buffers and state dict are those of
-    torch.nn.BatchNorm1d, 2d and 3d. Ranks may have batches of different length, also none.
+    Usually created by `convert`, which also sets `ranks`. The state dict and the arguments
+    `num_features`, `eps`, `momentum`, `affine`, `track_running_stats`, `device` and `dtype` are
+    those of `torch.nn.BatchNorm2d`. The ranks' batches may differ in size, or be empty.
 
-    num_features, eps, momentum, affine, track_running_stats, device, dtype: as of those. ranks: for
-    `convert`; leave it out.
-    Cost: forward and backward are collective while training: one all-reduce (sum) each, of
-    2 * channels + 1 and 2 * channels float64. While evaluating nothing is communicated.
+    In training, forward and backward are collective: each all-reduces about `2 * channels` float64
+    values. Evaluation is local.
 
     Source: Ioffe and Szegedy, Batch Normalization (ICML 2015), algorithm 1 and section 3.
     """
@@ -40,11 +39,12 @@ class SyncBatchNorm(AnyBatchNorm):
 
     @classmethod
     def convert(cls, module, comm=None):
-        """Replace every batch norm in `module` by a SyncBatchNorm; return the module. Collective.
+        """Replace the batch norm layers of `module` and return the result. Collective.
 
-        Parameters and buffers are kept, the same tensors, so it may be called before or after the
-        torch optimizer is made. module: changed in place, but for a batch norm itself. comm: a
-        Communicator, default that of `mpitrain.init`.
+        Args:
+            module: Modified in place, unless it is a batch norm itself. Its tensors are reused, so
+                an existing optimizer stays valid.
+            comm: Default: the Communicator of `mpitrain.init`.
         """
         return cls._converted(module, Ranks(comm or current()))
 

@@ -1,25 +1,19 @@
-"""Every exception mpitrain raises on purpose.
+"""The exceptions that mpitrain raises.
 
     Error
-    |-- UsageError (ValueError)            the caller's mistake, found before any rank communicates
-    |   `-- NotInThisVersion               a name that is reserved for a later version
-    |-- Disagreement                       the ranks passed different things
-    |-- Timeout (TimeoutError)             a deadline passed; says who was awaited
-    |-- PeerFailed                         a peer died or its link broke
-    |-- Broken                             a later call on a Communicator that has already failed
+    |-- UsageError (ValueError)
+    |   `-- NotInThisVersion
+    |-- Disagreement
+    |-- Timeout (TimeoutError)
+    |-- PeerFailed
+    |-- Broken
     `-- CheckpointError
-        |-- Damaged                        a file that does not verify
-        |-- Unreadable                     a limit, a permission or an I/O error prevents reading
-        |-- Mismatch                       a sound file of another model, dataset or format
-        `-- SaveFailed                     a save that did not complete; the older checkpoints stand
+        |-- Damaged
+        |-- Unreadable
+        |-- Mismatch
+        `-- SaveFailed
 
-A program that wants to survive its own mistakes catches UsageError; everything else means that the
-ranks no longer agree, and ends the run:
-
-    try:
-        comm.all_reduce(x)
-    except mpitrain.errors.Error as error:
-        ...
+A program can continue after a `UsageError`. Any other error should end the run.
 """
 
 __all__ = ["Error", "UsageError", "NotInThisVersion", "Disagreement", "Timeout", "PeerFailed",
@@ -27,48 +21,48 @@ __all__ = ["Error", "UsageError", "NotInThisVersion", "Disagreement", "Timeout",
 
 
 class Error(Exception):
-    """The root: catch it to catch everything mpitrain raises on purpose."""
+    """The base class of all mpitrain exceptions."""
 
 
 class UsageError(Error, ValueError):
-    """An argument is wrong; the message names its value and the remedy."""
+    """An argument or call is invalid. Raised before any communication."""
 
 
 class NotInThisVersion(UsageError):
-    """The name is reserved: a later version will have it, this one has not."""
+    """The feature is not implemented in this version."""
 
 
 class Disagreement(Error):
-    """Ranks called different things, or hold different values where they must be equal."""
+    """The ranks made different calls, or hold different values that must be equal."""
 
 
 class Timeout(Error, TimeoutError):
-    """A wait reached its deadline; the Communicator is broken from here on."""
+    """A wait for other ranks timed out. The Communicator is no longer usable."""
 
 
 class PeerFailed(Error):
-    """The MPI library reported a failed peer or link; the Communicator is broken from here on."""
+    """MPI reported a failed rank or link. The Communicator is no longer usable."""
 
 
 class Broken(Error):
-    """The Communicator failed earlier; the message repeats the first cause."""
+    """The Communicator failed earlier. The message repeats the original cause."""
 
 
 class CheckpointError(Error):
-    """The root of what checkpoints raise."""
+    """The base class of checkpoint errors."""
 
 
 class Damaged(CheckpointError):
-    """A checkpoint file does not verify; the message names the file and the first wrong part."""
+    """A checkpoint failed verification. The message names the file and the first bad part."""
 
 
 class Unreadable(CheckpointError):
-    """The environment prevents reading a checkpoint. It may be sound, so no older one is loaded."""
+    """A limit, permission or I/O error prevents reading. No older checkpoint is loaded instead."""
 
 
 class Mismatch(CheckpointError):
-    """A sound checkpoint does not belong to this model, dataset or version of the format."""
+    """A valid checkpoint belongs to another model, dataset or format version."""
 
 
 class SaveFailed(CheckpointError):
-    """A save did not complete on every rank; nothing older was touched."""
+    """A save did not complete on every rank. Older checkpoints are intact."""

@@ -28,25 +28,26 @@ SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
 
 
 class Checkpoints:
-    """The checkpoints of one run, in one directory.
+    """Manage a run's checkpoints. The constructor and all methods but `add_stream` are collective.
 
-    directory: on a file system that all ranks share; it is made if it is not there. keep: how many
-    of the newest to keep, None for all; the newest two that verify are kept whatever it says, and
-    so are pinned ones. keep_every: keep also each step that is a multiple of it. mode: "shared",
-    one file, or "sharded", a file for each rank: for file systems on which writers of one
-    file wait for each other; "collective": one file through parallel HDF5, where h5py has it.
-    comm: a Communicator (default: that of mpitrain.init, or a single process). coherent: whether
-    several nodes can safely write one file; if not, as on NFS, rank 0 writes it alone (default:
-    True on Lustre, GPFS and local file systems, and on one node).
+    Use it in a `with` block, or call `close()`. All ranks raise the same errors.
 
-    Collective, as every method but `add_stream` is. Call `close()` at the end, or use it in a
-    `with`.
+    Args:
+        directory: A directory that all ranks share. Created if missing.
+        keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
+        mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
+            "collective" (one file, through parallel HDF5).
+        comm: Default: the Communicator of `mpitrain.init`, or a single process.
+        keep_every: Also keep every step that is a multiple of this.
+        coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
+            alone. Default: True on Lustre, GPFS, local file systems and a single node.
 
-    skipped: (name, why) of the damaged checkpoints that the last load passed over. waited: seconds
-    in which a save or load had to wait for an earlier save.
+    Attributes:
+        skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.
+        waited (float): Seconds spent waiting for earlier saves.
 
-    Raises UsageError, on all ranks alike, for a directory that cannot be written or that some rank
-    does not see.
+    Raises:
+        UsageError: If the directory is not writable, or not visible to every rank.
     """
 
     def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None):
@@ -84,28 +85,28 @@ class Checkpoints:
 
     def save(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
              extra=None, blocking=True, state=None):
-        """Save everything needed to continue after `step` steps; return the file's path.
+        """Save the training state and all ranks' random generators, and return the file's path.
 
-        model: a torch.nn.Module, wrapped or not. optimizer: a torch optimizer, plain or
-        DistributedOptimizer, of that model's parameters. scheduler, scaler, data: anything with
-        state_dict() and load_state_dict(); data is a Sampler, a Loop or a stream. state: more such
-        objects, or plain dicts, by name: {"meter": meter, "ema": ema}.
-        extra: a dict of numbers, text, tensors, arrays, and dicts or lists of these.
-        blocking=False: return when this rank's share is copied; processes of their own write it
-        and commit, at most one save at a time. The next save, load or close waits for them and
-        raises what went wrong. They end their work even if the ranks are killed meanwhile, but not
-        if a batch system kills the job. Not in mode="collective".
+        Each rank writes a share of the parameters and optimizer state. Rank 0 reads the first
+        checkpoint back, and removes old ones in the background.
 
-        Parameters and optimizer state are the same on every rank, so each writes a part of them;
-        buffers, scheduler, scaler and extra are taken from rank 0; data and state are saved for
-        each rank. The random generators of every rank are saved unasked: torch's, numpy's,
-        Python's; the program's own by `add_stream`.
+        Args:
+            step: The number of completed steps.
+            model: A module, wrapped or not. Its buffers are taken from rank 0.
+            optimizer: The model's torch optimizer or `DistributedOptimizer`.
+            scheduler: Any object with `state_dict` and `load_state_dict`. Taken from rank 0.
+            scaler: Likewise.
+            data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
+            extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
+            blocking: If False, return after copying the state, and write in background processes.
+                They outlive killed ranks, but not a killed batch job. The next `save`, `load` or
+                `close` waits for them and raises their errors. Not with `mode="collective"`.
+            state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
 
-        Cost: each rank writes (or copies) 1/size of the bytes; see `coherent` for the exception.
-        Rank 0 reads the first checkpoint back. A thread on rank 0 removes old checkpoints, and the
-        next save, load or close waits for it.
-        Raises UsageError for what a checkpoint cannot hold, Disagreement if the ranks hold
-        different things, SaveFailed, on all ranks alike; older checkpoints are then untouched.
+        Raises:
+            UsageError: If a value cannot be stored.
+            Disagreement: If the ranks hold different state.
+            SaveFailed: If writing fails. Older checkpoints stay intact.
         """
         if type(step) is not int or not 0 <= step < 10 ** 18:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
@@ -130,32 +131,30 @@ class Checkpoints:
         return self._directory.file(name)
 
     def add_stream(self, name, generator):
-        """Save and load the state of a generator of this rank's own with each checkpoint. Local.
+        """Include a random generator in later saves and loads. Local.
 
-        generator: a torch.Generator, numpy.random.Generator or random.Random; of one kind on all
-        ranks. name: it is /rng/NAME in the file.
-
-        It is saved with every save from here on, and restored by a load that restores generators at
-        all; a rank that was not there is seeded from another's state.
-        Raises UsageError for a name that is taken and for another kind of generator.
+        Args:
+            name: A unique name. The state is stored as /rng/NAME.
+            generator: A `torch.Generator`, `numpy.random.Generator` or `random.Random`, of the same
+                type on all ranks. A rank that is new after a resume is seeded from another's state.
         """
         self._streams[name] = streams.stream(name, generator, self._streams)
 
     def load(self, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
              extra=None, verify=True, state=None):
-        """Load the newest checkpoint that verifies, in place; return its step, 0 if there is none.
+        """Load the newest valid checkpoint in place, and return its step, or 0 if there is none.
 
-        model, optimizer, scheduler, scaler, data, state: as of `save`; what is left out is not
-        touched. extra: a dict, which is updated. verify=False: read no checksums but the seal, for
-        files that were verified since they were written; a flipped bit then goes unnoticed.
+        `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
+        number of ranks may differ. Random generators are restored if more than the model is loaded.
 
-        Collective, on any number of ranks. The random generators are restored if more than the
-        model (and extra) is. Damaged checkpoints are passed over, see `skipped` and history.jsonl.
+        Args:
+            extra: A dict to update with the saved values.
+            verify: If False, skip the extra read that checks the data; corruption goes unnoticed.
 
-        Cost: one read of the file shared by the ranks, to verify, and one read on each rank.
-        Raises Damaged if the directory holds only damaged checkpoints, Mismatch for a sound one of
-        another model, dataset or newer format, on all ranks alike and before anything is changed.
-        Raises Unreadable if a resource limit, a permission or an I/O error prevents reading.
+        Raises:
+            Damaged: If all checkpoints are damaged.
+            Mismatch: If the model, dataset or format does not match. Nothing is modified.
+            Unreadable: If a resource limit, a permission or an I/O error prevents reading.
         """
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
@@ -186,7 +185,7 @@ class Checkpoints:
         return index.step
 
     def close(self):
-        """Wait for a save under way; raises SaveFailed, on all ranks alike, if it failed."""
+        """Wait for a background save, and raise `SaveFailed` if it failed."""
         try:
             self._finish()
         finally:

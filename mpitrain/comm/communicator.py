@@ -25,23 +25,23 @@ from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, spa
 
 
 class Communicator:
-    """The ranks, which of them share a node, and the verbs among them. Made by `mpitrain.init`.
+    """A group of ranks and its collectives, as returned by `mpitrain.init`.
 
-    rank, size: this rank's number, from 0, and how many there are. node, node_count: the same of
-    its node. local_rank, local_size: the same among the ranks of its node. nodes: the node of every
-    rank. timeout: seconds until a wait is given up and the Communicator is broken.
+    All ranks must call each collective, in the same order, with the same dtype and element count.
+    `x` is a tensor or NumPy array. `op` is "sum", "mean" (floats only), "max", "min" or "prod".
+    `algorithm` is "auto", "library" (MPI's own) or a name from `mpitrain draw`. `async_op=True`
+    returns a `Work`; do not touch the operands before its `wait()`. A failure raises `Timeout` or
+    `PeerFailed`, and later calls raise `Broken`.
 
-    Every verb is collective: all ranks of the Communicator call it, in the same order, with tensors
-    or arrays of the same dtype and, unless said, the same number of elements. `op` is sum, mean,
-    max, min or prod; `algorithm` is auto, library (the MPI's own), or a row of `collectives.TABLE`.
-    With `async_op=True` a verb returns a Work at once; do not touch its operands until `wait()`.
-    Gradients pass through all verbs but broadcast, reduce and op=prod, whose backward raises; the
-    backward is collective, too, so all ranks use the result in their loss, or none does.
+    Collectives are differentiable, except for `broadcast`, `reduce` and "prod". Their backward is
+    collective, so all ranks or none must use the result in their loss. 16-bit floats are summed in
+    float32 and rounded once per round; their mean is scaled first, to avoid overflow.
 
-    Sixteen-bit floats are folded in float32 and rounded once per round; their mean scales every
-    contribution by 1/size before the first round, so that it does not overflow if the mean does
-    not. A mean of integers or bools is refused: take the sum.
-    Raises UsageError before communicating; Timeout, PeerFailed, Broken.
+    Attributes:
+        rank (int): This rank's index among `size` ranks.
+        local_rank (int): Its index among the `local_size` ranks of its node.
+        node (int): Its node's index among `node_count` nodes; `nodes` has that of every rank.
+        timeout (float): Seconds until a wait fails.
     """
 
     def __init__(self, mpi_comm, engine, nodes, *, timeout, reproducible=False, debug=False,
@@ -80,18 +80,16 @@ class Communicator:
 
     @property
     def device(self):
-        """This rank's GPU, a torch.device, which becomes torch's current one; else the CPU."""
+        """This rank's GPU, or else the CPU. Reading it selects the GPU as torch's current one."""
         return device.take(self._seat)
 
     # -- verbs ---------------------------------------------------------------------------------
 
     def all_reduce(self, x, op="sum", algorithm="auto", async_op=False):
-        """Combine `x` over the ranks with `op`, in place; return x, or a Work.
+        """Reduce `x` in place and return it. All ranks get the same bits.
 
-        x: a torch tensor or numpy array of any shape, or a list of them (one fused call), on a
-        device on all ranks or on none. All get the same bits.
-        Cost: the algorithm's, see `mpitrain draw`; two copies more where x is strided, a list, or
-        on a device (those in segments, beside the transfer).
+        A list is reduced in one fused call. Lists, strided tensors and device tensors cost two
+        extra copies. `x` must be on a device on all ranks or on none.
         """
         if done := self._caller.repeat(self._verbs, x, op, algorithm, async_op):
             return done if async_op else x
@@ -100,10 +98,9 @@ class Communicator:
         return self._verb("all_reduce", span_of(x, "all_reduce"), op, algorithm, async_op, x)
 
     def reduce_scatter(self, x, op="sum", algorithm="auto", async_op=False):
-        """Combine flat `x` over the ranks; return this rank's chunk, a view of x, or a Work.
+        """Reduce a contiguous 1-D `x` and return this rank's chunk, as a view of `x`.
 
-        x: 1-D and contiguous; what is not this rank's chunk is left without meaning. Chunks lie in
-        the order of ranks; the first len(x) % size have one element more than the others.
+        The first `len(x) % size` chunks have one extra element. The rest of `x` becomes undefined.
         """
         span = span_of(x, "reduce_scatter")
         shape = getattr(x, "shape", None)
@@ -118,7 +115,7 @@ class Communicator:
         return self._verb("reduce_scatter", span, op, algorithm, async_op, chunk)
 
     def all_gather(self, x, algorithm="auto", async_op=False):
-        """Return a new (size, *x.shape) tensor with every rank's `x`, or a Work."""
+        """Return a new tensor of shape `(size, *x.shape)` with every rank's `x`."""
         check_one(x, "all_gather")
         if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
             return passing.all_gather(self, x, algorithm, async_op)
@@ -127,9 +124,9 @@ class Communicator:
         return self._verb("all_gather", span_of(out, "all_gather"), None, algorithm, async_op, out)
 
     def all_gather_v(self, x, algorithm="auto", async_op=False):
-        """Return every rank's `x` joined along the first dimension, which may differ in length.
+        """Concatenate every rank's `x` along the first dimension, whose length may differ.
 
-        The other dimensions must agree. One short all-gather of the lengths comes first.
+        The lengths are exchanged first, which costs a short all-gather.
         """
         check_one(x, "all_gather_v")
         if not x.shape:
@@ -146,9 +143,9 @@ class Communicator:
                           out, bounds=tuple(end * width for end in ends))
 
     def all_to_all(self, x, async_op=False):
-        """Return a new tensor whose block r is rank r's block for this rank, or a Work.
+        """Send block r of `x` to rank r, and return the received blocks as a new tensor.
 
-        x: size blocks along the first dimension, which size must divide.
+        The blocks divide the first dimension, which must be a multiple of `size`.
         """
         check_one(x, "all_to_all")
         if not x.shape or x.shape[0] % self.size:
@@ -164,14 +161,14 @@ class Communicator:
         return work if async_op else work.result()
 
     def broadcast(self, x, root=0, algorithm="auto", async_op=False):
-        """Overwrite `x` with that of rank `root`, in place; return x, or a Work."""
+        """Overwrite `x` in place with that of rank `root`, and return it."""
         if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
             return passing.barred(self, "broadcast", x, root, algorithm, async_op)
         span = span_of(x, "broadcast", writable=self.rank != root)
         return self._verb("broadcast", span, None, algorithm, async_op, x, root=root)
 
     def reduce(self, x, root=0, op="sum", algorithm="auto", async_op=False):
-        """Combine `x` over the ranks into that of rank `root`; elsewhere x keeps its values."""
+        """Reduce `x` in place on rank `root`. Other ranks keep their values."""
         if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
             return passing.barred(self, "reduce", x, root, op, algorithm, async_op)
         span = span_of(x if self.rank == root else copy_of(x), "reduce")
@@ -180,12 +177,13 @@ class Communicator:
         return self._verb("reduce", span, op, algorithm, async_op, x, root=root)
 
     def bind(self, collective, x, op="sum", algorithm="auto", root=0):
-        """Return a Bound: `collective` prepared for `x`, to be called many times. Local.
+        """Prepare a collective on `x` for repeated low-latency calls, and return a `Bound`. Local.
 
-        For short messages in a loop. It follows x if its storage moves. collective: all_reduce,
-        reduce_scatter, all_gather, broadcast or reduce. x: a contiguous host tensor or array; an
-        all_gather's has room for the chunks of all ranks, cut as those of `reduce_scatter`. root:
-        of broadcast and reduce. Raises UsageError for what would be copied, or is part of a loss.
+        Args:
+            collective: "all_reduce", "reduce_scatter", "all_gather", "broadcast" or "reduce".
+            x: Contiguous, on the host and not part of a loss; its storage may move later. For
+                "all_gather", it holds all ranks' chunks, laid out as in `reduce_scatter`.
+            root: The root of "broadcast" and "reduce".
         """
         config.check_choice("collective", collective, tuple(TABLE))
         # a reduce leaves partial sums where it works: elsewhere than at the root, in a copy
@@ -197,26 +195,24 @@ class Communicator:
         return Bound(self._caller, self._verbs, call, span, x, source)
 
     def barrier(self):
-        """Return when every rank has called it."""
+        """Block until every rank has called it."""
         self._caller.meet(self._verbs, "barrier()")
 
     def broadcast_object(self, o, root=0):
-        """Return rank `root`'s `o` on every rank. Pickled: at most 1 GiB, trusted code only."""
+        """Return the object `o` of rank `root`. Uses pickle: trusted data only, at most 1 GiB."""
         return o if self.size == 1 else objects.broadcast_object(self.rank, self.broadcast, o, root)
 
     def all_gather_object(self, o):
-        """Return the list of every rank's `o`. Pickled: at most 1 GiB each, trusted code only."""
+        """Return a list of every rank's `o`. Uses pickle: trusted data only, at most 1 GiB each."""
         return [o] if self.size == 1 else objects.all_gather_object(self, o)
 
     @contextlib.contextmanager
     def announce(self, what):
-        """Let no other rank's deadline pass meanwhile: for what takes this rank long. Local.
+        """Suspend the other ranks' timeouts during slow work, for up to an hour. Local.
 
-            with comm.announce("reading the data set"):
-                ...
-
-        It counts while this process lives and does not wait for others itself, for an hour at most.
-        The first step, compilations and checkpoints are announced without asking.
+        Use it as `with comm.announce("loading data"):`, where `what` labels the work. It has no
+        effect while this rank itself waits. The first step, compilation and checkpoints are
+        announced automatically.
         """
         watch = self._engine.witness
         if watch is None:
@@ -236,10 +232,9 @@ class Communicator:
     # -- groups and lanes ------------------------------------------------------------------------
 
     def split(self, color, key=0):
-        """Return the Communicator of the ranks with the same `color`, ordered by `key`, then rank.
+        """Return a Communicator of the ranks that pass the same `color`. Collective.
 
-        Collective. color: an integer at least 0, or None to belong to no group (returns None).
-        key: an integer.
+        The new ranks are ordered by the integer `key`, then by rank. `color=None` returns None.
         """
         if color is not None and not (isinstance(color, int) and 0 <= color < 2**31):
             raise UsageError(f"color={color!r}: give an integer from 0 to 2**31 - 1, or None for "

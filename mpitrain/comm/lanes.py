@@ -7,10 +7,7 @@ from mpitrain.executors.runners.spans import empty_like, is_tensor, span_of
 
 
 class Bound:
-    """A collective bound to its operand; call it, and the operand is reduced. See `bind`.
-
-    what: names the operand in errors and traces, if it is to be another name than the call's.
-    """
+    """A collective prepared for one operand, as returned by `Communicator.bind`."""
 
     __slots__ = ("_address", "_again", "_call", "_caller", "_lane", "_locate", "_nbytes",
                  "_operand", "_operation", "_source", "_span", "_value", "_what")
@@ -55,7 +52,7 @@ class Bound:
         self._span.owner[...] = source.detach() if is_tensor(source) else source
 
     def __call__(self):
-        """Do it; return the operand. Collective, blocking."""
+        """Run the collective and return the operand. Collective and blocking."""
         if self._address and (self._locate() != self._address
                               or self._operand.nbytes != self._nbytes):
             self._rebind()
@@ -78,9 +75,9 @@ class Bound:
         return self._value
 
     def start(self):
-        """Submit it and return its Work at once, the same one each time it can. Collective.
+        """Start the collective and return its `Work`, which may be a reused object. Collective.
 
-        What was started before must have arrived.
+        The previous call must have completed.
         """
         if self._address and (self._locate() != self._address
                               or self._operand.nbytes != self._nbytes):

@@ -20,13 +20,12 @@ ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # of a function, say: another one on e
 
 
 def broadcast_parameters(model, comm=None, root=0):
-    """Overwrite the parameters and buffers of `model` with those of rank `root`. Collective.
+    """Copy parameters and buffers from rank `root`, as `DistributedOptimizer` does. Collective.
 
-    `DistributedOptimizer` does it by itself.
-
-    model: a Module, or a state dict of tensors; the same names and shapes on all ranks. comm: a
-    Communicator, default that of `mpitrain.init`.
-    Cost: one broadcast per 32 MiB and dtype.
+    Args:
+        model: A module or state dict with the same names and shapes on all ranks.
+        comm: Default: the Communicator of `mpitrain.init`.
+        root: The source rank. It sends one broadcast per 32 MiB and dtype.
     """
     if isinstance(model, torch.nn.Module):
         named = [*model.named_parameters(), *model.named_buffers()]
@@ -52,10 +51,10 @@ def broadcast_named(named, comm, root):
 
 
 def broadcast_optimizer_state(optimizer, comm=None, root=0):
-    """Give every rank the optimizer state and hyper-parameters of rank `root`. Collective.
+    """Replace the optimizer's state and hyperparameters with those of rank `root`. Collective.
 
-    optimizer: any torch optimizer over the same parameters on all ranks; the state of the others is
-    replaced, be it empty or not. comm: a Communicator, default that of `mpitrain.init`.
+    `optimizer` is any torch optimizer with the same parameters on all ranks. `comm` defaults to the
+    Communicator of `mpitrain.init`.
     """
     comm = comm or current()
     if comm.size == 1:

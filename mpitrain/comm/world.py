@@ -24,19 +24,20 @@ _warned_of_tcp = False
 
 
 def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
-    """Return the Communicator of all ranks, or of the mpi4py communicator `comm`. Collective.
+    """Start MPI, select this rank's GPU and return the Communicator. Collective.
 
-    comm: any mpi4py intracommunicator (default COMM_WORLD); it is duplicated, not used itself.
-    timeout: seconds until a wait is given up (default 600, or MPITRAIN_TIMEOUT). debug: compare the
-    ranks' calls before each one, and warn of what touches a parameter under way; slow.
-    reproducible: sum in one order whatever the message size, buckets and nodes. trace: a directory
-    for what every rank does and when, for `mpitrain trace` (default MPITRAIN_TRACE, else none).
+    Later calls return the same object until `shutdown`. GPU selection needs torch to be imported.
 
-    If the program has imported torch, this rank's GPU becomes torch's current one: `comm.device`.
-    A second call returns the same Communicator; for other ranks, call `shutdown` first.
+    Args:
+        comm: An mpi4py intracommunicator to duplicate. Default: COMM_WORLD.
+        timeout: Seconds until a wait for other ranks fails. Default: MPITRAIN_TIMEOUT, or 600.
+        debug: Compare the ranks' calls, and warn of access to parameters in flight. Slow.
+        reproducible: Sum in a fixed order, independent of message size, buckets and nodes.
+        trace: Directory for a trace. Default: MPITRAIN_TRACE, or no trace.
 
-    Raises UsageError for a bad argument or for ranks that do not see each other, Timeout if some
-    have not come in time. If MPI_Init itself exceeds the timeout (at least 20 s), the process ends.
+    Raises:
+        UsageError: If an argument is invalid, or the ranks do not see each other.
+        Timeout: If a rank is missing. A hang in MPI_Init ends the process instead.
     """
     global _world
     if _world is not None:
@@ -183,7 +184,7 @@ def _take_device():
 
 
 def is_initialized():
-    """Say whether `init` was called, and `shutdown` was not. Local."""
+    """Return whether `init` has been called without a later `shutdown`. Local."""
     return _world is not None
 
 
@@ -195,7 +196,7 @@ def current():
 
 
 def shutdown():
-    """Wait for what is pending, then free the Communicator. Collective; MPI itself stays up."""
+    """Finish pending work and free the Communicator, without finalizing MPI. Collective."""
     global _in_use, _sound, _world
     if _world is None:
         return

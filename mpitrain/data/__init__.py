@@ -52,15 +52,16 @@ EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch i
 
 
 class Sampler(torch.utils.data.Sampler):
-    """This rank's batches of sample indices, one global permutation an epoch.
+    """A resumable batch sampler that shards one global permutation per epoch. Local.
 
-    length: samples in the dataset, at least one global batch. batch_size: samples per rank and
-    step. shuffle: False reads in the order of the dataset. seed: of the permutations, the same on
-    every rank. comm: a Communicator (default: that of mpitrain.init, or a single process).
+    Train with `epochs` and `batches`; without them, each loop continues where the last one stopped.
 
-    Train with `epochs` and `batches`. Until `epochs` is called, every loop over it moves the
-    position: the next loop continues where it stopped, or begins the next epoch.
-    len() is the number of batches of a whole epoch. Local: no rank communicates.
+    Args:
+        length: Number of samples, at least one global batch. `len()` counts an epoch's batches.
+        batch_size: Samples per rank and step.
+        shuffle: If False, keep the dataset's order.
+        seed: Seed of the permutations, the same on all ranks.
+        comm: Default: the Communicator of `mpitrain.init`, or a single process.
     """
 
     drop_last = True
@@ -107,14 +108,11 @@ class Sampler(torch.utils.data.Sampler):
             self._marked.seek(self._epoch, self._start)
 
     def epochs(self, count=None):
-        """Yield the numbers of the remaining epochs: from 0, or from where a checkpoint was saved.
+        """Yield the remaining epoch numbers below `count`, or without end if it is None.
 
-        From this call on, only `batches` moves the position, and earlier loops over the loader do
-        not count. A resumed epoch is entered from its top; `batches` then undoes what that code did
-        to the learning rate, the random generators and the objects given to `Checkpoints.load`,
-        except the model.
-
-        count: epochs of the whole run; None for no end.
+        After this call, only `batches` advances the position; earlier loops do not count. A resumed
+        epoch reruns the code above the batch loop. `batches` then undoes its effects on the
+        learning rate, random generators and objects passed to `Checkpoints.load`, except the model.
         """
         epochs = self._marked.epochs(count)
         if self._exact and self._pass and self._pass.ended and self._start:
@@ -124,13 +122,14 @@ class Sampler(torch.utils.data.Sampler):
         return epochs
 
     def batches(self, loader, limit=None):
-        """Yield (index in the epoch, batch) for the remaining batches of the current epoch.
+        """Yield `(index in the epoch, batch)` for the remaining batches of the current epoch.
 
-        A save inside this loop resumes at the next batch; after the last batch the loop is then
-        empty. A save below the loop resumes at the next epoch.
+        A save inside this loop resumes at the next batch, if any; one below it, at the next epoch.
 
-        loader: a DataLoader over this Sampler, or a wrapper such as a prefetcher that starts it in
-        this epoch and yields one item for each batch. limit: end the epoch after so many batches.
+        Args:
+            loader: A DataLoader over this sampler, or a wrapper such as a prefetcher that starts it
+                in this epoch and yields one item per batch.
+            limit: End the epoch after this many batches.
         """
         if limit is not None and (type(limit) is not int or limit < 1):
             raise UsageError(f"limit={limit!r}: give an integer, at least 1, or None")
@@ -209,7 +208,7 @@ class Sampler(torch.utils.data.Sampler):
 
     @property
     def epoch(self):
-        """The epoch of the next sample, from 0."""
+        """The epoch of the next sample, counted from 0."""
         if self._explicit:
             return self._marked.current()[0]
         self._numbers = True
@@ -217,16 +216,13 @@ class Sampler(torch.utils.data.Sampler):
 
     @property
     def consumed(self):
-        """Samples of this epoch that the loops of all ranks have been handed."""
+        """The number of samples of this epoch that all ranks together have consumed."""
         if self._explicit:
             return min(self._marked.current()[1], self.length)
         return len(self) * self.global_batch if self._pending else self._position()[1]
 
     def set_epoch(self, epoch):
-        """Go to the start of `epoch`; within that epoch do nothing, so that a resumed one goes on.
-
-        Never needed: epochs follow each other by themselves.
-        """
+        """Move to the start of `epoch`, unless it is the current one. Optional."""
         if type(epoch) is not int or epoch < 0:
             raise UsageError(f"epoch={epoch!r}: give an integer, at least 0")
         if epoch != self.epoch and not (self._explicit and epoch == self._marked.epoch):
@@ -235,9 +231,9 @@ class Sampler(torch.utils.data.Sampler):
             self._pending = self._resumed = self._step_due = False
 
     def advance(self, batches=1):
-        """Count `batches` more as consumed; from the first call on, only what is told counts.
+        """Mark `batches` more batches as consumed, and disable automatic counting.
 
-        For loops without `epochs` and `batches`, which count by themselves.
+        Only for loops that do not use `epochs` and `batches`.
         """
         if self._explicit:
             return
@@ -247,7 +243,7 @@ class Sampler(torch.utils.data.Sampler):
         self._pass.told = (self._pass.told or 0) + batches
 
     def state_dict(self):
-        """Return the position, and the length, seed and order that it refers to."""
+        """Return the position, with the length, seed and order that it refers to."""
         # "then" is what a resume does first. "follow": the code after the last epoch's loop.
         # "step", "next": skip that code, with or without making up the scheduler's step.
         if self._explicit:
@@ -275,7 +271,7 @@ class Sampler(torch.utils.data.Sampler):
                 raise Mismatch(f"the saved position has {name}={state.get(name)!r}")
 
     def load_state_dict(self, state):
-        """Go to the position of `state`, which may come from another number of ranks."""
+        """Restore the position from `state`, which may come from another number of ranks."""
         self.check_state_dict(state)
         self._epoch, self._start, self._pass = state["epoch"], state["consumed"], None
         then = state.get("then", "step" if self._pace.lacks_a_step(self._epoch) else "")

@@ -28,12 +28,12 @@ CLEAR = "\r\x1b[K"  # go to the beginning of the line and empty it
 
 
 def record(directory, step, **values):
-    """Append what a step has shown to metrics.jsonl in `directory`, for `mpitrain report`. Local.
+    """Append metrics to metrics.jsonl, for `mpitrain report`. Local: only rank 0 writes.
 
-    directory: the run's, made if it is not there. step: how many steps are done. values: numbers or
-    tensors of one element, by name, such as loss=loss; and traffic=optimizer.traffic. Rank 0 writes
-    its own; the others do nothing. Cost: a line appended to a file.
-    Raises UsageError if the file cannot be written.
+    Args:
+        directory: The run's directory. Created if missing; `UsageError` if it is not writable.
+        step: The number of completed steps.
+        **values: Numbers or one-element tensors, such as `loss=loss`; also `optimizer.traffic`.
     """
     if launch.identity().rank == 0:
         numbers = {name: _plain(value) for name, value in values.items()}
@@ -42,12 +42,11 @@ def record(directory, step, **values):
 
 
 class Progress:
-    """Rank 0's line on `stream` and the records in the file `path`; a context manager.
+    """Print a progress line to `stream` and append metrics to the file `path`. A context manager.
 
-    total: the step at which the run ends; first: the step it begins after (of a resumed run).
-    unit: what is counted, for the rate. interval: seconds between two lines of a log.
-    live: rewrite one line; None asks the stream whether it is a terminal.
-    Raises UsageError if `path` cannot be written.
+    Only `rank` 0 writes. The run goes from step `first` to `total`, and `unit` names what the rate
+    counts. With `live` (default: on a terminal) the line is updated in place; otherwise a new one
+    is printed every `interval` seconds. Raises `UsageError` if `path` is not writable.
     """
 
     def __init__(self, total, path=None, *, rank=0, first=0, unit="tokens", interval=5.0,
@@ -72,11 +71,10 @@ class Progress:
         self.close()
 
     def line(self, step, loss, count, exposed, **more):
-        """Show where the run is. Call it every few steps.
+        """Show and record the progress at `step`, with the `loss` since the last call.
 
-        loss: of the steps since the last call. count, exposed: units done by all ranks, and
-        seconds in which this rank only waited for communication, both since the run began.
-        more: what metrics.jsonl gets besides, such as traffic=optimizer.traffic.
+        `count` is the units that all ranks have processed, and `exposed` is `optimizer.waited`,
+        both since the start of the run. Values in `more` go only to the file.
         """
         if self._silent:
             return
@@ -96,13 +94,13 @@ class Progress:
                        f"ms ({waited / seconds:.0%})  eta {duration(eta)}")
 
     def say(self, text):
-        """Print a line that stays, in place of a live one."""
+        """Print `text` as a permanent line."""
         if not self._silent:
             print(CLEAR * self._pending + text, file=self._stream, flush=True)
             self._pending = False
 
     def record(self, kind, **values):
-        """Append one object to metrics.jsonl: its kind, the time of day, the values."""
+        """Append a JSON object with `kind`, the time and `values` to the file."""
         if self._file is not None:
             finite = {name: None if isinstance(value, float) and not math.isfinite(value) else value
                       for name, value in values.items()}
@@ -111,11 +109,11 @@ class Progress:
 
     @property
     def seconds(self):
-        """Seconds since the run, or what was resumed of it, began."""
+        """Seconds since the run was started or resumed."""
         return self._clock() - self._began
 
     def close(self):
-        """End the live line and close the file; the second call does nothing."""
+        """End the live line and close the file. Later calls do nothing."""
         if self._pending:
             print(file=self._stream, flush=True)
             self._pending = False

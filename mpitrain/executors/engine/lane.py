@@ -15,13 +15,7 @@ TAGS = 32768  # MPI guarantees tags up to 32767; far more than can be under way 
 
 
 class Work:
-    """An operation under way: what an asynchronous verb returns.
-
-    Local. `wait` drives the engine; `result` waits and returns what the blocking verb would have.
-    Of tensors on a device, `wait` lets the current stream wait for the result; the host waits for
-    the transfer, but where `mpitrain tune` has found that the stream can do that, too. With
-    `timeout` the host always does, and `wait(block=True)` returns when the result is there.
-    """
+    """The handle of an asynchronous collective. Its methods are local."""
 
     __slots__ = ("_engine", "_settle", "awaited_until", "call", "check", "crossing",
                  "ended", "error", "lane", "place", "value", "what")
@@ -41,7 +35,7 @@ class Work:
         self.awaited_until = 0.0  # the deadline of who waits for it with one of its own
 
     def done(self):
-        """Say whether it has ended, well or badly; never blocks, and never raises."""
+        """Return whether the collective has completed or failed. Never blocks or raises."""
         if not self.ended:
             self._engine.poll()
         if self.crossing is not None and self.ended and self.error is None:
@@ -52,10 +46,14 @@ class Work:
         return self.ended
 
     def wait(self, timeout=None, block=False):
-        """Return when it has ended; raise Timeout after `timeout` seconds (default: init's).
+        """Wait for the collective. For a device tensor, make the current stream wait for it.
 
-        block: where the result is on a device, return only when it is there.
-        Raises PeerFailed, Timeout or Broken; the Communicator cannot be used after any of them.
+        Args:
+            timeout: Seconds to wait. Default: the timeout of `init`.
+            block: For a device tensor, also block the host until the result is on the device.
+
+        Raises:
+            Error: `Timeout`, `PeerFailed` or `Broken`; each leaves the Communicator unusable.
         """
         if self.check is not None:
             check, self.check = self.check, None
@@ -83,7 +81,7 @@ class Work:
         self.ended = True
 
     def result(self):
-        """Wait, then return what the blocking verb returns."""
+        """Wait, and return what the blocking call would have returned."""
         self.wait()
         return self.value
 

@@ -77,13 +77,13 @@ def save_interval(save_seconds, nodes):
 
 
 class Ending:
-    """Ends one run well: on a signal, on request, and before the time limit of a batch job.
+    """Set `optimizer.stop_requested` on a signal, on request, or shortly before the time limit.
 
-    Every rank makes one, in its main thread: `mpitrain.Ending`.
-
-    comm: the Communicator. first: the step the run begins after. time_limit: seconds from now, or
-    None for the batch job's own. save_every: True to ask for saves by the clock, which
-    `optimizer.save_requested` tells.
+    Args:
+        comm: The Communicator. Every rank must create an `Ending`, in its main thread.
+        first: The step from which the run starts.
+        time_limit: Seconds from now. Default: the batch job's limit.
+        save_every: If True, also set `optimizer.save_requested` every `interval` seconds.
     """
 
     def __init__(self, comm, first=0, time_limit=None, save_every=False, clock=time.time):
@@ -102,7 +102,7 @@ class Ending:
         self._catch()
 
     def look(self):
-        """Look at the clock; call it before each step. Local: only rank 0's clock counts."""
+        """Check the clock; call it before each step. Local: only rank 0's clock counts."""
         now = self._clock()
         if self._looked is not None:
             self._step_seconds = max(now - self._looked, 0.9 * self._step_seconds)
@@ -116,12 +116,12 @@ class Ending:
 
     @property
     def interval(self):
-        """Seconds between two saves by the clock, from what saving has cost so far."""
+        """Seconds between periodic saves, derived from the slowest save so far."""
         return save_interval(self._slowest, self.comm.node_count) if self._slowest else LEAST
 
     @contextlib.contextmanager
     def saving(self, step):
-        """Return a context for the save after `step`: it is timed, and noted if it succeeds."""
+        """Return a context manager that times the save after `step` and records its success."""
         began = self._clock()
         yield
         self._saved_at = self._clock()
@@ -131,7 +131,7 @@ class Ending:
             outcome.write_saved(self._run_dir, step, self._slowest)
 
     def stopped(self, step):
-        """Leave the outcome of a run that stops after `step`; return its exit code. Collective."""
+        """Record that the run stops after `step`, and return exit code 75 or 76. Collective."""
         reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
         asked, said = self._file() if self.comm.rank == 0 else (None, "")
         asked, said = self.comm.broadcast_object((asked, said))
@@ -142,7 +142,7 @@ class Ending:
         return self._leave(Outcome(told.verdict, f"{text}; saved after step {step}"))
 
     def done(self):
-        """Leave the outcome of a run that has done all its steps; return exit code 0. Local."""
+        """Record that the run has finished, and return exit code 0. Local."""
         return self._leave(Outcome(outcome.DONE, "all steps are done"))
 
     def _leave(self, result):
