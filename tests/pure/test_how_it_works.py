@@ -51,6 +51,7 @@ def test_what_is_not_finite_reaches_all_ranks(int16):
 
 
 def test_the_files_that_the_page_names_are_there():
-    way = PAGE.read_text().split("## Lanes")[0]
-    for name in re.findall(r"^ {4,8}(\w[\w/]*(?:\.py|/)) ", way, re.MULTILINE):
+    names = re.findall(r"(?:^ {6}|`)(?!mpitrain/)([a-z]+/[\w/.]*)", PAGE.read_text(), re.MULTILINE)
+    assert len(names) > 15
+    for name in names:
         assert (Path(mt.__file__).parent / name).exists(), name
