@@ -31,7 +31,7 @@ endif
 .DEFAULT_GOAL = install
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda torture \
-	bench format check native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
+	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -95,6 +95,9 @@ check: $(INSTALLED)  ## ruff, formatting, mypy for new source files, and the imp
 	@$(BIN)/python tests/typed.py
 	@$(BIN)/python -m pytest -q tests/test_architecture.py
 
+docs: .venv-docs/.packages  ## the manual as a site, build/site/index.html; fails on a broken link
+	@NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs build
+
 native: $(INSTALLED)  ## compile native/ (done by install, too, if there is a compiler)
 	@$(BIN)/python native/build.py
 
@@ -103,14 +106,14 @@ help:  ## this list
 		awk -F '\t' '{printf "%-28s %s\n", $$1, $$2}'
 
 clean:  ## remove the environments and what was built
-	rm -rf .venv .venv-openmpi .venv-cuda build mpitrain.egg-info mpitrain/_native/*.so
+	rm -rf .venv .venv-openmpi .venv-cuda .venv-docs build mpitrain.egg-info mpitrain/_native/*.so
 
 # Stamps: a step runs again only when what it depends on has changed.
-$(VENV)/.created:
+$(VENV)/.created .venv-docs/.created:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
 		{ echo "$(PYTHON) is older than Python 3.10; set PYTHON=python3.11"; exit 1; }
-	@$(PYTHON) -m venv $(VENV) || \
-		{ echo "no venv: apt-get install python3-venv, or set PYTHON"; rm -rf $(VENV); exit 1; }
+	@$(PYTHON) -m venv $(@D) || \
+		{ echo "no venv: apt-get install python3-venv, or set PYTHON"; rm -rf $(@D); exit 1; }
 	@touch $@
 
 $(VENV)/.packages: $(VENV)/.created constraints.txt
@@ -120,6 +123,12 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 	@set -- $(TORCH_ARGS); echo "installing torch, the largest: minutes $${1:+($$*)}"; \
 		$(PIP) install -c constraints.txt "$$@" torch
 	@$(PIP) install -c constraints.txt lightning rich torchdata  # after torch, which they would fetch
+	@touch $@
+
+# An environment of its own: the manual needs neither torch nor MPI.
+.venv-docs/.packages: .venv-docs/.created constraints.txt
+	@$(@D)/bin/python -m pip --disable-pip-version-check --quiet install --no-compile \
+		-c constraints.txt mkdocs mkdocs-material mkdocstrings-python ruff
 	@touch $@
 
 $(INSTALLED): $(VENV)/.packages setup.cfg setup.py pyproject.toml $(wildcard native/*.[ch] native/*.cu native/*.py)

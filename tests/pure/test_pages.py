@@ -1,7 +1,6 @@
-"""What the pages name is there: links, commands, make's targets. The README names every page."""
+"""What the pages name is there: links, commands, make's targets. The index names every page."""
 
 import re
-import runpy
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from mpitrain.cli import COMMANDS
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "jobs" / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "jobs" / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 
 
 def links(page):
@@ -41,15 +40,22 @@ def test_the_commands_and_targets_of_the_pages_exist():
     assert {"run", "soak"} <= targets <= set(" ".join(rules).split())
 
 
-def test_the_readme_names_every_page():
-    assert set(PAGES) - {ROOT / "README.md"} <= {target for target, _ in links(ROOT / "README.md")}
+def test_the_command_reference_lists_every_command():
+    page = (ROOT / "docs" / "commands.md").read_text()
+    assert set(re.findall(r"^\| `mpitrain (\w+)`", page, re.MULTILINE)) == set(COMMANDS)
+
+
+def test_the_readme_leads_to_the_index_and_the_index_to_every_page():
+    index = ROOT / "docs" / "index.md"
+    assert index in {target for target, _ in links(ROOT / "README.md")}
+    assert set(PAGES) - {index} <= {target for target, _ in links(index)}
 
 
 def test_every_source_file_begins_by_saying_what_it_is_for():
-    own_words = runpy.run_path(str(ROOT / "docs" / "tree.py"))["own_words"]
+    docstring = re.compile(r'(?:#.*\n|\n)*"""\s*[^\s"]')
+    comment = re.compile(r"/\* \S")
     files = [path for folder in ("mpitrain", "native", "jobs", "tests")
              for path in (ROOT / folder).rglob("*.*") if path.suffix in (".py", ".c", ".h", ".cu")]
     assert ROOT / "native" / "run.h" in files
-    assert [path for path in files if not own_words(path)] == []
-    assert own_words(ROOT / "mpitrain" / "errors.py") == (
-        "Every exception mpitrain raises on purpose")
+    assert [path for path in files
+            if not (docstring if path.suffix == ".py" else comment).match(path.read_text())] == []

@@ -1,0 +1,88 @@
+# The manual as a web site: `make docs`. Neither building nor viewing it needs a network.
+site_name: mpitrain
+site_description: Data-parallel training of PyTorch models over MPI
+site_dir: build/site
+use_directory_urls: false  # so that the pages can be opened as files
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks: [docs/hooks.py]
+watch: [mpitrain, jobs/README.md]
+
+theme:
+  name: material
+  font: false  # the default fonts come from a web server
+  features: [content.code.copy, navigation.sections, navigation.footer, toc.follow]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false  # parse the sources: the build needs neither torch nor MPI
+            docstring_section_style: list
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+              warn_missing_types: false
+            filters:  # private members, and methods that only mpitrain calls
+              - "!^_(?!_call__)"
+              - "!^(chosen|fail|lane|note_step|retire)$"
+              - "!^(check_state_dict|follow_scheduler|follow_state)$"
+              - "!^(exchange|follow|forward|listen)$"
+              - "!communication_state$"
+            heading_level: 3
+            line_length: 80
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
+            separate_signature: true
+
+nav:
+  - Home: index.md
+  - Getting started:
+      - Overview: overview.md
+      - getting-started.md
+      - from-ddp-and-horovod.md
+  - How-to guides:
+      - launching.md
+      - jobs.md
+      - checkpoints.md
+      - resume.md
+      - validation.md
+      - choosing.md
+      - schedules.md
+      - compressors.md
+      - local-sgd.md
+      - stragglers.md
+      - torch-distributed.md
+      - horovod.md
+      - gpus.md
+      - rdma.md
+      - tracing.md
+      - faults.md
+  - Reference:
+      - api.md
+      - commands.md
+      - variables.md
+      - performance.md
+      - limits.md
+  - Internals:
+      - how-it-works.md
+      - collectives.md
+      - contributing.md
