@@ -97,7 +97,8 @@ def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
     mpi4py = types.ModuleType("mpi4py")
     mpi4py.rc = types.SimpleNamespace(errors="default")
     mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False)
-    monkeypatch.setattr(launch.mpi_runtime, "initialize", lambda _, level, *__: calls.append(level))
+    monkeypatch.setattr(launch.mpi_lifecycle, "initialize",
+                        lambda _, level, *__: calls.append(level))
     monkeypatch.setitem(sys.modules, "mpi4py", mpi4py)
     monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     monkeypatch.setattr(launch, "_finalizes", False)
