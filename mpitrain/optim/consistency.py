@@ -14,7 +14,7 @@ from mpitrain.comm import replicas
 from mpitrain.data import checks
 from mpitrain.optim.drift import Drift
 from mpitrain.optim.hyperparameters import REMEDY, Also, Hyperparameters, Told
-from mpitrain.synchronizers.scheduler_sync import Companions
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 
 
 class Agreement:
@@ -29,7 +29,7 @@ class Agreement:
         params: Sequence[torch.nn.Parameter],
         names: Sequence[str],
         comm: Any,
-        companions: Companions,
+        companions: SchedulerSync,
     ) -> None:
         self._hyperparameters = Hyperparameters(
             optimizer, lambda found: replicas.compare(found, comm, f": {REMEDY}")

@@ -36,7 +36,7 @@ from mpitrain.optim.consistency import Agreement
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.strategy import Method
 from mpitrain.runtime.preemption.signals import polling
-from mpitrain.synchronizers.scheduler_sync import Companions
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -101,7 +101,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         replicas.broadcast_parameters({i: p for i, p in enumerate(params) if id(p) not in inside},
                                       comm)
         self._hooks = Hooks(params, self._names)
-        self.companions = Companions(optimizer, scaler)
+        self.companions = SchedulerSync(optimizer, scaler)
         self._method = Method(comm, model, optimizer, self._names, options, self.companions,
                               self._hooks.feed)
         lane, within = self._method.lane, self._method.within

@@ -34,7 +34,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
-from mpitrain.synchronizers.scheduler_sync import Companions
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.user_code import warn
 
 _on_node: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # a Communicator: that of a node
@@ -56,7 +56,7 @@ class Method:
         optimizer: torch.optim.Optimizer,
         names: Sequence[str],
         options: Mapping[str, Any],
-        companions: Companions,
+        companions: SchedulerSync,
         feed: Callable[[bool], None],
     ) -> None:
         if hasattr(options["synchronizer"], "check"):

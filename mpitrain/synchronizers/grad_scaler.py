@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from mpitrain.synchronizers.rank_status import Row
-from mpitrain.synchronizers.scheduler_sync import Companions
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.user_code import warn
 
 # A scaler: what it has noted of optimizers since its last update(), and by what it had multiplied
@@ -28,7 +28,7 @@ _scaled: weakref.WeakKeyDictionary[Any, tuple[Any, float]] = weakref.WeakKeyDict
 class Scales:
     """The loss scale of one rank."""
 
-    def __init__(self, companions: Companions) -> None:
+    def __init__(self, companions: SchedulerSync) -> None:
         self._companions = companions
         self._scaler: Callable[[], Any] = lambda: None
 

@@ -27,7 +27,7 @@ from mpitrain.utils.user_code import warn
 REGISTER = "call optimizer.register_state(scheduler, scaler)"
 
 
-class Companions:
+class SchedulerSync:
     """The schedulers and the scaler of the torch `optimizer`. All methods are local.
 
     scaler: the argument of DistributedOptimizer.
