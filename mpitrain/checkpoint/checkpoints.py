@@ -95,7 +95,7 @@ class Checkpoints:
             model: A module, wrapped or not. Its buffers are taken from rank 0.
             optimizer: The model's torch optimizer or `DistributedOptimizer`.
             scheduler: Any object with `state_dict` and `load_state_dict`. Taken from rank 0.
-            scaler: Likewise.
+            scaler: A GradScaler. Taken from rank 0.
             data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
             blocking: If False, return after copying the state, and write in background processes.

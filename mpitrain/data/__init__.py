@@ -124,7 +124,8 @@ class Sampler(torch.utils.data.Sampler):
     def batches(self, loader, limit=None):
         """Yield `(index in the epoch, batch)` for the remaining batches of the current epoch.
 
-        A save inside this loop resumes at the next batch, if any; one below it, at the next epoch.
+        A checkpoint saved inside this loop resumes at the next batch (after the last batch, with an
+        empty loop). A checkpoint saved below the loop resumes at the next epoch.
 
         Args:
             loader: A DataLoader over this sampler, or a wrapper such as a prefetcher that starts it
