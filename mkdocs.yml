@@ -1,4 +1,5 @@
 # The manual as a web site: `make docs`. Neither building nor viewing it needs a network.
+# Search needs a server: `.venv-docs/bin/mkdocs serve`.
 site_name: mpitrain
 site_description: Data-parallel training of PyTorch models over MPI
 site_dir: build/site
@@ -19,6 +20,7 @@ theme:
   name: material
   font: false  # the default fonts come from a web server
   features: [content.code.copy, navigation.sections, navigation.footer, toc.follow]
+extra_css: [extra.css]
 
 markdown_extensions:
   - pymdownx.highlight
