@@ -71,14 +71,14 @@ MOVED = {
     "communicator": "comm.communicator",
     "differentiable": "comm.autograd",
     "lanes": "comm.lanes",
-    "meeting": "comm.meeting",
+    "meeting": "comm.threaded",
     "objects": "comm.objects",
     "replicas": "comm.replicas",
     "roll_call": "comm.roll_call",
     "table": "comm.table",
     "together": "comm.threaded",
     "tracked": "comm.autograd_dispatch",
-    "turns": "comm.turns",
+    "turns": "comm.threaded",
     "world": "comm.world",
     # compressors
     "compressors.agreed": "compressors.shared_indices",
@@ -113,7 +113,7 @@ MOVED = {
     "executors.engine.alone": "executors.engine.fast_path",
     "executors.engine.blocks": "executors.engine.all_to_all",
     "executors.engine.books": "executors.engine.call_log",
-    "executors.engine.swapping": "executors.engine.sendrecv",
+    "executors.engine.swapping": "executors.engine.call",
     "executors.folds": "executors.runners.folds",
     "executors.gates": "executors.devices.gates",
     "executors.lane": "executors.engine.lane",
@@ -227,6 +227,9 @@ RENAMED = {
     "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
     "bench.report": "size=format_size",
     # comm
+    "meeting": "Entry=Collective Meeting=Rendezvous",
+    "together": "Lane=Channel SECONDS=TIMEOUT Wishless=UntimedControl Words=ControlChannel",
+    "turns": "Call=TurnEvent Turns=TurnQueue shut=held_lock",
     # compressors
     "compressors": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps Named=ByName "
     "Kept=ResidualBuffer Notes=CompressorState all_of=list_compressors codes=assign_compressors "
@@ -246,6 +249,14 @@ RENAMED = {
     "pace": "Pace=SchedulerTracker",
     "datasets": "beside=optim.consistency:beside",
     # executors
+    "collectives.all_to_all": "ARRIVING=RECEIVES LEAVING=SENDS",
+    "executors.engine.alone": "again=make_shortcut begun=adopt_started do=run_inline enter=enqueue "
+    "go_on=wait_resting look=poll_resting lose=fail_submit rouse=activate",
+    "executors.engine.blocks": "LEAST=MIN_BLOCK MOST=MAX_RANKS even=equal_blocks "
+    "pays=beats_library",
+    "executors.engine.books": "Books=CallLog LAST=HISTORY",
+    "executors.engine.swapping": "start=start_swap",
+    "executors.runners.prepared": "Call=NativeCall",
     # gradients
     "gradients.attendance": "Attendance=JoinState",
     "gradients.flags": "length=count_flags read=read_flags write=write_flags",

@@ -62,7 +62,7 @@ int mt_entry_make(PyObject *module); /* non-zero: an exception */
 int mt_go(Entry *entry, int way);
 /* End what rests in the engine: `awaited`, within a moment, or whatever it is, at once. Return
  * whether that was done; without `awaited`, whether nothing rests. With the engine's lock.
- * See alone.look and alone.go_on. */
+ * See poll_resting and wait_resting of fast_path.py. */
 int mt_settle(PyObject *engine, PyObject *seat, PyObject *awaited);
 /* wait(engine, otherwise, work, timeout=None): Engine.wait, which is `otherwise`. */
 PyObject *mt_wait(PyObject *module, PyObject *const *args, Py_ssize_t n);

@@ -29,7 +29,7 @@ from mpitrain.backend.lengths import (
 from mpitrain.backend.reductions import movable
 from mpitrain.backend.work import Act, together
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine.all_to_all import Blocks, Direct, pays
+from mpitrain.executors.engine.all_to_all import Blocks, Direct, beats_library
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.library import Call
 
@@ -240,7 +240,7 @@ def _all_to_all(
         )
     if flat.data_ptr() == output.data_ptr():  # what arrives would overwrite what has yet to leave
         flat = flat.clone()
-    if pays(way.caller.nodes) and flat.is_cpu and output.is_cpu:
+    if beats_library(way.caller.nodes) and flat.is_cpu and output.is_cpu:
         source, target = (
             Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
             for x, bounds in ((flat, sent), (output, received))

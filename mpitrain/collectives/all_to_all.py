@@ -1,33 +1,26 @@
-"""An all-to-all in one round: block r of a rank's source reaches rank r, all blocks at once.
+"""An all-to-all in one round: block r of each rank's source goes to rank r.
 
-    source    | 0 | mine | 2 | 3 |  --> LEAVING
-    target    | 0 | mine | 2 | 3 |  <-- ARRIVING
-
-It works on two buffers, so it is two programs that run beside each other, and no row of the table.
-A rank's own block is in neither. Among many ranks it floods the network, as `direct` does: there
-the MPI library's own is better. Standard library only.
+It has two buffers, so it is two concurrent programs and is not in the algorithm table. Neither
+copies the rank's own block. With many ranks it floods the network, and the MPI library is faster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Any
 
 from mpitrain.collectives import direct
 from mpitrain.collectives.algorithm import Algorithm, chunk_a_rank
 from mpitrain.collectives.step import Recv, Send
 
 
-def _leaving(rank: int, size: int) -> Iterator[tuple[Any, ...]]:
+def _sends(rank: int, size: int) -> Iterator[tuple[Send, ...]]:
     peers = [(rank + ahead) % size for ahead in range(1, size)]
     yield tuple(Send(peer, peer, peer + 1) for peer in peers)
 
 
-def _arriving(rank: int, size: int) -> Iterator[tuple[Any, ...]]:
+def _receives(rank: int, size: int) -> Iterator[tuple[Recv, ...]]:
     peers = [(rank - behind) % size for behind in range(1, size)]
     yield tuple(Recv(peer, peer, peer + 1) for peer in peers)
 
 
-# Cost of both together: (P-1) (alpha + beta M/P), for its messages are those of an all-gather.
-LEAVING = Algorithm("direct", "all_to_all", _leaving, chunk_a_rank, direct.all_gather_cost)
-ARRIVING = Algorithm("direct", "all_to_all", _arriving, chunk_a_rank, direct.all_gather_cost)
+# Both together cost (P-1) (alpha + beta M/P): the messages are those of an all-gather.
+SENDS = Algorithm("direct", "all_to_all", _sends, chunk_a_rank, direct.all_gather_cost)
+RECEIVES = Algorithm("direct", "all_to_all", _receives, chunk_a_rank, direct.all_gather_cost)

@@ -1,45 +1,31 @@
-"""A swap: every rank sends one message to one peer and receives one, all in one round.
+"""The exchange that gossip uses: each rank sends its buffer's first half and receives the second.
 
-It is what gossip does in place of an all-reduce. The buffer is what leaves and then, as long, what
-arrives:
-
-    rank 0    | mine | theirs |  --\\/--  | mine | theirs |    rank 1
-
-So the two ends of a message have different spans of their buffers: no row of the table, whose
-programs `prove` takes. Standard library only.
+The two ends of a message have different offsets, which `prove` cannot check, so it is not in the
+algorithm table.
 """
 
-from __future__ import annotations
-
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.machine import Machine
 from mpitrain.collectives.step import Recv, Send
 
 
 def algorithm(to: int, source: int) -> Algorithm:
-    """Return the swap of a rank that sends to rank `to` and receives from rank `source`.
+    """Return the swap that sends to `to` and receives from `source`; the own rank means nobody."""
 
-    Itself means nobody. Cost: alpha + beta M, if no two ranks send to the same one.
-    """
-
-    def program(rank: int, size: int) -> Iterator[tuple[Any, ...]]:
-        yield (
-            *(Send(peer, 0, 1) for peer in (to,) if peer != rank),
-            *(Recv(peer, 1, 2) for peer in (source,) if peer != rank),
-        )
+    def program(rank: int, size: int) -> Iterator[tuple[Send | Recv, ...]]:
+        yield tuple(step for step in (Send(to, 0, 1), Recv(source, 1, 2)) if step.peer != rank)
 
     return Algorithm("swap", "swap", program, lambda size: 2, cost)
 
 
-def cost(size: int, nbytes: float, machine: Any, nodes: Any = None) -> float:
-    """Return the seconds for a buffer of `nbytes`, half of which leaves.
+def cost(size: int, nbytes: float, machine: Machine, nodes: Sequence[int] | None = None) -> float:
+    """Return alpha + beta nbytes/2, in seconds, if no two ranks send to the same one.
 
-    With nodes that of the slowest, where all ranks of a node send to others at once.
+    On several nodes, all ranks of the fullest node share its link.
     """
     link = machine.intra
     if nodes is not None and len(set(nodes)) > 1:
         link = machine.between(max(map(list(nodes).count, nodes)))
-    seconds: float = link.seconds(nbytes / 2)
-    return seconds
+    return link.seconds(nbytes / 2)

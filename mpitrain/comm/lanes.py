@@ -1,7 +1,8 @@
 """What a Communicator hands out beside verbs: lanes of their own order, and bound collectives."""
 
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine import fast_path, sendrecv
+from mpitrain.executors.engine import fast_path
+from mpitrain.executors.engine.call import start_swap
 from mpitrain.executors.runners.prepared import BRIEFLY
 from mpitrain.executors.runners.spans import empty_like, is_tensor, span_of
 
@@ -34,7 +35,8 @@ class Bound:
             if operation.single:
                 self._operation = operation
                 if self._source is None:
-                    self._again = fast_path.again(caller.engine, lane, operation, call.digest)
+                    self._again = fast_path.make_shortcut(caller.engine, lane, operation,
+                                                          call.digest)
 
     def _rebind(self):
         """Follow an operand whose storage has moved, as after share_memory_() or set_()."""
@@ -151,8 +153,8 @@ class GroupLane:
         half = flat.numel() // 2
         if to == self._caller.rank and source in (None, to):
             flat[half:].copy_(flat[:half])
-        return sendrecv.start(self._caller, self.lane, span_of(flat, "swap"), to,
-                              to if source is None else source, flat[half:], what)
+        return start_swap(self._caller, self.lane, span_of(flat, "swap"), to,
+                          to if source is None else source, flat[half:], what)
 
     def _start(self, collective, flat, op, algorithm, what, root=0, bounds=None):
         span = span_of(flat, collective)

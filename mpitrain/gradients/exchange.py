@@ -189,7 +189,8 @@ class Gradients:
         if self.standing.any_unused or None in self.slots:
             used = [p.grad is not None if slot is None else slot.used
                     for p, slot in zip(self.params, self.slots, strict=True)]
-        state.write_flags(self.arena.flags, len(self.params), used, late, self.attendance.active_rank)
+        state.write_flags(self.arena.flags, len(self.params), used, late,
+                          self.attendance.active_rank)
         self.standing.any_unused = False
 
     def _hand_out(self):

@@ -166,7 +166,8 @@ def test_gather_and_scatter(rank, size):
 @pytest.fixture(params=["library", "direct"])
 def either_way(request, monkeypatch):
     """Of an all-to-all: as on one node, and as between nodes."""
-    monkeypatch.setattr("mpitrain.backend.ops.pays", lambda nodes: request.param == "direct")
+    monkeypatch.setattr("mpitrain.backend.ops.beats_library",
+                        lambda nodes: request.param == "direct")
 
 
 def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_way):

@@ -38,7 +38,7 @@ def test_only_what_is_needed_crosses(comm, device):
 
 
 def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
-    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.pays", lambda *_: True)
+    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
     x = (torch.arange(comm.size) + 10.0 * comm.rank).repeat_interleave(1001)
     out = device.read(comm.all_to_all(device.on(x)))
     assert torch.equal(out, (10.0 * torch.arange(comm.size) + comm.rank).repeat_interleave(1001))

@@ -125,7 +125,7 @@ def test_all_gather_v_joins_unequal_lengths(comm):
 
 
 def test_all_to_all_between_nodes_in_pieces_and_several_at_once(comm, monkeypatch):
-    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.pays", lambda *_: True)
+    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
     monkeypatch.setattr(comm._engine, "piece", 1024)
     every = [torch.arange(comm.size ** 2 * count).view(comm.size, comm.size, count).to(dtype)
              for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))]

@@ -41,7 +41,7 @@ class Prepared:
 
     def __init__(self, runner, plan):
         self.runner, self.plan, self.left, self.entry = runner, plan, None, None
-        self.call = prepared.Call()  # whose `left` says whether something is
+        self.call = prepared.NativeCall()  # whose `left` says whether something is
         if runner.again is not None:
             self.ways = [ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)(partial(self.do, way))
                          for way in (AT_ONCE, BRIEFLY)]
@@ -54,12 +54,12 @@ class Prepared:
 
     def start(self, address, way, tag=0):
         if self.call.left is not None:
-            return self.go_on(way)
+            return self.resume(way)
         self.left = self.runner.run(self.plan, address, None, 0, self.moment * way, 0.0)
         self.call.left = None if self.ended else 64
         return self.ended
 
-    def go_on(self, way):
+    def resume(self, way):
         self.runner.advance(self.moment * way, 0.0)
         self.call.left = None if self.ended else 64
         return self.ended

@@ -17,7 +17,7 @@ import torch
 
 from mpitrain.cli.bench import models
 from mpitrain.comm import threaded
-from mpitrain.comm.meeting import Entry, Meeting, Work
+from mpitrain.comm.threaded import Collective, Rendezvous, Work
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.runtime.exit_hooks import thread_as_rank
 
@@ -28,7 +28,7 @@ FIRST = 2  # rounds, in which memory is laid out
 ROUNDS = 5
 
 
-class Echo(Meeting):
+class Echo(Rendezvous):
     """Where rank 0 meets others that have brought what it has."""
 
     _spent = 0.0
@@ -52,7 +52,7 @@ class Echo(Meeting):
             rows[1:] = rows[0]
         elif verb == "broadcast" and call[0] != f"broadcast from {rank}":
             value.zero_()  # places that another rank has chosen
-        entry = Entry(call, combine, None)
+        entry = Collective(call, combine, None)
         entry.values, entry.done = dict.fromkeys(range(self.size)), True
         entry.complete.set()
         self._spent += time.thread_time() - begun

@@ -120,7 +120,7 @@ def ours(task, name):
     if name == REPRODUCIBLE:
         comm, name = in_fixed_order(comm), "auto"
     if collective == "all_to_all":
-        direct = all_to_all.pays(comm.nodes, task.nbytes // comm.size)
+        direct = all_to_all.beats_library(comm.nodes, task.nbytes // comm.size)
         if name not in ("auto", "direct" if direct else "library"):
             raise UsageError("all_to_all has one algorithm on these ranks, auto; --peers mpi is "
                              "the MPI library's own")

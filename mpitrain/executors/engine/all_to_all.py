@@ -1,93 +1,77 @@
-"""Blocks: the Operation of an all-to-all, by `collectives.all_to_all` or by the MPI library."""
+"""Builds the operation of an all-to-all, by `collectives.all_to_all` or by the MPI library."""
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from mpi4py import MPI
 
-from mpitrain.collectives import all_to_all
+from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.all_to_all import RECEIVES, SENDS
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners import library
 from mpitrain.executors.runners.dtypes import DTYPES
 from mpitrain.executors.runners.plan import Plan, make_plan
+from mpitrain.executors.runners.spans import Span
 from mpitrain.executors.runners.stages import Stage, Staged
 
+if TYPE_CHECKING:
+    from mpitrain.executors.engine.caller import Caller
+
 BYTE = DTYPES["uint8"]
-MOST = 32  # ranks
-LEAST = 64 << 10  # bytes of a block: shorter ones gain nothing, and two plans take longer to start
+MAX_RANKS = 32
+MIN_BLOCK = 64 << 10  # bytes; smaller blocks gain nothing, and two plans take longer to start
 
 
-def pays(nodes: Sequence[int], block: int = LEAST) -> bool:
-    """Say whether ranks on `nodes` are faster than the library; block: bytes, if all know them.
-
-    MPICH does not send to all nodes at once. Open MPI's own is as fast as ours.
-    """
-    return (
-        2 < len(nodes) <= MOST
-        and len(set(nodes)) > 1
-        and block >= LEAST
-        and MPI.get_vendor()[0] == "MPICH"
-    )
+def beats_library(nodes: Sequence[int], block: int = MIN_BLOCK) -> bool:
+    """Return whether `Direct` is faster. Pass `block`, in bytes, only if all ranks know it."""
+    fits = 2 < len(nodes) <= MAX_RANKS and len(set(nodes)) > 1 and block >= MIN_BLOCK
+    return fits and MPI.get_vendor()[0] == "MPICH"  # unlike Open MPI, it staggers its sends
 
 
 class Blocks(NamedTuple):
-    """Host memory from `address` on, with a block for each rank; bounds: in bytes."""
+    """Host memory with one block for each rank."""
 
     address: int
-    bounds: Sequence[int]
+    bounds: Sequence[int]  # in bytes
 
 
 class Direct(Operation):
-    """Two plans at once, each on its own buffer. The rank's own block is as long in both."""
+    """Receives into `target` while it sends from `source`. The own block has one size in both."""
 
-    def __init__(self, caller: Any, work: Work, source: Blocks, target: Blocks, keep: Any) -> None:
-        rank = caller.rank
-        halves = (all_to_all.ARRIVING, target), (all_to_all.LEAVING, source)
+    def __init__(self, caller: Caller, work: Work, source: Blocks, target: Blocks, keep: object):
+        rank, piece = caller.rank, caller.engine.piece
         stages = tuple(
-            Stage(
-                place,
-                _plan(half, rank, tuple(blocks.bounds), caller.engine.piece),
-                blocks.address,
-                (),
-            )
-            for place, (half, blocks) in enumerate(halves)
+            Stage(number, _plan(half, rank, tuple(blocks.bounds), piece), blocks.address, ())
+            for number, (half, blocks) in enumerate([(RECEIVES, target), (SENDS, source)])
         )
-        super().__init__(
-            work, Staged("direct", "all_to_all", caller.size, BYTE, None, stages), keep=keep
-        )
-        self._own = (
-            target.address + target.bounds[rank],
-            source.address + source.bounds[rank],
-            source.bounds[rank + 1] - source.bounds[rank],
-        )
+        plan = Staged("direct", "all_to_all", caller.size, BYTE, None, stages)
+        super().__init__(work, plan, keep=keep)
+        lo, hi = source.bounds[rank], source.bounds[rank + 1]
+        self._own_block = target.address + target.bounds[rank], source.address + lo, hi - lo
 
-    def start(self, runner: Any) -> list[Any]:
-        """Start both, and copy the own block while others travel; return the Runs."""
-        runs: list[Any] = super().start(runner)
-        if runs:  # else one of the two has ended
-            ctypes.memmove(*self._own)
+    def start(self, runner: object) -> list[object]:
+        runs = super().start(runner)
+        if runs:  # empty when called again because one plan has ended
+            ctypes.memmove(*self._own_block)  # overlaps with the transfers
         return runs
 
 
-def even(caller: Any, work: Work, source: Any, target: Any) -> Operation:
-    """Return the all-to-all of equal blocks from span `source` to `target`, in host memory."""
-    keep = source.owner, target.owner
-    nbytes = source.count * source.dtype.itemsize
-    if not pays(caller.nodes, nbytes // caller.size):
+def equal_blocks(caller: Caller, work: Work, source: Span, target: Span) -> Operation:
+    """Return the all-to-all of equal blocks between two spans of host memory."""
+    keep, nbytes = (source.owner, target.owner), source.count * source.dtype.itemsize
+    if not beats_library(caller.nodes, nbytes // caller.size):
         return Operation(
             work, call=lambda: library.all_to_all(work.lane.comm, source, target), keep=keep
         )
-    bounds = chunk_bounds(nbytes, caller.size)
-    return Direct(
-        caller, work, Blocks(source.address, bounds), Blocks(target.address, bounds), keep
-    )
+    edges = chunk_bounds(nbytes, caller.size)
+    return Direct(caller, work, Blocks(source.address, edges), Blocks(target.address, edges), keep)
 
 
 @lru_cache(maxsize=256)
-def _plan(half: Any, rank: int, bounds: tuple[int, ...], piece: int) -> Plan:
+def _plan(half: Algorithm, rank: int, bounds: tuple[int, ...], piece: int) -> Plan:
     return make_plan(half, rank, len(bounds) - 1, 0, BYTE, bounds=bounds, piece=piece)

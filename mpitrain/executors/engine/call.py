@@ -1,83 +1,71 @@
-"""A Call: what one verb does to operands of one kind; made once, and carried out by Operations."""
+"""Describes a collective once for operands of one length and dtype, and submits it many times."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
+from mpitrain.collectives import swap
+from mpitrain.errors import UsageError
+from mpitrain.executors.devices.staging import Segment, segments
 from mpitrain.executors.engine import fast_path
 from mpitrain.executors.engine.control import stable_hash
-from mpitrain.executors.engine.lane import Operation, Work
-from mpitrain.executors.runners.prepared import BRIEFLY
+from mpitrain.executors.engine.lane import Lane, Operation, Work
+from mpitrain.executors.runners.plan import Plan, make_plan
+from mpitrain.executors.runners.prepared import BRIEFLY, Prepared
+from mpitrain.executors.runners.spans import Span
+
+if TYPE_CHECKING:
+    from mpitrain.executors.engine.caller import Caller
+    from mpitrain.executors.engine.engine import Engine
 
 
+@dataclass(slots=True, eq=False)
 class Call:
-    """What one verb does to spans of one length and dtype."""
+    """How a collective is executed: by `plan`, by `library`, or in one of three ways on devices."""
 
-    __slots__ = (
-        "again",
-        "aware",
-        "digest",
-        "kept",
-        "library",
-        "mapped",
-        "parts",
-        "plan",
-        "prepared",
-        "what",
-    )
+    what: str  # "all_reduce sum float32 x 1000"
+    plan: Any = None  # a Plan, a Staged or an Exchange
+    library: Callable[..., object] | None = None  # (MPI communicator, span) -> library.Call
+    parts: list[tuple[Segment, Call]] | None = None  # staged through host memory
+    aware: Plan | None = None  # CUDA-aware MPI
+    mapped: list[tuple[Segment, Plan]] | None = None  # between mapped device windows
+    prepared: Prepared | None = None
+    again: Any = None  # see `fast_path.make_shortcut`
+    digest: int = field(init=False)
+    _spare: list[Operation] = field(default_factory=list)  # for the next blocking call to reuse
 
-    def __init__(
-        self,
-        what: str,
-        plan: Any = None,
-        library: Any = None,
-        parts: Any = None,
-        aware: Any = None,
-        mapped: Any = None,
-    ) -> None:
-        self.what = what  # "all_reduce sum float32 x 1000"
-        self.plan = plan
-        self.library = library  # (mpi communicator, span) -> library.Call
-        self.parts = parts  # on a device: (staging.Segment, its Call in host memory), ...
-        self.aware = aware  # on a device: the Plan that MPI follows there
-        self.mapped = mapped  # on a device: (staging.Segment, its Plan between windows), ...
-        self.digest = stable_hash(what)
-        self.prepared: Any = None  # what does `plan` sooner: see `Engine.prepare`
-        self.again: Any = None  # what does it where nothing else is under way: `alone.again`
-        self.kept: list[Operation] = []  # an Operation that has ended, for the next blocking call
+    def __post_init__(self) -> None:
+        self.digest = stable_hash(self.what)
 
-    def prepare(self, engine: Any, lane: Any) -> None:
-        """Let it be done sooner in `lane`, the only one in which it is done, if it can be."""
+    def prepare(self, engine: Engine, lane: Lane) -> None:
+        """Speed up later calls, if possible. They must all be made on `lane`."""
         self.prepared = engine.prepare(lane, self.plan)
         if self.prepared is not None:
-            self.again = fast_path.again(
-                engine,
-                lane,
-                Operation(Work(engine, lane, self.what), self.plan, prepared=self.prepared),
-                self.digest,
-            )
+            operation = Operation(Work(engine, lane, self.what), self.plan, prepared=self.prepared)
+            self.again = fast_path.make_shortcut(engine, lane, operation, self.digest)
 
-    def operation(self, work: Any, span: Any, keep: Any) -> Operation:
-        """Return the Operation that does it on `span`, in host memory."""
-        if self.library is None:
+    def operation(self, work: Work, span: Span, keep: object) -> Operation:
+        """Return the operation on `span`, which is in host memory."""
+        if (library := self.library) is None:
             return Operation(work, self.plan, span.address, None, keep, self.prepared)
-        return Operation(work, None, span.address, lambda: self.library(work.lane.comm, span), keep)
+        return Operation(work, None, span.address, lambda: library(work.lane.comm, span), keep)
 
-    def begin(self, lane: Any, address: int, owner: Any, work: Work) -> Work:
-        """Submit the plan for memory that begins at `address`, as `work`; return that."""
+    def start(self, lane: Lane, address: int, owner: object, work: Work) -> Work:
+        """Submit the plan for the buffer at `address`, and return `work`."""
         lane.books.compare(self.digest)
-        return lane.engine.submit(
-            lane, Operation(work, self.plan, address, None, owner, self.prepared)
-        )
+        operation = Operation(work, self.plan, address, None, owner, self.prepared)
+        return lane.engine.submit(lane, operation)
 
-    def do(self, lane: Any, address: int, owner: Any) -> None:
-        """Do the plan to memory that begins at `address`. Raises what a Work's wait does."""
+    def run(self, lane: Lane, address: int, owner: object) -> None:
+        """Run the plan on the buffer at `address` and wait. Raises what `Work.wait` raises."""
         if self.again is not None and self.again.do(address, owner):
             return
         try:
-            operation = self.kept.pop()
+            operation = self._spare.pop()
             operation.address, operation.keep = address, owner
-        except IndexError:  # the first call, or another thread has it
+        except IndexError:  # this is the first call, or another thread uses the spare
             work = Work(lane.engine, lane, self.what)
             operation = Operation(work, self.plan, address, None, owner, self.prepared)
         lane.books.compare(self.digest)
@@ -88,4 +76,29 @@ class Call:
             raise work.error
         if operation.local or operation.single:
             operation.keep = None
-            self.kept.append(operation)
+            self._spare.append(operation)
+
+
+def start_swap(
+    caller: Caller, lane: Lane, span: Span, to: int, source: int, value: object, what: str
+) -> Work:
+    """Send the first half of `span` to rank `to`, and receive the second from rank `source`."""
+    size, rank, dtype = caller.size, caller.rank, span.dtype
+    if not (0 <= to < size and 0 <= source < size):
+        raise UsageError(f"swap(to={to!r}, source={source!r}): ranks must be in 0..{size - 1}")
+    if span.count % 2:
+        raise UsageError(f"swap needs two halves, to send and to receive: {span.count} is odd")
+
+    def plan(count: int) -> Plan:
+        algorithm = swap.algorithm(to, source)
+        return make_plan(algorithm, rank, size, count, dtype, piece=caller.engine.piece)
+
+    call = Call(f"swap {dtype.name} x {span.count}" + " on a device" * bool(span.device))
+    if span.device is None or to == source == rank:
+        call.plan = plan(span.count)
+    elif caller.aware:
+        call.aware = plan(span.count)
+    else:  # the first half is copied to the host and the second back, as in a 2-rank all-gather
+        staged = segments("all_gather", span.count, dtype.itemsize, 0, 2)
+        call.parts = [(segment, Call(call.what, plan(segment.count))) for segment in staged]
+    return caller.launch(lane, call, span, value, what)

@@ -89,9 +89,9 @@ class Caller:
         if address is None:
             return None
         if asynchronous:
-            return call.begin(lane, address, x, Work(self.engine, lane, what or call.what, x, None,
+            return call.start(lane, address, x, Work(self.engine, lane, what or call.what, x, None,
                                                      call.what))
-        call.do(lane, address, x)
+        call.run(lane, address, x)
         return True
 
     def _remember(self, lane, call, collective, span, op, algorithm):
@@ -123,7 +123,7 @@ class Caller:
         if call.plan is None or lane.twin is not None or span.settle is not None:
             self.launch(lane, call, span, None, blocking=True).wait()
         else:
-            call.do(lane, span.address, span.owner)
+            call.run(lane, span.address, span.owner)
 
     def call_of(self, lane, collective, span, op, algorithm, root=0, bounds=None):
         """Return the Call for such a span, made at its first use. Raises UsageError."""
@@ -145,7 +145,7 @@ class Caller:
     def launch(self, lane, call, span, value, what=None, blocking=False):
         """Submit `call` on `span` to `lane`; return its Work, ended already if `blocking`."""
         if call.plan and not blocking and lane.twin is None and self.size > 1:  # most calls
-            return call.begin(lane, span.address, span.owner, Work(
+            return call.start(lane, span.address, span.owner, Work(
                 self.engine, lane, what or call.what, value, span.settle, call.what))
         operation = self.operation(lane, call, span, value, what)
         work = operation.work
@@ -178,7 +178,7 @@ class Caller:
         """Submit an all-to-all from span `source` to `target`; return its Work."""
         call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
         work = Work(self.engine, lane, what or call.what, value, call=call.what)
-        operation = partial(blocks.even, self, work)
+        operation = partial(blocks.equal_blocks, self, work)
         if self.size == 1:
             work.ended = True
             return work

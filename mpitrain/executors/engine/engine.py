@@ -74,7 +74,7 @@ class Engine:
         self._graveyard = []  # what a broken engine must never free: MPI may still write there
         self._closing = False
 
-    begun = fast_path.begun  # for native/again.c
+    begun = fast_path.adopt_started  # for native/again.c
 
     # -- submitting: any thread ---------------------------------------------------------------
 
@@ -89,7 +89,7 @@ class Engine:
         try:
             self._lock.acquire()  # `with` takes twice as long
             if self.resting is not None:
-                fast_path.look(self)  # which may find that it has failed
+                fast_path.poll_resting(self)  # which may find that it has failed
             if self.broken is not None or self._closing:
                 self._raise_if_broken()
             work.place = lane.books.add(work.call)
@@ -100,9 +100,9 @@ class Engine:
                     work.ended = operation.prepared.start(operation.address, way)
                     if work.ended:
                         return work
-                fast_path.enter(self, lane, operation, way, begun)
+                fast_path.enqueue(self, lane, operation, way, begun)
             except BaseException as error:  # an interrupt, too, may lose the run
-                fast_path.lose(self, lane, operation, begun, error)
+                fast_path.fail_submit(self, lane, operation, begun, error)
         finally:
             try:
                 self._lock.release()  # at once: an interrupt may follow any other call
@@ -152,7 +152,7 @@ class Engine:
         """Return when `work` has ended, driving the engine meanwhile if no other thread does."""
         begun = monotonic()
         if self.resting is not None and timeout is None:
-            fast_path.go_on(self, work)
+            fast_path.wait_resting(self, work)
             if work.ended:
                 work.lane.waited += monotonic() - begun
                 return
@@ -219,7 +219,7 @@ class Engine:
         """Start what may start, then poll until something ends. The lock is held on both sides."""
         try:
             if self.resting is not None:
-                fast_path.rouse(self, self.resting)
+                fast_path.activate(self, self.resting)
             self._underway.start_ready(self.lanes)
             if self._underway.held:  # a thread that only looks on leaves the interpreter to others
                 seconds = min(seconds, crossing.POLL * (1 if self.seat.wanted else 8))
@@ -268,7 +268,7 @@ class Engine:
     def _break(self, cause):
         """Fail everything under way with `cause`; free nothing, for MPI may still write there."""
         if self.resting is not None:
-            fast_path.rouse(self, self.resting)
+            fast_path.activate(self, self.resting)
         self.broken = self.broken or cause
         for lane in self.lanes:
             for operation in (*lane.active, *lane.queue):

@@ -1,167 +1,156 @@
-"""Alone: the way of an operation beside which nothing is under way, with as little as can be.
+"""The engine's fast path, for an operation that is the only one in flight.
 
-Most calls are of this kind, and many are short: what they take beyond their exchange is Python. So
-such an operation is in none of the engine's tables unless it has to be.
+Most collectives are such operations, and their overhead is Python time. So they enter the engine's
+tables only if they must. After `Engine.submit` an operation is in one of three states:
 
-    Engine.submit, do --> ended
-                 |---> under way like any other, see `rouse`
-                 '---> resting: it is begun, and the other ranks need no more of this one. Who waits
-                       for it goes on with it; whatever else is to happen first ends or rouses it.
-                       Only `Engine.resting` knows of it.
+    ended
+    active    advanced together with all others by the driver, the thread that calls MPI
+    resting   started, and the other ranks need nothing more from this one. Only `Engine.resting`
+              refers to it. A wait resumes it; any other call first completes or activates it.
 
-The engine's lock is held on both sides of each function but `go_on`.
+Callers hold the engine's lock, except for `wait_resting`.
 """
 
 from __future__ import annotations
 
 from threading import get_ident
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpitrain import trace
 from mpitrain.executors.engine import traced
-from mpitrain.executors.engine.lane import TAGS, Operation, Work, failure
+from mpitrain.executors.engine.lane import TAGS, Lane, Operation, Work, failure
 from mpitrain.executors.engine.seat import SLICE
 from mpitrain.executors.runners.prepared import AT_ONCE, BRIEFLY, PATIENTLY
 
+if TYPE_CHECKING:
+    from mpitrain.executors.engine.engine import Engine
 
-def lose(engine: Any, lane: Any, operation: Any, begun: bool, error: BaseException) -> None:
-    """`error` came as the operation was submitted: break the engine if it has begun, or may have.
 
-    Raise the error, unless who waits is told.
+def enqueue(engine: Engine, lane: Lane, operation: Operation, blocking: int, started: bool) -> None:
+    """Start an operation, or queue it until it can start.
+
+    A blocking caller becomes the driver. A non-blocking operation also starts on this thread if
+    there is no driver and nothing is queued, because waking a thread takes longer.
     """
-    drives = engine.seat.driver == get_ident()
-    if begun or drives:
+    seat, work = engine.seat, operation.work
+    work.ended, operation.run = False, None  # `Call.run` reuses operations
+    if not blocking and isinstance(operation, Operation):  # not a device transfer
+        operation.guard_operand()
+    operation.queued = monotonic() if trace.on else None
+    if started and not blocking and operation.plan.rests:
+        engine.resting, operation.begun = operation, monotonic()
+        seat.rest()
+        return
+    engine.pending += 1
+    free = seat.driver is None
+    if blocking and free and engine.pending == 1 and operation.single:
+        since = monotonic()
+        run_inline(engine, lane, operation, True)
+        lane.waited += monotonic() - since
+        if trace.on:
+            traced.waited(work, since, monotonic())
+        return
+    if started:
+        operation.begun = monotonic()
+        lane.active.append(operation)
+        _track(engine, operation)
+        seat.leave()
+        return
+    free = free and not blocking and operation.quick and seat.background and not seat.claims
+    if free and engine.pending == 1:
+        run_inline(engine, lane, operation, False)
+        return
+    lane.queue.append(operation)
+    if blocking:
+        if seat.driver is not None:
+            seat.call()
+    elif free and engine.pending - 1 == len(engine._underway):
+        engine._look()
+    elif seat.driver is None or (lane.queue[0] is operation and lane.ready()):
+        seat.call()  # otherwise the driver starts it when an earlier operation ends
+
+
+def fail_submit(
+    engine: Engine, lane: Lane, operation: Operation, started: bool, error: BaseException
+) -> None:
+    """Break the engine if the operation may have started. Raise `error` unless `wait` will."""
+    driving = engine.seat.driver == get_ident()
+    if started or driving:
         lane.active.append(operation)
         engine._break(failure(error, operation.work))
-        if drives:
+        if driving:
             engine.seat.leave()
         if isinstance(error, Exception):
             return
     raise error
 
 
-def enter(engine: Any, lane: Any, operation: Any, waits: int, begun: bool) -> None:
-    """Let an operation be under way, or queued until it can. begun: it is, and nothing else.
-
-    waits: its thread will, and then drives. Else, if nobody drives and all others have begun, it
-    starts here: to wake a thread takes longer.
-    """
-    seat, work = engine.seat, operation.work
-    work.ended, operation.run = False, None  # it may have served before: see `Call.do`
-    if not waits and isinstance(operation, Operation):
-        operation.guard_operand()
-    operation.queued = monotonic() if trace.on else None
-    if begun and not waits and operation.plan.rests:
-        engine.resting, operation.begun = operation, monotonic()
-        seat.rest()
-        return
-    engine.pending += 1
-    free = seat.driver is None
-    if waits and free and engine.pending == 1 and operation.single:
-        since = monotonic()
-        do(engine, lane, operation, True)
-        lane.waited += monotonic() - since
-        if trace.on:
-            traced.waited(work, since, monotonic())
-        return
-    if begun:
-        operation.begun = monotonic()
-        lane.active.append(operation)
-        _join(engine, operation)
-        seat.leave()
-        return
-    free = free and not waits and operation.quick and seat.background and not seat.claims
-    if free and engine.pending == 1:
-        do(engine, lane, operation, False)
-        return
-    lane.queue.append(operation)
-    if waits:
-        if seat.driver is not None:
-            seat.call()
-    elif free and engine.pending - 1 == len(engine._underway):
-        engine._look()
-    elif seat.driver is None or (lane.queue[0] is operation and lane.ready()):
-        seat.call()  # else who drives comes by when it can start, for something has ended
-
-
-def do(engine: Any, lane: Any, operation: Any, patient: bool) -> None:
-    """Do the only operation there is: for a SLICE at most if `patient`, else what goes at once.
-
-    What has begun goes on. The lock is not held while C or MPI has it.
-    """
-    seat, work, prepared = engine.seat, operation.work, operation.prepared
+def run_inline(engine: Engine, lane: Lane, operation: Operation, blocking: bool) -> None:
+    """Advance the only operation, for up to a SLICE if `blocking`. C and MPI run unlocked."""
+    seat, prepared = engine.seat, operation.prepared
     seat.driver = get_ident()
     operation.begun = monotonic()
     lane.active.append(operation)
     try:
-        seat.lock.release()  # within: a signal's exception may follow at once
+        seat.lock.release()  # inside the try, because a signal handler may raise right after it
         if prepared is not None:
-            ended = prepared.start(
-                operation.address, PATIENTLY if patient else AT_ONCE, work.place % TAGS
-            )
+            mode = PATIENTLY if blocking else AT_ONCE
+            ended = prepared.start(operation.address, mode, operation.work.place % TAGS)
         else:
-            ended = operation.run_alone(engine.runner, SLICE * patient, engine.spin)
+            ended = operation.run_alone(engine.runner, SLICE * blocking, engine.spin)
     finally:
         seat.lock.acquire()
-    if engine.broken is None:  # else another thread has, meanwhile
+    if engine.broken is None:  # another thread may have broken it meanwhile
         if ended:
             engine._finish(operation)
             if not engine.pending:
                 seat.vacate()
                 return
         else:
-            _join(engine, operation)
+            _track(engine, operation)
     seat.leave()
 
 
-def again(engine: Any, lane: Any, operation: Any, digest: int) -> Any:
-    """Return what does `operation` in `lane`, where it is alone, with next to no Python, or None.
-
-    That is an Again of native/again.c. It does nothing if anything else is under way.
-    digest: of the call, for `Books.compare`.
-    """
+def make_shortcut(engine: Engine, lane: Lane, operation: Operation, digest: int) -> Any:
+    """Return an `Again` of native/again.c, which repeats `operation` from C on an idle engine."""
     if engine.again is None or not operation.local or lane.twin is not None:
         return None
     return engine.again.Again(lane, operation, digest)
 
 
-def begun(
-    engine: Any, lane: Any, operation: Any, waits: bool, address: int, owner: Any, what: str | None
-) -> Any:
-    """Let what native/again.c has begun, and not ended, be under way; return its Work.
-
-    owner: of the memory at `address`, for which it takes another Operation like this one; None: it
-    is this one. what: names the operand.
-    """
+def adopt_started(
+    engine: Engine,
+    lane: Lane,
+    operation: Operation,
+    blocking: bool,
+    address: int,
+    owner: object,
+    what: str | None,
+) -> Work:
+    """Take over what native/again.c started; with an `owner`, as a new operation on `address`."""
     try:
         if owner is not None:
             call = operation.work.call
-            operation = Operation(
-                Work(engine, lane, what or call, owner, None, call),
-                operation.plan,
-                address,
-                None,
-                owner,
-                operation.prepared,
-            )
+            work = Work(engine, lane, what or call, owner, None, call)
+            operation = Operation(work, operation.plan, address, None, owner, operation.prepared)
         operation.work.place = lane.place - 1
-        enter(engine, lane, operation, waits, True)
-    except BaseException as error:  # as in `Engine.submit`
-        lose(engine, lane, operation, True, error)
+        enqueue(engine, lane, operation, blocking, True)
+    except BaseException as error:
+        fail_submit(engine, lane, operation, True, error)
     return operation.work
 
 
-def rouse(engine: Any, operation: Any) -> None:
-    """Let an operation that has rested be under way like any other."""
+def activate(engine: Engine, operation: Operation) -> None:
+    """Make the resting operation an active one."""
     engine.resting = None
     engine.pending += 1
     operation.work.lane.active.append(operation)
-    _join(engine, operation)
+    _track(engine, operation)
 
 
-def _join(engine: Any, operation: Any) -> None:
-    """Let an operation that has begun alone be advanced with the others."""
+def _track(engine: Engine, operation: Operation) -> None:
+    """Enter a started operation into the table that the driver advances."""
     if operation.run is None:
         operation.run = operation.prepared.run()
     engine._underway.add(operation.run, operation)
@@ -169,52 +158,49 @@ def _join(engine: Any, operation: Any) -> None:
         engine._end(operation.run)
 
 
-def look(engine: Any) -> None:
-    """Another call comes: end what rests, as by now it mostly can, or rouse it."""
-    if _ends(engine, AT_ONCE):
+def poll_resting(engine: Engine) -> None:
+    """Before another call, complete the resting operation, which usually works, or activate it."""
+    if _try_complete(engine, AT_ONCE):
         engine.seat.tell()
     else:
-        rouse(engine, engine.resting)
+        activate(engine, engine.resting)
 
 
-def go_on(engine: Any, work: Any) -> None:
-    """If it is `work` that rests, go on with it until it has ended or a SLICE has passed.
-
-    Without the lock.
-    """
+def wait_resting(engine: Engine, work: Work) -> None:
+    """If `work` is resting, advance it until it ends or a SLICE has passed."""
     lock = engine.seat.lock
     try:
         lock.acquire()
         operation = engine.resting
-        if operation is not None and operation.work is work and not _ends(engine, BRIEFLY):
-            _patiently(engine, operation)
+        if operation is not None and operation.work is work and not _try_complete(engine, BRIEFLY):
+            _drive_resting(engine, operation)
     finally:
         try:
-            lock.release()  # see `Engine.submit`
-        except RuntimeError:
+            lock.release()
+        except RuntimeError:  # an interrupt came before the lock was acquired
             pass
 
 
-def _ends(engine: Any, way: int) -> bool:
-    """Go on with what rests; return whether it has ended. An interrupt loses nothing."""
+def _try_complete(engine: Engine, mode: int) -> bool:
+    """Advance the resting operation and return whether it has ended. Safe to interrupt."""
     operation = engine.resting
-    if not (operation.prepared.ended or operation.prepared.go_on(way)):
+    if not (operation.prepared.ended or operation.prepared.resume(mode)):
         return False
     operation.work.ended = True
     engine.resting = None
     return True
 
 
-def _patiently(engine: Any, operation: Any) -> None:
-    """Go on with what rests for a SLICE at most, as the driver. An interrupt loses nothing."""
-    seat, lane, me = engine.seat, operation.work.lane, get_ident()
-    engine.resting, seat.driver = None, me
+def _drive_resting(engine: Engine, operation: Operation) -> None:
+    """Advance the resting operation as the driver, for up to a SLICE. Safe to interrupt."""
+    seat, lane, thread = engine.seat, operation.work.lane, get_ident()
+    engine.resting, seat.driver = None, thread
     engine.pending += 1
-    lane.active += [operation]  # no call, after which an interrupt might follow
+    lane.active += [operation]  # not append(): an interrupt can follow any call
     try:
         try:
-            seat.lock.release()  # within: see `do`
-            operation.prepared.go_on(PATIENTLY)
+            seat.lock.release()  # inside the try, as in `run_inline`
+            operation.prepared.resume(PATIENTLY)
         finally:
             seat.lock.acquire()
     finally:
@@ -222,5 +208,5 @@ def _patiently(engine: Any, operation: Any) -> None:
             if operation.prepared.ended:
                 engine._finish(operation)
             else:
-                _join(engine, operation)
+                _track(engine, operation)
         seat.leave()

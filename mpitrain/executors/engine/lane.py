@@ -6,7 +6,7 @@ They are the engine's data; `engine` moves them.
 from collections import deque
 
 from mpitrain.errors import Broken, PeerFailed
-from mpitrain.executors.engine.call_log import Books
+from mpitrain.executors.engine.call_log import CallLog
 from mpitrain.executors.runners import storage
 from mpitrain.executors.runners.spans import is_tensor
 from mpitrain.executors.runners.stages import Progress, Staged
@@ -185,7 +185,7 @@ class Lane:
         self.queue = deque()
         self.active = []
         again = getattr(engine, "again", None)
-        self.books = Books() if again is None else again.Books()
+        self.books = CallLog() if again is None else again.Books()
         self.twin = None  # in debug mode: the lane that compares this one's calls
         self.waited = 0.0  # seconds in which a thread had nothing to do but wait for this lane
 

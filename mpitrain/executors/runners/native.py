@@ -20,7 +20,7 @@ from mpi4py import MPI
 
 from mpitrain.executors.runners.dtypes import OPS
 from mpitrain.executors.runners.node import Exchange
-from mpitrain.executors.runners.prepared import NO_MEMORY, PATIENTLY, Call, Prepared
+from mpitrain.executors.runners.prepared import NO_MEMORY, PATIENTLY, NativeCall, Prepared
 from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
 from mpitrain.utils.native import BUILT, load_library
@@ -142,7 +142,8 @@ class NativeRunner:
         else:
             kept = self._tables_of(plan)
             where = kept.address, MPI._addressof(comm), None, None
-        return Prepared(self, plan, (kept, comm), Call(self._engine, *where, seconds, spin))
+        return Prepared(self, plan, (kept, comm),
+                        NativeCall(self._engine, *where, seconds, spin))
 
     def left(self, address, plan, kept):
         """Return the Run that `run` could not bring to a good end."""

@@ -1,24 +1,25 @@
-"""Prepared: a plan, or an exchange through shared slots, done many times by native/runner.c."""
+"""Builds the arguments of native/runner.c once, for a plan or shared-memory exchange run often."""
 
 from __future__ import annotations
 
 import ctypes
 from ctypes import Structure, c_double, c_int64, c_void_p
-from typing import Any
+from typing import TYPE_CHECKING
 
-AT_ONCE, BRIEFLY, PATIENTLY = range(3)  # how long a call takes at most: see slots.h
+if TYPE_CHECKING:
+    from mpitrain.executors.runners.native import NativeRun, NativeRunner
+    from mpitrain.executors.runners.plan import Plan
+
+# How long a native call may block; see native/slots.h. PATIENTLY is up to `NativeCall.seconds`.
+AT_ONCE, BRIEFLY, PATIENTLY = range(3)
 NO_MEMORY = 2 ** (8 * ctypes.sizeof(c_void_p)) - 1  # MT_NO_MEMORY
 
 
-class Call(Structure):
-    """struct mt_call."""
+class NativeCall(Structure):
+    """struct mt_call. `left` points to the run that the last call left unfinished."""
 
     _fields_ = [
-        ("engine", c_void_p),
-        ("plan", c_void_p),
-        ("comm", c_void_p),
-        ("slots", c_void_p),
-        ("exchange", c_void_p),
+        *((name, c_void_p) for name in ("engine", "plan", "comm", "slots", "exchange")),
         ("seconds", c_double),
         ("spin", c_double),
         ("buffer", c_void_p),
@@ -28,64 +29,40 @@ class Call(Structure):
 
 
 class Prepared:
-    """A Plan or an Exchange whose arguments are put together once. Only the driver uses it.
+    """A reusable native call, for the driver thread only. `keep` owns what `call` points to."""
 
-    What a call has not brought to an end has no Run before somebody asks for it.
-    kept: what `call` points to; the first of it is for the Run.
-    """
-
-    __slots__ = (
-        "_buffer",
-        "_call",
-        "_kept",
-        "_plan",
-        "_runner",
-        "_tag",
-        "_ways",
-        "_where",
-        "entry",
-    )
-
-    def __init__(self, runner: Any, plan: Any, kept: tuple[Any, ...], call: Call) -> None:
-        self._runner, self._plan, self._kept, self._call = runner, plan, kept, call
-        self._buffer = self._tag = 0  # of `call`: to write there takes longer than to look here
-        self._where = ctypes.byref(call)
+    def __init__(self, runner: NativeRunner, plan: Plan, keep: tuple, call: NativeCall) -> None:
+        self._runner, self._plan, self._keep, self._call = runner, plan, keep, call
+        self._buffer = self._tag = 0  # comparing these is faster than writing to the struct
+        self._pointer = ctypes.byref(call)
         library = runner.library
-        # to let go of Python's lock pays only where the call may last, or offer its core to others
+        # Releasing the GIL is worth its cost only if the call may block or yield the core.
         brief = library.held if plan.rests and runner.polite else library
-        self._ways = brief.mt_begin, brief.mt_briefly, library.mt_again
-        again = getattr(runner, "again", None)  # native/again.c begins it there
-        self.entry = again and again.Entry(
-            ctypes.addressof(call), *library.entries, brief is not library
-        )
+        self._by_mode = brief.mt_begin, brief.mt_briefly, library.mt_again
+        again, address = getattr(runner, "again", None), ctypes.addressof(call)
+        self.entry = again and again.Entry(address, *library.entries, brief is not library)
 
-    def start(self, buffer: int, way: int, tag: int = 0) -> bool:
-        """Do it on the buffer at that address, or go on with that; say whether it has ended well.
-
-        way: AT_ONCE, BRIEFLY, or PATIENTLY: for the seconds that it was prepared with.
-        tag: of the messages of a Plan.
-        """
-        if buffer != self._buffer or self.entry:  # which may have written another one
+    def start(self, buffer: int, mode: int, tag: int = 0) -> bool:
+        """Start or resume the call on the buffer at that address; return whether it succeeded."""
+        if buffer != self._buffer or self.entry:  # native/again.c may have set another buffer
             self._call.buffer = self._buffer = buffer
         if tag != self._tag:
             self._call.tag = self._tag = tag
-        left = self._ways[way](self._where)
-        if left is None:
+        unfinished = self._by_mode[mode](self._pointer)
+        if unfinished is None:
             return True
-        if left == NO_MEMORY:
+        if unfinished == NO_MEMORY:
             raise MemoryError("no memory for a collective")
         return False
 
-    def go_on(self, way: int) -> bool:
-        """Go on with what the last call has left; return whether it has ended well."""
-        return self._ways[way](self._where) is None
+    def resume(self, mode: int) -> bool:
+        return self._by_mode[mode](self._pointer) is None
 
     @property
     def ended(self) -> bool:
-        """Whether the last call has left nothing."""
         return self._call.left is None
 
-    def run(self) -> Any:
-        """Return the Run of what the last call has left; `advance` moves it on from here."""
-        left, self._call.left = self._call.left, None
-        return self._runner.left(left, self._plan, self._kept[0])
+    def run(self) -> NativeRun:
+        """Hand the unfinished call to the runner, whose `advance` continues it."""
+        unfinished, self._call.left = self._call.left, None
+        return self._runner.left(unfinished, self._plan, self._keep[0])

@@ -16,7 +16,7 @@ from mpitrain import trace
 from mpitrain.comm.lanes import Bound
 from mpitrain.errors import Broken, PeerFailed, Timeout
 from mpitrain.executors.engine.call import Call
-from mpitrain.executors.engine.call_log import Books
+from mpitrain.executors.engine.call_log import CallLog
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import mix
 
@@ -86,7 +86,7 @@ def test_every_call_is_counted_compared_and_told(ranks, way):
 
 
 def test_both_kinds_of_books_say_the_same(ranks):
-    plain, books = Books(), type(ranks.lane.books)()
+    plain, books = CallLog(), type(ranks.lane.books)()
     for number in range(50):
         assert plain.add(f"call {number}") == books.add(f"call {number}") == number
         plain.compare(number << 55)

@@ -74,7 +74,8 @@ def test_an_interrupted_question_is_awaited_again():
     (3, "rank 1 of 3: this rank has not made the same calls as the others")])
 def test_the_rank_that_has_made_other_calls_is_named_on_all(size, said):
     def program(comm):
-        control = Control(threaded.Words(comm, "control"), [SimpleNamespace(digest=comm.rank == 1)],
+        control = Control(threaded.ControlChannel(comm, "control"),
+                          [SimpleNamespace(digest=comm.rank == 1)],
                           place=(comm.rank, size))
         control.finish()
         with pytest.raises(Disagreement, match=f"^{said} since the last step"):

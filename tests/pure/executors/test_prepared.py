@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.executors.runners.prepared import AT_ONCE, BRIEFLY, PATIENTLY, Call, Prepared
+from mpitrain.executors.runners.prepared import AT_ONCE, BRIEFLY, PATIENTLY, NativeCall, Prepared
 
 
 def library(called, name, **more):
@@ -22,6 +22,6 @@ def test_pythons_lock_is_held_only_where_a_call_keeps_its_core_for_a_moment(poli
     called = []
     runner = SimpleNamespace(library=library(called, "free", held=library(called, "held")),
                              polite=polite)
-    prepared = Prepared(runner, SimpleNamespace(rests=rests), (), Call())
+    prepared = Prepared(runner, SimpleNamespace(rests=rests), (), NativeCall())
     assert all(prepared.start(64, way) for way in (AT_ONCE, BRIEFLY, PATIENTLY))
     assert called == [brief, brief, "free"]

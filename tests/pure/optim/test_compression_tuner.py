@@ -89,7 +89,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
         return clocks.now
     monkeypatch.setattr(compression_tuner.time, "perf_counter", told)
     monkeypatch.setattr(compression_tuner, "SETTLED", 4)
-    monkeypatch.setattr(threaded.Wishless, "timed", True)
+    monkeypatch.setattr(threaded.UntimedControl, "timed", True)
 
     def program(comm):
         torch.manual_seed(0)
