@@ -235,13 +235,18 @@ RENAMED = {
     "Kept=ResidualBuffer Notes=CompressorState all_of=list_compressors codes=assign_compressors "
     "made=make_compressor",
     "compressors.auto": "used=is_active",
+    "compressors.blocks": "halved=pairwise_sum in_blocks=to_blocks",
     "compressors.chosen": "Named=ByName all_of=list_compressors codes=assign_compressors "
     "given=resolve_option phases=max_phases usual=dominant_compressor",
+    "compressors.dgc": "FIRST=INITIAL_SHARE",
+    "compressors.gtop_k": "Chosen=Selection",
     "compressors.kept": "Kept=ResidualBuffer TURN=STEPS_KEY",
+    "compressors.native": "drawn=random_words fitting=library_for place=address summed=call_sum",
     "compressors.notes": "Notes=CompressorState",
     "compressors.protocol": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps",
     "compressors.talks": "WIDE=ACCUMULATION_DTYPES answer=mean_compressor pieces=chunk_bounds "
     "scattered=reduce_scatter shorter=break_even_bytes spread=all_gather",
+    "compressors.threshold": "above=indices_above",
     "talking": "Talked=ExchangeWork Talks=Pipeline",
     # data
     "data": "Pass=data.legacy_resume:EpochIterator",

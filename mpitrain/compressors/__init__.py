@@ -1,10 +1,7 @@
-"""Compressors: what travels instead of the gradients' values. One file and one row each.
+"""Gradient compressors. Each has one entry in `TABLE`.
 
-A word takes the defaults, an object has options: compressor="top_k", compressor=TopK(0.05). Which
-parameters are compressed is decided in `chosen`; how messages become a mean: see `talks`.
+A name selects the defaults, `compressor="top_k"`, and an object sets options, `TopK(0.05)`.
 """
-
-from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
@@ -33,29 +30,29 @@ __all__ = [
     "FP16",
     "QSGD",
     "TABLE",
-    "Request",
+    "ByName",
     "Compressor",
+    "CompressorState",
     "EFSign",
+    "ExchangeSteps",
     "GTopK",
     "Int4",
     "Int8",
-    "ResidualBuffer",
-    "ByName",
     "Natural",
-    "CompressorState",
     "OneBit",
     "PowerSGD",
     "RandomK",
-    "Segment",
-    "ScaleCom",
     "RankContext",
+    "Request",
+    "ResidualBuffer",
+    "ScaleCom",
+    "Segment",
     "Sign",
-    "ExchangeSteps",
     "TernGrad",
     "Threshold",
     "TopK",
-    "list_compressors",
     "assign_compressors",
+    "list_compressors",
     "make_compressor",
 ]
 
@@ -81,5 +78,5 @@ TABLE: Mapping[str, Any] = {
 
 
 def make_compressor(option: Any) -> Compressor | ByName | None:
-    """Return what the program asks for by a word, an object, or a dict of these; None for None."""
+    """Resolve the `compressor` option: a name, an object, a dict of these by pattern, or None."""
     return resolve_option(option, TABLE)

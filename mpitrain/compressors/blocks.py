@@ -1,11 +1,9 @@
-"""Blocks: small integers with a scale for each block of 256 numbers.
+"""Quantizes blocks of 256 values to small integers with one scale per block.
 
-    message    | scales, float32, one a block | integers of 8, 4 or 2 bits, of whole blocks |
+    message    | one float32 scale per block | 8-, 4- or 2-bit integers, padded to whole blocks |
 
-What is not finite makes its whole block so, on all ranks.
+A non-finite value makes its whole block non-finite, on all ranks.
 """
-
-from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import replace
@@ -13,33 +11,34 @@ from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
+from mpitrain.compressors.protocol import Residual
 
 BLOCK = 256
+_ZERO_POINT = {4: 8, 2: 1}  # by bit width: added to make the integers unsigned
 
 
 class Rule(IntEnum):
-    """What the scale of a block is, as in native/blocks.c."""
+    """How the scale of a block is chosen. The values match native/blocks.c."""
 
-    LARGEST = 0  # the largest number gets the largest integer
-    LENGTH = 1  # a number as long as the block as a vector does
-    AVERAGE = 2  # the mean magnitude of what is not zero; the integers are signs
+    LARGEST = 0  # the largest magnitude maps to the largest integer
+    LENGTH = 1  # the L2 norm maps to the largest integer
+    AVERAGE = 2  # the mean magnitude of the nonzero values; the integers are signs
     ONE = 3  # 1; the integers are signs
 
 
 class Grid(NamedTuple):
-    """Which integers stand for numbers."""
-
-    bits: int  # of an integer
+    bits: int  # per integer
     levels: int  # the largest integer
     rule: Rule = Rule.LARGEST
-    draws: bool = False  # rounded up or down so that the mean of many roundings is the number
+    draws: bool = False  # stochastic rounding
 
 
 class Blocks(ABC):
-    """A frozen dataclass with a `grid`, and with a `seed` if that draws."""
+    """Base class of block quantizers: frozen dataclasses, with a `seed` if they are stochastic."""
 
     unit: ClassVar[int] = BLOCK
     feedback: bool = False
@@ -47,40 +46,22 @@ class Blocks(ABC):
 
     @property
     @abstractmethod
-    def grid(self) -> Grid:
-        """Which integers travel."""
+    def grid(self) -> Grid: ...
 
     def drawn(self, seed: int) -> Any:
-        """Return it with a random stream of its own, if it has one."""
-        if not self.grid.draws:
-            return self
-        changed: Any = self
-        return replace(changed, seed=(changed.seed * 0x9E3779B1 ^ seed) & 0xFFFFFFFF)
+        return reseeded(self, seed) if self.grid.draws else self
 
     def length(self, count: int) -> int:
-        """Return the bytes of the message for `count` values."""
         blocks = -(-count // BLOCK)
         return -(-blocks * (4 + BLOCK // 8 * self.grid.bits) // 8) * 8
 
-    def encode(
-        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
-    ) -> None:
-        """Write `values`, rounded to steps of their block's scale, into `message`."""
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
         grid, seed = self.grid, getattr(self, "seed", 0)
-        if library := native.fitting(values):
-            library.mt_pack_blocks(
-                values.data_ptr(),
-                values.numel(),
-                grid.bits,
-                grid.levels,
-                grid.rule,
-                grid.draws,
-                seed,
-                message.data_ptr(),
-                native.place(left),
-            )
+        if library := native.library_for(values):
+            outputs = message.data_ptr(), native.address(left)
+            library.mt_pack_blocks(values.data_ptr(), values.numel(), *grid, seed, *outputs)
             return
-        blocks = in_blocks(values)
+        blocks = to_blocks(values)
         scales = _scales(blocks, grid)
         if grid.rule >= Rule.AVERAGE:
             integers = blocks.sign()
@@ -89,89 +70,75 @@ class Blocks(ABC):
             if grid.draws:
                 integers.clamp_(-grid.levels, grid.levels).add_(_noise(integers, seed))
             integers.round_()
-        lengths = 4 * len(scales), BLOCK // 8 * grid.bits * len(scales)
-        message[: lengths[0]].view(torch.float32).copy_(scales)
-        message[lengths[0] : sum(lengths)].copy_(_packed(integers, grid.bits).view(-1))
+        start, packed = 4 * len(scales), _pack(integers, grid.bits).view(-1)
+        message[:start].view(torch.float32).copy_(scales)
+        message[start : start + len(packed)].copy_(packed)
         if left is not None:
-            left.copy_(values)
-            left.sub_((integers * scales[:, None]).view(-1)[: values.numel()])
+            left.copy_(values).sub_((integers * scales[:, None]).view(-1)[: values.numel()])
 
-    def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:
-        """Let `total` be the sum of the numbers that the rows of `messages` stand for."""
-        bits, count = self.grid.bits, total.numel()
-        if library := native.fitting(total):
-            native.summed(library.mt_sum_blocks, messages, total, bits)
-            return
-        end = 4 * -(-count // BLOCK)
-        for number, message in enumerate(messages):
-            integers = _unpacked(message[end : end + 8 * bits * end], bits)
-            decoded = (integers * message[:end].view(torch.float32)[:, None]).view(-1)[:count]
-            (total.add_ if number else total.copy_)(decoded)
+    def sum(self, messages: Tensor, total: Tensor) -> None:
+        bits = self.grid.bits
+        if not native.try_sum("mt_sum_blocks", messages, total, bits):
+            native.sum_into(total, (_decode(row, total.numel(), bits) for row in messages))
 
 
-def in_blocks(values: torch.Tensor) -> torch.Tensor:
-    """Return `values` in float32, (blocks, 256); zeros behind the last."""
-    missing = -values.numel() % BLOCK
+def reseeded(codec: Any, seed: int) -> Any:
+    """Return a copy of a dataclass with `seed` mixed into its own."""
+    return replace(codec, seed=(codec.seed * 0x9E3779B1 ^ seed) & 0xFFFFFFFF)
+
+
+def to_blocks(values: Tensor) -> Tensor:
+    """Return `values` as float32 of shape (blocks, 256), padded with zeros."""
     values = values.to(torch.float32)
-    if missing:
+    if missing := -values.numel() % BLOCK:
         values = torch.nn.functional.pad(values, (0, missing))
     return values.view(-1, BLOCK)
 
 
-def halved(blocks: torch.Tensor) -> torch.Tensor:
-    """Return the sum of each block, each half added to the other: one order everywhere."""
-    while blocks.shape[1] > 1:
-        half = blocks.shape[1] // 2
+def pairwise_sum(blocks: Tensor) -> Tensor:
+    """Sum each block by adding its halves, so that all devices add in the same order."""
+    while half := blocks.shape[1] // 2:
         blocks = blocks[:, :half] + blocks[:, half:]
     return blocks[:, 0]
 
 
-def _scales(blocks: torch.Tensor, grid: Grid) -> torch.Tensor:
+def _scales(blocks: Tensor, grid: Grid) -> Tensor:
     tiny = torch.finfo(torch.float32).tiny
-    sizes = blocks.abs()
+    magnitudes = blocks.abs()
     if grid.rule == Rule.AVERAGE:
-        return halved(sizes) / (blocks != 0).sum(1).clamp(min=1)
-    largest = sizes.amax(1)
+        return pairwise_sum(magnitudes) / (blocks != 0).sum(1).clamp(min=1)
+    largest = magnitudes.amax(1)
     if grid.rule == Rule.ONE:
         return torch.where(largest < torch.inf, 1.0, torch.nan)
     largest.clamp_(min=tiny)
     if grid.rule == Rule.LENGTH:
-        squares = halved((sizes / largest[:, None]).square_())
-        largest *= squares.double().sqrt_().float()  # torch's root of a float may miss its last bit
+        squares = pairwise_sum((magnitudes / largest[:, None]).square_())
+        largest *= squares.double().sqrt_().float()  # a float32 sqrt may be off in the last bit
     return largest.div_(grid.levels).clamp_(min=tiny)
 
 
-def _noise(blocks: torch.Tensor, seed: int) -> torch.Tensor:
-    """Return even steps between -1/2 and 1/2 for each number; both halves of a word serve."""
-    words = native.drawn(seed, blocks.numel() // 2, blocks.device).view(-1, BLOCK // 2)
-    return (
-        torch.cat([words & 0xFFFF, words >> 16], 1)
-        .to(torch.float32)
-        .mul_(2**-16)
-        .sub_(0.5 - 2**-17)
-    )
+def _noise(blocks: Tensor, seed: int) -> Tensor:
+    """Return uniform noise in (-1/2, 1/2). Each random word supplies two values."""
+    words = native.random_words(seed, blocks.numel() // 2, blocks.device).view(-1, BLOCK // 2)
+    return torch.cat([words & 0xFFFF, words >> 16], 1).float().mul_(2**-16).sub_(0.5 - 2**-17)
 
 
-def _packed(integers: torch.Tensor, bits: int) -> torch.Tensor:
-    """Return integers, (blocks, 256), as bytes, (blocks, 32 * bits)."""
+def _pack(integers: Tensor, bits: int) -> Tensor:
+    """Pack integers of shape (blocks, 256) into bytes of shape (blocks, 32 * bits)."""
     if bits == 8:
         return integers.to(torch.int8).view(torch.uint8)
-    digits = (integers + _offset(bits)).to(torch.uint8)
-    packed, *others = digits.split(32 * bits, 1)
-    for place, other in enumerate(others, 1):
-        packed = packed | other << bits * place
+    packed, *others = (integers + _ZERO_POINT[bits]).to(torch.uint8).split(32 * bits, 1)
+    for position, other in enumerate(others, 1):
+        packed = packed | other << bits * position
     return packed
 
 
-def _unpacked(message: torch.Tensor, bits: int) -> torch.Tensor:
-    """Return what `_packed` was given."""
+def _decode(message: Tensor, count: int, bits: int) -> Tensor:
+    start = 4 * -(-count // BLOCK)
+    packed = message[start : start + 8 * bits * start].view(-1, 32 * bits)
     if bits == 8:
-        return message.view(torch.int8).view(-1, BLOCK)
-    packed = message.view(-1, 32 * bits)
-    digits = torch.cat([packed >> bits * place & (1 << bits) - 1 for place in range(8 // bits)], 1)
-    return digits.to(torch.int8) - _offset(bits)
-
-
-def _offset(bits: int) -> int:
-    """Return what is added to integers that travel without a sign."""
-    return {4: 8, 2: 1}[bits]
+        integers = packed.view(torch.int8)
+    else:
+        digits = [packed >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
+        integers = torch.cat(digits, 1).to(torch.int8) - _ZERO_POINT[bits]
+    return (integers * message[:start].view(torch.float32)[:, None]).view(-1)[:count]

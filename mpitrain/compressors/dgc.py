@@ -1,111 +1,94 @@
-"""Deep gradient compression: top-k of gradients to which momentum was added on each rank before."""
+"""Implements deep gradient compression: top-k with local momentum correction."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors.exchange import dense, gathered
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Segment
-from mpitrain.compressors.top_k import TopK, check_share
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
+from mpitrain.compressors.top_k import Sparsifier, TopK, split_message
 from mpitrain.errors import UsageError
 
-FIRST = 0.25  # the share that the warm-up begins with
+INITIAL_SHARE = 0.25
 
 
 @dataclass(frozen=True)
-class DGC:
-    """The largest `share` of the gradients travels, momentum included; the rest comes later.
+class DGC(Sparsifier):
+    """Add momentum on each rank, then send the largest gradients, with error feedback.
 
-    momentum: takes the place of the optimizer's: give SGD none of its own. It keeps the direction
-    of what waits, and stops where a gradient was sent.
-    share: 0.001 by default, reached after `warmup` steps that begin with a quarter.
-    clip: longest gradient of one tensor on one rank, times the root of the number of ranks; None:
-    any.
-
-    Of several backwards a step all but the last belong into `optimizer.no_sync()`.
-
+    For gradient accumulation, run all backward passes but the last under `optimizer.no_sync()`.
     Source: Lin et al., Deep gradient compression (ICLR 2018), section 3.
+
+    Args:
+        share: Fraction of the elements to send after the warm-up.
+        momentum: Replaces the optimizer's momentum, so give SGD none. It is reset for each element
+            that is sent.
+        warmup: Number of steps over which the share decays exponentially from 0.25.
+        clip: Clips each tensor's local gradient norm to `clip / sqrt(ranks)`, unless it is None.
     """
 
     share: float = 0.001
     momentum: float = 0.9
     warmup: int = 1000
     clip: float | None = None
-    unit: ClassVar[int] = 1
-    feedback: ClassVar[bool] = True
     moves: ClassVar[bool] = False
     once: ClassVar[bool] = True
     notes: ClassVar[tuple[str, ...]] = ("momentum",)
 
     def __post_init__(self) -> None:
-        check_share(self, self.share)
-        for name, right in (
-            ("momentum", 0 <= self.momentum < 1),
-            ("warmup", self.warmup >= 0),
-            ("clip", self.clip is None or self.clip > 0),
+        super().__post_init__()
+        for name, valid, expected in (
+            ("momentum", 0 <= self.momentum < 1, "a number from 0 to below 1"),
+            ("warmup", self.warmup >= 0, "a number of steps, at least 0"),
+            ("clip", self.clip is None or self.clip > 0, "a positive norm, or None"),
         ):
-            if not right:
-                raise UsageError(
-                    f"DGC({name}={getattr(self, name)!r}): give momentum from 0 to "
-                    "below 1, a number of steps for warmup, a length or None for clip"
-                )
+            if not valid:
+                raise UsageError(f"DGC({name}={getattr(self, name)!r}): give {expected}")
 
     @property
     def small(self) -> DGC:
-        """What small tensors travel with: dense, but with the same momentum."""
-        return replace(self, share=1.0, warmup=0)
+        return replace(self, share=1.0, warmup=0)  # dense, but with the same momentum
 
-    def prepare(self, values: torch.Tensor, runs: Sequence[Segment], seat: RankContext) -> None:
-        """Clip this rank's gradients, and add the momentum of earlier ones."""
-        for run in runs:
-            grad, before = values[run.begin : run.end], run.notes.get("momentum")
-            if not run.used:
-                run.notes["momentum"] = torch.zeros_like(grad) if before is None else before
+    def prepare(self, values: Tensor, segments: Segments, ctx: RankContext) -> None:
+        for segment in segments:
+            grad, momentum = values[segment.begin : segment.end], segment.notes.get("momentum")
+            if not segment.used:
+                segment.notes["momentum"] = torch.zeros_like(grad) if momentum is None else momentum
                 continue
             if self.clip is not None:
-                most = self.clip * seat.scale / seat.size**0.5
-                length = torch.linalg.vector_norm(grad)
-                grad.mul_((most / length.clamp(min=1e-30)).clamp(max=1.0))
+                max_norm = self.clip * ctx.scale / ctx.size**0.5
+                norm = torch.linalg.vector_norm(grad)
+                grad.mul_((max_norm / norm.clamp(min=1e-30)).clamp(max=1.0))
             if self.momentum:
-                if before is not None:
-                    grad.add_(before.to(grad), alpha=self.momentum * seat.scale)
-                run.notes["momentum"] = grad / seat.scale
+                if momentum is not None:
+                    grad.add_(momentum.to(grad), alpha=self.momentum * ctx.scale)
+                segment.notes["momentum"] = grad / ctx.scale
 
     def talk(
-        self,
-        code: DGC,
-        values: torch.Tensor,
-        left: torch.Tensor | None,
-        runs: Sequence[Segment],
-        seat: RankContext,
+        self, codec: DGC, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
-        """Send the largest, as many as it is time for."""
-        share = code.share
-        if seat.turn < code.warmup:
-            share = max(share, FIRST * (share / FIRST) ** (seat.turn / code.warmup))
+        share = codec.share
+        if ctx.turn < codec.warmup:
+            share = max(share, INITIAL_SHARE * (share / INITIAL_SHARE) ** (ctx.turn / codec.warmup))
         if share == 1:
-            yield from dense(values, left)
+            yield from dense(values, residual)
         else:
-            yield from gathered(_Stopping(share, iter(runs)), values, left, runs, seat)
+            yield from gathered(_MaskingTopK(share, segments), values, residual, segments, ctx)
 
 
-class _Stopping:
-    """Top-k that ends the momentum of what it sends; runs: those that it will encode."""
+class _MaskingTopK:
+    """A top-k codec that resets the momentum of what it sends. It encodes `segments` in order."""
 
-    def __init__(self, share: float, runs: Iterator[Segment]) -> None:
-        self._code = TopK(share)
-        self._runs = runs
-        self.length, self.sum = self._code.length, self._code.sum
+    def __init__(self, share: float, segments: Segments) -> None:
+        self._top_k, self._segments = TopK(share), iter(segments)
+        self.length, self.sum = self._top_k.length, self._top_k.sum
 
-    def encode(
-        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
-    ) -> None:
-        """Write the largest of `values` and their places into `message`."""
-        self._code.encode(values, message, left)
-        momentum = next(self._runs).notes.get("momentum")
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
+        self._top_k.encode(values, message, left)
+        momentum = next(self._segments).notes.get("momentum")
         if momentum is not None:
-            momentum[message[message.numel() // 2 :].view(torch.int32).long()] = 0
+            momentum[split_message(message)[1].long()] = 0

@@ -1,158 +1,147 @@
-"""Talks: how ranks make a mean of messages that cannot be added on the way. Pure generators.
+"""Averages compressed messages over the ranks, for codecs that an all-reduce cannot sum.
 
-A talk yields the collective that it wants (`Ask`) and is sent the answer; who carries it out is its
-driver's business: lanes between real ranks (`pipeline`), or a loop over all ranks of one
-process. All ranks add in the order of ranks, so that their results are equal to the bit.
+An exchange is a generator that yields a `Request` for each collective and performs no I/O itself.
+`pipeline` runs it on real ranks. Messages are added in rank order, so results are bitwise equal on
+all ranks. For n values of b encoded bytes each on p ranks, each rank sends:
 
-    two_step    pieces all to all, each summed once and in float32 by one rank, the means to all
-    gathered    every rank's message to all ranks, which add them up
-
-Bytes that a rank sends of n values on p ranks, a message of b bytes a value: two_step 2 (p-1)/p n b
-like an all-reduce of so many bytes; gathered (p-1) n b.
+    two_step    2 (p-1)/p n b bytes    all-to-all of chunks, float32 sum, all-gather of the averages
+    gathered    (p-1) n b bytes        all-gather of whole messages, which every rank sums
 """
-
-from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
 
 import torch
+from torch import Tensor
 
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
+from mpitrain.compressors.protocol import (
+    Codec,
+    Compressor,
+    ExchangeSteps,
+    RankContext,
+    Request,
+    Residual,
+    Segment,
+    Segments,
+)
 
-ACCUMULATION_DTYPES = {
-    torch.float16: torch.float32,
-    torch.bfloat16: torch.float32,
-}  # what sums are made in
+ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 
 
 def two_step(
-    code: Any,
-    values: torch.Tensor,
-    left: torch.Tensor | None,
-    runs: Sequence[Segment],
-    seat: RankContext,
+    codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
-    """Send each rank its piece, sum there, send the means.
+    """Average `values` with a compressed reduce-scatter and a compressed all-gather.
 
-    What a mean loses on its way is left to the rank that has made it, as much as all are owed: so
-    what is sent and what is left is all there was.
-
-    Source: Megatron-LM, gradient reduction in 32 bits behind 16-bit messages; torchft, quantised
-    collectives.
+    Source: Megatron-LM (32-bit reduction of 16-bit messages); torchft (quantized collectives).
     """
-    bounds = chunk_bounds(values.numel(), seat.size, code.unit)
-    yield from reduce_scatter(code, values, left, runs, seat, bounds)
-    yield from all_gather(mean_compressor(code), values, left, runs, seat, bounds)
+    bounds = chunk_bounds(values.numel(), ctx.size, codec.unit)
+    yield from reduce_scatter(codec, values, residual, segments, ctx, bounds)
+    yield from all_gather(mean_compressor(codec), values, residual, segments, ctx, bounds)
 
 
 def reduce_scatter(
-    code: Any,
-    values: torch.Tensor,
-    left: torch.Tensor | None,
-    runs: Sequence[Segment],
-    seat: RankContext,
+    codec: Codec,
+    values: Tensor,
+    residual: Residual,
+    segments: Segments,
+    ctx: RankContext,
     bounds: Sequence[int],
 ) -> ExchangeSteps:
-    """Do the first half of `two_step`: this rank's piece becomes the mean, cut at `bounds`."""
-    spans = list(pairwise(bounds))
-    sent = _rows(seat.size, code.length(max(hi - lo for lo, hi in spans)), values)
-    for rank, (lo, hi) in enumerate(spans):
-        _drawn(code, seat, seat.size * seat.rank + rank).encode(
-            values[lo:hi], sent[rank], None if left is None else left[lo:hi]
-        )
+    """Average this rank's chunk of `values`, which is split at `bounds`."""
+    chunks = [slice(*pair) for pair in pairwise(bounds)]
+    sent = _empty_messages(values, ctx, codec.length(max(c.stop - c.start for c in chunks)))
+    for rank, chunk in enumerate(chunks):
+        seeded = _seeded(codec, ctx, ctx.size * ctx.rank + rank)
+        seeded.encode(values[chunk], sent[rank], None if residual is None else residual[chunk])
     received = yield Request("all_to_all", sent)
-    lo, hi = spans[seat.rank]
-    code.sum(received.view_as(sent), values[lo:hi])
-    values[lo:hi].div_(seat.size)
+    own = values[chunks[ctx.rank]]
+    codec.sum(received.view_as(sent), own)
+    own.div_(ctx.size)
 
 
 def all_gather(
-    code: Any,
-    values: torch.Tensor,
-    left: torch.Tensor | None,
-    runs: Sequence[Segment],
-    seat: RankContext,
+    codec: Codec,
+    values: Tensor,
+    residual: Residual,
+    segments: Segments,
+    ctx: RankContext,
     bounds: Sequence[int],
 ) -> ExchangeSteps:
-    """Do the second half: every rank's piece reaches all, its own included, as it travels.
+    """Send each rank's chunk to all ranks. The sender, too, keeps the decoded values.
 
-    runs: the tensors in `values`, between which there is nothing; none: it is all one.
+    The sender adds the error of all ranks to its residual, so that nothing is lost in total.
+    If `segments` are given, the padding between them is set to zero.
     """
-    spans = list(pairwise(bounds))
-    messages = _rows(seat.size, code.length(max(hi - lo for lo, hi in spans)), values)
-    lo, hi = spans[seat.rank]
-    rest = None if left is None else torch.empty_like(values[lo:hi])
-    _drawn(code, seat, -1 - seat.rank).encode(values[lo:hi], messages[seat.rank], rest)
-    if left is not None and rest is not None:
-        left[lo:hi].add_(rest, alpha=seat.size)
+    chunks = [slice(*pair) for pair in pairwise(bounds)]
+    messages = _empty_messages(values, ctx, codec.length(max(c.stop - c.start for c in chunks)))
+    own = chunks[ctx.rank]
+    error = None if residual is None else torch.empty_like(values[own])
+    _seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank], error)
+    if residual is not None and error is not None:
+        residual[own].add_(error, alpha=ctx.size)
     messages = (yield Request("all_gather", messages)).view_as(messages)
-    for rank, (lo, hi) in enumerate(spans):
-        code.sum(messages[rank : rank + 1], values[lo:hi])
-    for before, run in pairwise([Segment(0, 0), *runs, Segment(values.numel(), 0)] if runs else []):
-        if run.begin > before.end:  # between the tensors there is nothing
-            values[before.end : run.begin] = 0
-            if left is not None:
-                left[before.end : run.begin] = 0
-
-
-def mean_compressor(code: Any) -> Any:
-    """Return the compressor that means travel with."""
-    return getattr(code, "answer", None) or code
+    for rank, chunk in enumerate(chunks):
+        codec.sum(messages[rank : rank + 1], values[chunk])
+    edges = [Segment(0, 0), *segments, Segment(values.numel(), 0)] if segments else []
+    for before, after in pairwise(edges):
+        if after.begin > before.end:
+            values[before.end : after.begin] = 0
+            if residual is not None:
+                residual[before.end : after.begin] = 0
 
 
 def gathered(
-    code: Any,
-    values: torch.Tensor,
-    left: torch.Tensor | None,
-    runs: Sequence[Segment],
-    seat: RankContext,
+    codec: Codec, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
-    """Send every rank the messages of all tensors, one after the other."""
-    lengths = [code.length(run.end - run.begin) for run in runs]
-    if sum(lengths) >= break_even_bytes(values, runs, seat.size):
-        yield from dense(values, left)
+    """Encode each segment separately, and average `values` with one all-gather."""
+    lengths = [codec.length(segment.end - segment.begin) for segment in segments]
+    if sum(lengths) >= break_even_bytes(values, segments, ctx.size):
+        yield from dense(values, residual)
         return
-    messages = _rows(seat.size, sum(lengths), values)
-    if left is not None:
-        left.zero_()  # between the tensors, too
-    for part, run in zip(messages[seat.rank].split(lengths), runs, strict=True):
-        code.encode(
-            values[run.begin : run.end], part, None if left is None else left[run.begin : run.end]
-        )
+    messages = _empty_messages(values, ctx, sum(lengths))
+    if residual is not None:
+        residual.zero_()  # including the padding
+    spans = [slice(segment.begin, segment.end) for segment in segments]
+    for message, span in zip(messages[ctx.rank].split(lengths), spans, strict=True):
+        codec.encode(values[span], message, None if residual is None else residual[span])
     messages = (yield Request("all_gather", messages)).view_as(messages)
     values.zero_()
-    for part, run in zip(messages.split(lengths, dim=1), runs, strict=True):
-        code.sum(part, values[run.begin : run.end])
-    values.div_(seat.size)
+    for columns, span in zip(messages.split(lengths, dim=1), spans, strict=True):
+        codec.sum(columns, values[span])
+    values.div_(ctx.size)
 
 
-def dense(values: torch.Tensor, left: torch.Tensor | None) -> ExchangeSteps:
-    """Send the values as they are."""
+def dense(values: Tensor, residual: Residual) -> ExchangeSteps:
+    """Average `values` without compression."""
     yield Request("all_reduce", values)
-    if left is not None:
-        left.zero_()
+    if residual is not None:
+        residual.zero_()
 
 
-def break_even_bytes(values: torch.Tensor, runs: Sequence[Segment], size: int) -> int:
-    """Return the bytes that each rank may send to all others for less than the values take."""
-    return 2 * values.element_size() * sum(run.end - run.begin for run in runs) // size
+def mean_compressor(compressor: Compressor) -> Compressor:
+    """Return the compressor for the averages in the second half of `two_step`."""
+    return getattr(compressor, "answer", None) or compressor
+
+
+def break_even_bytes(values: Tensor, segments: Segments, size: int) -> int:
+    """Return the message size at which an all-gather sends as much as a dense all-reduce."""
+    return 2 * values.element_size() * sum(s.end - s.begin for s in segments) // size
 
 
 def chunk_bounds(count: int, size: int, unit: int) -> list[int]:
-    """Return where the piece of each rank begins and ends: equal multiples of `unit`, then less.
+    """Split `count` elements into `size` chunks at multiples of `unit`.
 
-    >>> pieces(1000, 3, 256)
+    >>> chunk_bounds(1000, 3, 256)
     [0, 512, 1000, 1000]
     """
-    piece = -(-count // (size * unit)) * unit
-    return [min(rank * piece, count) for rank in range(size + 1)]
+    chunk = -(-count // (size * unit)) * unit
+    return [min(rank * chunk, count) for rank in range(size + 1)]
 
 
-def _rows(size: int, length: int, values: torch.Tensor) -> torch.Tensor:
-    return torch.empty(size, length, dtype=torch.uint8, device=values.device)
+def _seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:
+    return codec.drawn(ctx.seed(stream)) if hasattr(codec, "drawn") else codec
 
 
-def _drawn(code: Any, seat: RankContext, number: int) -> Any:
-    return code.drawn(seat.seed(number)) if hasattr(code, "drawn") else code
+def _empty_messages(values: Tensor, ctx: RankContext, nbytes: int) -> Tensor:
+    return torch.empty(ctx.size, nbytes, dtype=torch.uint8, device=values.device)

@@ -1,143 +1,98 @@
-"""Global top-k: of the sum over all ranks only the largest numbers are kept.
+"""Keeps the largest elements of the gradient sum over all ranks (global top-k).
 
-Pairs of ranks swap what they have and keep the largest of the sums, then pairs of pairs:
-
-    ranks 0 1 2 3    0-1  2-3    0-2  1-3      log2 p swaps of k numbers with their places
-
-Ranks beyond a power of two hand theirs to a partner first, and get the result in the end.
+Pairs of ranks swap their k values and indices and keep the k largest sums, in log2 p rounds.
+Ranks beyond a power of two merge with a partner first, and receive the result from it at the end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from math import ceil
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors.exchange import dense
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
-from mpitrain.compressors.top_k import check_share, select
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
+from mpitrain.compressors.top_k import Sparsifier, select, select_segments, write_residual
 
 
-class Chosen(NamedTuple):
-    """Numbers with their places; `counts` of each tensor, one after the other."""
-
-    numbers: torch.Tensor  # float32
-    places: torch.Tensor  # int32
-    counts: Sequence[int]
+class Selection(NamedTuple):
+    values: Tensor  # float32
+    indices: Tensor  # int32
+    counts: list[int]  # how many belong to each segment
 
 
 @dataclass(frozen=True)
-class GTopK:
-    """Only the largest `share` of each tensor's summed gradients is used; the rest comes later.
+class GTopK(Sparsifier):
+    """Keep the largest elements of each tensor's summed gradients, with error feedback.
 
-    share: 0.01 by default.
-
-    A rank sends it in log2 p messages, where `TopK` has p - 1: the better choice on more than 8
-    ranks. What is dropped on the way goes back to the ranks that have sent it, and is added to
-    their next gradients: nothing is lost.
-
+    A rank sends log2 p messages where `TopK` sends p - 1, so prefer it on more than 8 ranks.
     Source: Shi et al., A distributed synchronous SGD algorithm with global top-k sparsification
-    (ICDCS 2019), algorithm 3, whose ranks lose what is dropped in one half and survives in another.
+    (ICDCS 2019), algorithm 3. Unlike there, a value dropped in any round returns to its sender's
+    residual, even if its index survives through other ranks.
+
+    Args:
+        share: Fraction of the elements to keep.
     """
 
     share: float = 0.01
-    unit: ClassVar[int] = 1
-    feedback: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        check_share(self, self.share)
 
     @staticmethod
     def phases(size: int) -> int:
-        """Return how many messages follow each other."""
-        turns = size.bit_length() - 1
-        return turns + 2 * (size > 1 << turns)
+        rounds = size.bit_length() - 1
+        return rounds + 2 * (size > 1 << rounds)
 
     def talk(
-        self,
-        code: GTopK,
-        values: torch.Tensor,
-        left: torch.Tensor | None,
-        runs: Sequence[Segment],
-        seat: RankContext,
+        self, codec: GTopK, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
-        """Swap and merge, until all ranks have the same."""
-        counts = [ceil(code.share * (run.end - run.begin)) for run in runs]
-        if 4 * sum(counts) * code.phases(seat.size) >= values.element_size() * values.numel():
-            yield from dense(values, left)
+        counts, rank, size = codec._counts(segments), ctx.rank, ctx.size
+        if 4 * sum(counts) * codec.phases(size) >= values.element_size() * values.numel():
+            yield from dense(values, residual)
             return
-        mine = _largest(values, runs, counts)
-        core = 1 << seat.size.bit_length() - 1
-        partner = seat.rank ^ core if seat.size > core else seat.rank
-        partner = partner if partner < seat.size else seat.rank
-        now, used = mine, torch.ones_like(mine.places, dtype=torch.bool)
-        if seat.size > core:
-            now = yield from _merged(now, partner, seat.rank)
-            used = torch.isin(mine.places, now.places)
-        first, still = now, torch.ones_like(used)  # of the first merge, what is in the sum so far
-        for turn in range(core.bit_length() - 1):
-            now = yield from _merged(
-                now, seat.rank ^ 1 << turn if seat.rank < core else seat.rank, seat.rank
-            )
-            still &= torch.isin(first.places, now.places)
-        if seat.size > core:
-            theirs = yield from _swapped(
-                [now.numbers, now.places.view(torch.float32), still.float()], partner
-            )
-            if seat.rank >= core:
-                now = Chosen(theirs[0], theirs[1].view(torch.int32), counts)
-                still = theirs[2] > 0
-        used &= torch.isin(mine.places, first.places[still])
-        if left is not None:
-            left.copy_(values)
-            left.index_add_(0, mine.places[used], mine.numbers[used].to(left.dtype), alpha=-1)
-        values.zero_()
-        values[now.places.long()] = now.numbers.to(values.dtype) / seat.size
+        top = own = Selection(*select_segments(values, segments, counts), counts)
+        for segment, indices in zip(segments, own.indices.split(counts), strict=True):
+            indices += segment.begin
+        core = 1 << size.bit_length() - 1  # the largest power of two within `size`
+        partner = rank ^ core if rank ^ core < size else rank
+        if size > core:
+            top = yield from _merge(top, partner, rank)
+        # `survived` marks the entries of `first` that every later round has kept.
+        first, survived = top, torch.ones_like(top.indices, dtype=torch.bool)
+        for bit in range(core.bit_length() - 1):
+            top = yield from _merge(top, rank ^ 1 << bit if rank < core else rank, rank)
+            survived &= torch.isin(first.indices, top.indices)
+        if size > core:
+            parts = [top.values, top.indices.view(torch.float32), survived.float()]
+            received = yield from _swap(parts, partner)
+            if rank >= core:
+                top = Selection(received[0], received[1].view(torch.int32), counts)
+                survived = received[2] > 0
+        applied = torch.isin(own.indices, first.indices[survived])
+        write_residual(residual, values, own.indices[applied], own.values[applied])
+        values.zero_()[top.indices.long()] = top.values.to(values.dtype) / size
 
 
-def _largest(values: torch.Tensor, runs: Sequence[Segment], counts: Sequence[int]) -> Chosen:
-    numbers = torch.empty(sum(counts), device=values.device, dtype=torch.float32)
-    places = torch.empty_like(numbers, dtype=torch.int32)
-    for run, some, where in zip(
-        runs, numbers.split(list(counts)), places.split(list(counts)), strict=True
-    ):
-        select(values[run.begin : run.end], some, where, None)
-        where += run.begin
-    return Chosen(numbers, places, counts)
-
-
-def _merged(mine: Chosen, peer: int, rank: int) -> Generator[Request, torch.Tensor, Chosen]:
-    """Return the largest of what this rank and its peer have; both get the same."""
-    numbers, places = yield from _swapped([mine.numbers, mine.places.view(torch.float32)], peer)
+def _merge(own: Selection, peer: int, rank: int) -> Generator[Request, Tensor, Selection]:
+    """Return the largest sums of this rank's and the peer's entries. Both get the same result."""
+    values, indices = yield from _swap([own.values, own.indices.view(torch.float32)], peer)
     if peer == rank:
-        return mine
-    found, counts = [], list(mine.counts)
-    for parts in zip(
-        mine.numbers.split(counts),
-        numbers.split(counts),
-        mine.places.split(counts),
-        places.view(torch.int32).split(counts),
-        strict=True,
-    ):
-        where, which = torch.cat(parts[2:]).unique(return_inverse=True)
-        sums = torch.zeros_like(where, dtype=torch.float32).index_add_(
-            0, which, torch.cat(parts[:2])
-        )
+        return own
+    top_values, top_indices = [], []
+    tensors = own.values, values, own.indices, indices.view(torch.int32)
+    for parts in zip(*(tensor.split(own.counts) for tensor in tensors), strict=True):
+        union, inverse = torch.cat(parts[2:]).unique(return_inverse=True)
+        sums = torch.zeros_like(union, dtype=torch.float32)
+        sums.index_add_(0, inverse, torch.cat(parts[:2]))
         largest, chosen = torch.empty_like(parts[0]), torch.empty_like(parts[2])
         select(sums, largest, chosen, None)
-        found.append((largest, where[chosen.long()]))
-    return Chosen(
-        torch.cat([one for one, _ in found]), torch.cat([one for _, one in found]), counts
-    )
+        top_values.append(largest)
+        top_indices.append(union[chosen.long()])
+    return Selection(torch.cat(top_values), torch.cat(top_indices), own.counts)
 
 
-def _swapped(
-    parts: Sequence[torch.Tensor], peer: int
-) -> Generator[Request, torch.Tensor, Sequence[torch.Tensor]]:
-    """Return what the peer has in place of these equally long parts."""
-    message = torch.cat([*parts, *parts])
-    answer = yield Request("swap", message, peer)
-    return answer.clone().chunk(len(parts))
+def _swap(parts: list[Tensor], peer: int) -> Generator[Request, Tensor, Sequence[Tensor]]:
+    """Send equally long `parts` to `peer` and return the peer's."""
+    received = yield Request("swap", torch.cat([*parts, *parts]), peer)
+    return received.clone().chunk(len(parts))

@@ -1,16 +1,15 @@
-"""The native part of compressors, which native/codes.h describes: one pass over memory.
+"""Binds the native compression kernels, which native/codes.h describes.
 
-Beside each call stands torch code that leaves the same bits, for devices, for other dtypes than
-float32, and for an installation without a compiler.
+Each kernel has a torch fallback with bitwise equal results. It serves GPUs, dtypes other than
+float32, and installations without a compiler.
 """
 
-from __future__ import annotations
-
-from ctypes import c_float, c_int64, c_uint32, c_void_p
+from collections.abc import Callable, Iterable
+from ctypes import CDLL, c_float, c_int64, c_uint32, c_void_p
 from functools import cache
-from typing import Any
 
 import torch
+from torch import Tensor
 
 from mpitrain.utils.native import load_library
 
@@ -32,39 +31,41 @@ _FUNCTIONS = {
 
 
 @cache
-def library() -> Any:
-    """Return the library with its functions declared; None if it is not built, or an older one."""
+def library() -> CDLL | None:
+    """Return the library, or None if it is not built or lacks a kernel."""
     return load_library((name, None, argtypes) for name, argtypes in _FUNCTIONS.items())[0]
 
 
-def fitting(values: torch.Tensor) -> Any:
-    """Return the library if it can work on `values`, which are flat; else None."""
-    if values.dtype == torch.float32 and values.device.type == "cpu" and values.is_contiguous():
-        return library()
-    return None
+def library_for(values: Tensor) -> CDLL | None:
+    supported = values.dtype == torch.float32 and values.is_cpu and values.is_contiguous()
+    return library() if supported else None
 
 
-def place(tensor: torch.Tensor | None) -> int | None:
-    """Return where a tensor lies, None for None."""
+def address(tensor: Tensor | None) -> int | None:
     return None if tensor is None else tensor.data_ptr()
 
 
-def summed(function: Any, messages: torch.Tensor, total: torch.Tensor, *options: int) -> None:
-    """Call one of the library's sums: of the rows of `messages`, into `total`."""
-    function(
-        messages.data_ptr(),
-        len(messages),
-        messages.stride(0),
-        total.numel(),
-        total.data_ptr(),
-        *options,
-    )
+def call_sum(kernel: Callable[..., None], messages: Tensor, total: Tensor, *options: int) -> None:
+    rows = messages.data_ptr(), len(messages), messages.stride(0)
+    kernel(*rows, total.numel(), total.data_ptr(), *options)
 
 
-def drawn(seed: int, count: int, device: torch.device) -> torch.Tensor:
-    """Return `count` random words of 32 bits, in int64: what `drawn` of native/codes.h does."""
-    word = 0xFFFFFFFF
-    number = torch.arange(seed, seed + count, device=device) & word
-    number = (number ^ number >> 16) * 0x7FEB352D & word
-    number = (number ^ number >> 15) * 0x846CA68B & word
-    return number ^ number >> 16
+def try_sum(name: str, messages: Tensor, total: Tensor, *options: int) -> bool:
+    """Sum the rows of `messages` into `total` with kernel `name`. Return False if unsupported."""
+    if kernels := library_for(total):
+        call_sum(getattr(kernels, name), messages, total, *options)
+    return kernels is not None
+
+
+def sum_into(total: Tensor, rows: Iterable[Tensor]) -> None:
+    """Add decoded `rows` in the order that the kernels use."""
+    for index, row in enumerate(rows):
+        (total.add_ if index else total.copy_)(row)
+
+
+def random_words(seed: int, count: int, device: torch.device) -> Tensor:
+    """Return `count` random 32-bit words as int64, equal to those of `drawn` in native/codes.h."""
+    words = torch.arange(seed, seed + count, device=device) & 0xFFFFFFFF
+    words = (words ^ words >> 16) * 0x7FEB352D & 0xFFFFFFFF
+    words = (words ^ words >> 15) * 0x846CA68B & 0xFFFFFFFF
+    return words ^ words >> 16

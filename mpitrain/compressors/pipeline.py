@@ -1,131 +1,115 @@
-"""Talking: talks between real ranks, each an order of collectives with computing between them.
+"""Runs the compressed exchanges of several buckets concurrently.
 
-Phase number i of every talk travels in lane number i, in the order in which the talks began, which
-is the same on all ranks: so lanes agree without a word, whichever message arrives first, and the
-second phase of one bucket travels beside the first of the next. What is computed between two phases
-runs in the thread that trains, when it next comes by: another bucket is full, or somebody waits.
+Phase i of every exchange uses channel i, in the order in which the exchanges began. That order is
+the same on all ranks, so collectives match without negotiation, and one bucket's second phase
+overlaps the next bucket's first. The computation between phases runs on the training thread,
+whenever it launches another bucket or waits.
 """
 
-from __future__ import annotations
-
 import time
-from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from mpitrain.compressors import ExchangeSteps, Request
+from mpitrain.compressors.protocol import ExchangeSteps, Request
 from mpitrain.compressors.stats import Meter
+from mpitrain.utils.protocols import Channel
 
 
 class ExchangeWork:
-    """A talk under way: the Work of what it works on."""
+    """The `Work` of an exchange in flight."""
 
-    crossing = None  # who waits for it has waited for the device, too
+    crossing = None  # no host-staged transfer remains: `wait` also waits for the device
 
-    def __init__(self, talks: Pipeline, talk: ExchangeSteps, what: str, metered: bool) -> None:
+    def __init__(self, pipeline: "Pipeline", steps: ExchangeSteps, what: str, metered: bool):
         self.what = what
-        self.metered = metered  # in `Traffic`
-        self.phase = -1  # the number of asks that have been submitted, less one
-        self.work: Any = None  # of the last one
+        self.metered = metered  # whether it counts in `Traffic`
+        self.phase = -1  # index of the last collective launched
+        self.work: Any = None  # of that collective
         self.ended = False
-        self._talks = talks
-        self._talk = talk
+        self._pipeline = pipeline
+        self._steps = steps
 
     def done(self) -> bool:
-        """Say whether it has ended; it goes on as far as it can without waiting."""
-        self._talks.advance()
+        self._pipeline.advance()
         return self.ended
 
     def wait(self, timeout: float | None = None, block: bool = False) -> None:
-        """Return when it has ended. Raises what the wait for a collective does."""
-        self._talks.finish(self, timeout, block)
+        self._pipeline.finish(self, timeout, block)
 
     def resume(self) -> Request | None:
-        """Compute what comes after the last answer; return the next ask, None at the end."""
+        """Run the exchange up to its next request. Return None when it ends."""
         try:
-            return next(self._talk) if self.work is None else self._talk.send(self.work.result())
+            return next(self._steps) if self.work is None else self._steps.send(self.work.result())
         except StopIteration:
             self.ended, self.work = True, None
             return None
 
 
 class Pipeline:
-    """The talks of one optimizer, in `lanes`: as many as a talk has phases.
+    """Drives the exchanges of one optimizer, with one channel per phase.
 
-    meter: counts bytes, and seconds of computing. lockstep: a phase begins where the program waits
-    or calls `turn`, and not as soon as it could: for what may still be under way when the program
-    ends, where a phase that only some ranks have begun would never end.
+    With `lockstep`, later phases start only in a wait or in `next_phase`. Exchanges that may be in
+    flight at program exit need this: a phase that only some ranks have started would never end.
     """
 
-    def __init__(self, lanes: Sequence[Any], meter: Meter, lockstep: bool = False) -> None:
-        self._lanes = lanes
+    def __init__(self, channels: Sequence[Channel], meter: Meter, lockstep: bool = False) -> None:
+        self._channels = channels
         self._meter = meter
         self._lockstep = lockstep
-        self._under_way: deque[ExchangeWork] = deque()
+        self._in_flight: list[ExchangeWork] = []
 
-    def begin(self, talk: ExchangeSteps, what: str, metered: bool = True) -> ExchangeWork:
-        """Begin a talk, behind all that were begun before; return its Work. Collective."""
+    def begin(self, steps: ExchangeSteps, what: str, metered: bool = True) -> ExchangeWork:
+        """Start an exchange. All ranks must start the same exchanges in the same order."""
         if not self._lockstep:
             self.advance()
-        one = ExchangeWork(self, talk, what, metered)
-        self._under_way.append(one)
-        self._go_on(one)
-        return one
+        exchange = ExchangeWork(self, steps, what, metered)
+        self._in_flight.append(exchange)
+        self._launch_next(exchange)
+        return exchange
 
     def advance(self) -> None:
-        """Compute what can be computed, and submit what follows, without waiting."""
-        going = True
-        while going:
-            going, reached = False, len(self._lanes)  # the phase that all earlier ones have reached
-            for one in [each for each in self._under_way if not each.ended]:
-                if one.phase < reached and one.work.done():
-                    self._go_on(one)
-                    going = True
-                if not one.ended:
-                    reached = min(reached, one.phase)
-            while self._under_way and self._under_way[0].ended:
-                self._under_way.popleft()
+        """Make all progress that is possible without waiting."""
+        progressed = True
+        while progressed:
+            progressed, limit = False, len(self._channels)  # no exchange overtakes an earlier one
+            for exchange in list(self._in_flight):
+                if exchange.phase < limit and exchange.work.done():
+                    self._launch_next(exchange)
+                    progressed = True
+                if not exchange.ended:
+                    limit = min(limit, exchange.phase)
 
     def next_phase(self) -> None:
-        """Let each talk under way end its phase, and begin the next one. Collective.
+        """Wait for each exchange's current phase and start its next. All ranks must call it."""
+        for exchange in list(self._in_flight):
+            exchange.work.wait(block=True)
+            self._launch_next(exchange)
 
-        For what travels while nobody waits: whenever a program ends there, all ranks have begun the
-        same phases.
-        """
-        for one in list(self._under_way):
-            if not one.ended:
-                one.work.wait(block=True)
-                self._go_on(one)
-
-    def finish(self, one: ExchangeWork, timeout: float | None, block: bool) -> None:
-        """Return when `one` has ended. What is furthest behind holds up the rest, so that first."""
-        while not one.ended:
+    def finish(self, exchange: ExchangeWork, timeout: float | None, block: bool) -> None:
+        while not exchange.ended:
             self.advance()
-            if not one.ended:
-                behind = min(
-                    (each for each in self._under_way if not each.ended),
-                    key=lambda each: each.phase,
-                )
-                behind.work.wait(timeout, block=block)
+            if not exchange.ended:  # the exchange in the earliest phase holds up the others
+                min(self._in_flight, key=lambda each: each.phase).work.wait(timeout, block=block)
 
     def wait_all(self) -> None:
-        """Return when all talks have ended. Collective."""
-        for one in list(self._under_way):
-            self.finish(one, None, True)
+        for exchange in list(self._in_flight):
+            self.finish(exchange, None, True)
 
-    def _go_on(self, one: ExchangeWork) -> None:
-        begun = time.perf_counter()
-        ask = one.resume()
-        self._meter.seconds += (time.perf_counter() - begun) * one.metered
-        if ask is None:
+    def _launch_next(self, exchange: ExchangeWork) -> None:
+        start = time.perf_counter()
+        request = exchange.resume()
+        self._meter.seconds += (time.perf_counter() - start) * exchange.metered
+        if request is None:
+            self._in_flight.remove(exchange)
             return
-        one.phase += 1
-        lane = self._lanes[one.phase]
-        if one.metered:
-            self._meter.ask(ask.collective, ask.message.nbytes)
-        if ask.collective == "all_reduce":
-            one.work = lane.all_reduce(ask.message, op="mean", what=one.what)
-        elif ask.collective in ("broadcast", "swap"):
-            one.work = getattr(lane, ask.collective)(ask.message, ask.peer, what=one.what)
+        collective, message, peer = request
+        exchange.phase += 1
+        launch = getattr(self._channels[exchange.phase], collective)
+        if exchange.metered:
+            self._meter.request(collective, message.nbytes)
+        if collective == "all_reduce":
+            exchange.work = launch(message, op="mean", what=exchange.what)
+        elif collective in ("broadcast", "swap"):
+            exchange.work = launch(message, peer, what=exchange.what)
         else:
-            one.work = getattr(lane, ask.collective)(ask.message.view(-1), what=one.what)
+            exchange.work = launch(message.view(-1), what=exchange.what)

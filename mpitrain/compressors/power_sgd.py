@@ -1,36 +1,42 @@
-"""PowerSGD: a matrix of gradients travels as the product of two narrow ones.
+"""Approximates each gradient matrix M by a low-rank product P Q^T.
 
-    M, (a, b)  ~  P, (a, rank)  times  Q, (b, rank) transposed
-
-P = M Q is summed, its columns are made orthonormal, Q = M' P is summed: both sums are all-reduces.
-Q serves the next step again, which so comes nearer to the best product.
+P = M Q is all-reduced and orthonormalized, then Q = M^T P is all-reduced. The next step starts from
+this Q, so the approximation improves as in power iteration.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors.exchange import dense
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Segment
+from mpitrain.compressors.protocol import (
+    ExchangeSteps,
+    RankContext,
+    Request,
+    Residual,
+    Segment,
+    Segments,
+)
 from mpitrain.errors import UsageError
 
 
 @dataclass(frozen=True)
 class PowerSGD:
-    """Gradients of matrices travel as products of rank `rank`; what is lost is added to the next.
+    """Send gradient matrices as two low-rank factors, with error feedback.
 
-    rank: 2 by default; more follow the gradients more closely. warmup: so many first steps travel
-    dense.
-
-    A convolution's weights are a matrix with a row for each channel that comes out; tensors that
-    would not be half as long travel dense. Ranks with processors of different kinds may
-    round differently, and their replicas part in the last bits: see `check_every`.
-
+    A convolution weight is a matrix with one row per output channel. Tensors that would not shrink
+    by half are sent dense. Different processor types may round differently, so that replicas drift
+    in the last bits; `check_every` detects that.
     Source: Vogels et al., PowerSGD (NeurIPS 2019), algorithms 1 and 2.
+
+    Args:
+        rank: Rank of the approximation. A higher rank is more accurate and sends more.
+        warmup: Number of initial steps that are sent dense.
     """
 
     rank: int = 2
@@ -43,69 +49,54 @@ class PowerSGD:
         for name, least in (("rank", 1), ("warmup", 0)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or value < least:
-                raise UsageError(
-                    f"PowerSGD({name}={value!r}): give a whole number, at least {least}"
-                )
+                raise UsageError(f"PowerSGD({name}={value!r}): give an integer, at least {least}")
 
     def talk(
         self,
-        code: PowerSGD,
-        values: torch.Tensor,
-        left: torch.Tensor | None,
-        runs: Sequence[Segment],
-        seat: RankContext,
+        codec: PowerSGD,
+        values: Tensor,
+        residual: Residual,
+        segments: Segments,
+        ctx: RankContext,
     ) -> ExchangeSteps:
-        """Send both factors of all matrices, and with the first what travels dense."""
-        narrow = [run for run in runs if seat.turn >= code.warmup and code._pays(run)]
-        if not narrow:
-            yield from dense(values, left)
+        factored = [s for s in segments if ctx.turn >= codec.warmup and codec._shrinks(s)]
+        if not factored:
+            yield from dense(values, residual)
             return
-        wide = [values[run.begin : run.end] for run in runs if run not in narrow]
-        matrices = [values[run.begin : run.end].view(run.rows, -1) for run in narrow]
-        right = [
-            code._start(run, matrix, seat) for run, matrix in zip(narrow, matrices, strict=True)
-        ]
-        # thin factors lie in memory by column: the other way a product takes ten times as long
-        lefts = [(q.T.contiguous() @ matrix.T).T for matrix, q in zip(matrices, right, strict=True)]
-        sums = yield from _means([*lefts, *wide])
-        lefts = [torch.linalg.qr(p).Q for p in sums[: len(narrow)]]
-        right = [(p.T.contiguous() @ matrix).T for matrix, p in zip(matrices, lefts, strict=True)]
-        if left is not None:
-            left.zero_()
-            for run, matrix, p, q in zip(narrow, matrices, lefts, right, strict=True):
-                rest = left[run.begin : run.end].view_as(matrix)
-                torch.addmm(matrix, p, q.T, alpha=-1, out=rest)
-        right = yield from _means(right)
-        for part, mean in zip(wide, sums[len(narrow) :], strict=True):
-            part.copy_(mean)
-        for run, matrix, p, q in zip(narrow, matrices, lefts, right, strict=True):
-            torch.matmul(p, q.T, out=matrix)
-            run.notes["factor"] = q
+        others = [values[s.begin : s.end] for s in segments if s not in factored]
+        matrices = [values[s.begin : s.end].view(s.rows, -1) for s in factored]
+        qs = [codec._initial_q(s, m, ctx) for s, m in zip(factored, matrices, strict=True)]
+        # The thin factors are column-major: with row-major ones a product takes ten times as long.
+        ps = [(q.T.contiguous() @ m.T).T for m, q in zip(matrices, qs, strict=True)]
+        means = yield from _average([*ps, *others])
+        ps = [torch.linalg.qr(p).Q for p in means[: len(factored)]]
+        qs = [(p.T.contiguous() @ m).T for m, p in zip(matrices, ps, strict=True)]
+        if residual is not None:
+            residual.zero_()
+            for s, m, p, q in zip(factored, matrices, ps, qs, strict=True):
+                torch.addmm(m, p, q.T, alpha=-1, out=residual[s.begin : s.end].view_as(m))
+        qs = yield from _average(qs)
+        for other, mean in zip(others, means[len(factored) :], strict=True):
+            other.copy_(mean)
+        for s, m, p, q in zip(factored, matrices, ps, qs, strict=True):
+            torch.matmul(p, q.T, out=m)
+            s.notes["factor"] = q
 
-    def _pays(self, run: Segment) -> bool:
-        columns = (run.end - run.begin) // run.rows
-        return run.rows > 1 and 2 * self.rank * (run.rows + columns) <= run.rows * columns
+    def _shrinks(self, segment: Segment) -> bool:
+        rows, columns = segment.rows, (segment.end - segment.begin) // segment.rows
+        return rows > 1 and 2 * self.rank * (rows + columns) <= rows * columns
 
-    def _start(self, run: Segment, matrix: torch.Tensor, seat: RankContext) -> torch.Tensor:
-        """Return the last right factor, or a random one: the same on all ranks."""
-        known = run.notes.get("factor")
-        shape = matrix.shape[1], self.rank
-        if (
-            known is not None
-            and known.shape == shape
-            and bool(known.isfinite().all())
-            and bool(known.any())
-        ):
-            return known.to(matrix)
-        draw = torch.Generator().manual_seed(seat.seed(run.begin))
-        return torch.randn(shape, generator=draw).to(matrix)
+    def _initial_q(self, segment: Segment, matrix: Tensor, ctx: RankContext) -> Tensor:
+        """Return the last step's Q if it is usable, or else a random one, equal on all ranks."""
+        q, shape = segment.notes.get("factor"), (matrix.shape[1], self.rank)
+        if q is None or q.shape != shape or not (q.isfinite().all() and q.any()):
+            q = torch.randn(shape, generator=torch.Generator().manual_seed(ctx.seed(segment.begin)))
+        return q.to(matrix)
 
 
-def _means(parts: Sequence[torch.Tensor]) -> Generator[Request, torch.Tensor, list[torch.Tensor]]:
-    """Return the means of all `parts`, which travel in one message."""
+def _average(parts: list[Tensor]) -> Generator[Request, Tensor, list[Tensor]]:
+    """Return the averages of `parts`, computed by one all-reduce."""
     message = torch.cat([part.reshape(-1) for part in parts])
     yield Request("all_reduce", message)
-    return [
-        flat.view(part.shape)
-        for flat, part in zip(message.split([part.numel() for part in parts]), parts, strict=True)
-    ]
+    flats = message.split([part.numel() for part in parts])
+    return [flat.view(part.shape) for flat, part in zip(flats, parts, strict=True)]

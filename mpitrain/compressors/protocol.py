@@ -1,99 +1,99 @@
-"""What a Compressor is: a code for a run of numbers, and the talk that makes means of its messages.
-
-A compressor is a value without state: frozen, so that equal ones share buckets, and safe to use for
-any tensor. What a method keeps of each parameter (a residual) is kept for it, see `kept`.
-"""
-
-from __future__ import annotations
+"""Defines the interface that a gradient compressor implements."""
 
 from collections.abc import Callable, Generator, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
-import torch
-
-_WORD = 0xFFFFFFFF
+from torch import Tensor
 
 
 class RankContext(NamedTuple):
-    """One rank's place among those that talk, and which talk it is: the rest is equal on all."""
+    """Identifies one exchange. All fields except `rank` are equal on all ranks."""
 
     rank: int
     size: int
-    turn: int = 0  # steps so far
-    place: int = 0  # of the values among all of their kind
-    scale: float = 1.0  # by which the program has multiplied its losses
+    turn: int = 0  # optimizer steps so far
+    place: int = 0  # offset of the values in their flat gradient buffer
+    scale: float = 1.0  # loss scale
 
     def seed(self, number: int = 0) -> int:
-        """Return a seed of 32 bits that no other talk has, the same on all ranks."""
+        """Return a 32-bit seed for this step, offset and `number`, equal on all ranks."""
         seed = 0
         for part in (self.turn, self.place, number):
-            seed = (seed ^ part) * 0x9E3779B1 & _WORD
+            seed = (seed ^ part) * 0x9E3779B1 & 0xFFFFFFFF
             seed ^= seed >> 15
         return seed
 
 
 @dataclass(frozen=True)
 class Segment:
-    """One tensor among the values: those from `begin` to `end`, as they lie in memory."""
+    """One parameter's gradient within a flat bucket: `values[begin:end]`."""
 
     begin: int
     end: int
-    rows: int = 1  # that it has as a matrix: 1 if it is none
-    notes: MutableMapping[str, torch.Tensor] = field(default_factory=dict, compare=False)
-    # what a talk remembers of it from step to step
+    rows: int = 1  # when viewed as a matrix; 1 for a vector
+    # The compressor's state for this parameter, which persists between steps.
+    notes: MutableMapping[str, Tensor] = field(default_factory=dict, compare=False)
     used: bool = field(default=True, compare=False)  # whether this rank has a gradient for it
 
 
 class Request(NamedTuple):
-    """The collective that a talk wants next; it is sent the answer, as long and flat.
+    """A collective that an exchange yields. The `yield` evaluates to the flat result.
 
-    message: of the same length on all ranks: for all_to_all and all_gather in rows, one for each
-    rank; for all_reduce numbers, whose mean it is to become; for swap two halves, the first for
-    `peer`, whose own is the answer. peer: for broadcast the rank whose message it is.
+    `message` has the same length on all ranks. "all_to_all" and "all_gather" take one row per rank.
+    "all_reduce" averages in place. "broadcast" sends the message of rank `peer`. "swap" takes two
+    halves, sends the first to `peer` and returns the first half of the peer's message.
     """
 
     collective: str
-    message: torch.Tensor
+    message: Tensor
     peer: int = 0
 
 
-ExchangeSteps = Generator[Request, torch.Tensor, None]
+ExchangeSteps = Generator[Request, Tensor, None]
+Segments = Sequence[Segment]
+Residual = Tensor | None  # receives the compression error; None without error feedback
 
 
-class Compressor(Protocol):
-    """What travels instead of the values, and what is left behind.
-
-    It may have more:
-
-    answer              the compressor of means, where that is another one
-    drawn(seed)         return it with a random stream of its own
-    prepare(values, runs, seat)     change gradients before what is owed is added
-    small               what small tensors travel with, if not dense
-    phases(size)        how many messages of a talk follow each other, if more than 2
-    absolute = True     it must know the scale of the losses, though it keeps nothing
-    moves = False       it is for gradients, not for how far parameters have moved
-    once = True         it takes all gradients of a step at once, for none add to what it returns
-    notes               names of what its talk remembers of a parameter, for checkpoints
-
-    One whose talk is its own needs neither length, encode nor sum; gossip then refuses it.
-    """
-
-    unit: int  # a run of numbers is cut between ranks at multiples of so many
-    feedback: bool  # whether what is left behind is added to the next values
-    # talk(code, values, left, runs, seat): a generator at whose end `values` is the mean; `left`
-    # (as long, or None) is what this rank has not sent; runs: the tensors in `values`
-    talk: Callable[
-        [Any, torch.Tensor, torch.Tensor | None, Sequence[Segment], RankContext], ExchangeSteps
-    ]
+class Codec(Protocol):
+    """Converts between flat tensors and uint8 messages."""
 
     def length(self, count: int) -> int:
-        """Return the bytes of the message for `count` values: a multiple of 8."""
+        """Return the message size in bytes for `count` values, a multiple of 8."""
 
-    def encode(
-        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
-    ) -> None:
-        """Write what stands for `values` into `message`; into `left`, if given, what does not."""
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
+        """Encode `values` into `message`, and write the residual to `left` unless it is None."""
 
-    def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:
-        """Let `total` be the sum of what the rows of `messages` stand for, added in their order."""
+    def sum(self, messages: Tensor, total: Tensor) -> None:
+        """Decode the rows of `messages` and write their sum, added in row order, to `total`."""
+
+
+class Compressor(Codec, Protocol):
+    """A codec together with the exchange that averages its messages over the ranks.
+
+    A compressor is a frozen value without state. Parameters with equal compressors share buckets.
+    A compressor with its own `talk` may omit `length`, `encode` and `sum`; gossip then rejects it.
+
+    Optional members:
+
+    - `answer`: the compressor for the averaged values, if it is a different one.
+    - `drawn(seed)`: returns a copy with its own random stream.
+    - `prepare(values, segments, ctx)`: modifies gradients before the residual is added.
+    - `small`: the compressor for small tensors, which are otherwise sent uncompressed.
+    - `phases(size)`: returns the number of collectives in one exchange, if it can exceed 2.
+    - `absolute = True`: it needs the loss scale even without error feedback.
+    - `moves = False`: it is for gradients only, not for parameter deltas.
+    - `once = True`: it needs all gradients of a step at once, so its results cannot be accumulated.
+    - `notes`: the names that it stores in `Segment.notes`, for checkpoints.
+
+    Attributes:
+        unit: Buckets are split between ranks at multiples of this many elements.
+        feedback: Whether the residual is added to the next step's values (error feedback).
+        talk: The generator `talk(compressor, values, residual, segments, ctx)`. It yields a
+            `Request` for each collective, and leaves the average in `values` and this rank's unsent
+            part in `residual`. `exchange.two_step` and `exchange.gathered` fit most codecs.
+    """
+
+    unit: int
+    feedback: bool
+    talk: Callable[[Any, Tensor, Residual, Segments, RankContext], ExchangeSteps]

@@ -1,27 +1,25 @@
-"""Signs: of each number little more than whether it is above or below zero."""
+"""Compresses gradients to their signs."""
 
-from __future__ import annotations
-
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors import native
-from mpitrain.compressors.blocks import BLOCK, Blocks, Grid, Rule, halved, in_blocks
+from mpitrain.compressors.blocks import BLOCK, Blocks, Grid, Rule, pairwise_sum, to_blocks
 from mpitrain.compressors.exchange import two_step
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Segment
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import Int8
 
 
 @dataclass(frozen=True)
 class Sign(Blocks):
-    """Each rank votes with the sign of its gradient, in 2 bits: the result is 1, -1, or 0 at a tie.
+    """Replace each gradient by the majority vote of its signs: 1, -1, or 0 for a tie.
 
-    The size of a gradient is lost: it takes a learning rate of its own, smaller by much, and keeps
-    nothing to make up for it. `EFSign` trains better at the same cost. Of several backwards a step
-    all but the last belong into `optimizer.no_sync()`.
+    It sends 2 bits per element. Magnitudes are lost and there is no error feedback, so it needs a
+    much smaller learning rate. `EFSign` converges better at the same cost. For gradient
+    accumulation, run all backward passes but the last under `optimizer.no_sync()`.
 
     Source: Bernstein et al., signSGD with majority vote (ICLR 2019), algorithm 1.
     """
@@ -29,105 +27,74 @@ class Sign(Blocks):
     moves: ClassVar[bool] = False
     absolute: ClassVar[bool] = True
     once: ClassVar[bool] = True
+    grid = Grid(2, 1, Rule.ONE)
 
     def talk(
-        self,
-        code: Sign,
-        values: torch.Tensor,
-        left: torch.Tensor | None,
-        runs: Sequence[Segment],
-        seat: RankContext,
+        self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
-        """Count the votes."""
-        yield from two_step(code, values, left, runs, seat)
-        values.mul_(seat.scale)
-
-    @property
-    def grid(self) -> Grid:
-        """Return the three votes."""
-        return Grid(2, 1, Rule.ONE)
+        yield from two_step(codec, values, residual, segments, ctx)
+        values.mul_(ctx.scale)
 
 
 @dataclass(frozen=True)
 class EFSign(Blocks):
-    """Gradients travel as signs, in 2 bits, times the mean size in their block.
+    """Send signs scaled by their block's mean magnitude, with error feedback.
 
-    What is lost is added to the next ones. Means travel in 8 bits.
+    Gradients take 2 bits per element and averages 8.
 
-    Source: Karimireddy et al., Error feedback fixes signSGD (ICML 2019), algorithm 2; in blocks:
+    Source: Karimireddy et al., Error feedback fixes signSGD (ICML 2019), algorithm 2; blocks as in
     Zheng et al., Communication-efficient distributed blockwise momentum SGD (NeurIPS 2019).
     """
 
-    feedback: ClassVar[bool] = True  # type: ignore[misc]  # no option here
-    answer: ClassVar[Any] = Int8()
-
-    @property
-    def grid(self) -> Grid:
-        """Return the three values."""
-        return Grid(2, 1, Rule.AVERAGE)
+    feedback = True
+    answer = Int8()
+    grid = Grid(2, 1, Rule.AVERAGE)
 
 
 @dataclass(frozen=True)
 class OneBit:
-    """Gradients travel as one bit: the mean of what is above zero in their block, or of what below.
+    """Send one bit per gradient, with error feedback.
 
-    What is lost is added to the next ones. Means travel in 8 bits. A gradient that is exactly zero
-    for a while, beside others in its block that are not, moves a little back and forth.
-
-        message    | both means of each block, float32 | a bit a number, of whole blocks |
+    The bit selects the mean of the positive or of the negative values in its block of 256. Averages
+    take 8 bits. A gradient that stays exactly zero oscillates slightly if its block is not zero.
 
     Source: Seide et al., 1-bit stochastic gradient descent (Interspeech 2014), section 2, with
-    blocks for columns.
+    blocks in place of columns.
     """
 
     unit: ClassVar[int] = BLOCK
     feedback: ClassVar[bool] = True
     talk = staticmethod(two_step)
-    answer: ClassVar[Any] = Int8()
+    answer = Int8()
 
     def length(self, count: int) -> int:
-        """Return the bytes of the message for `count` values."""
-        return -(-count // BLOCK) * (8 + BLOCK // 8)
+        return -(-count // BLOCK) * (8 + BLOCK // 8)  # two float32 means per block, then the bits
 
-    def encode(
-        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
-    ) -> None:
-        """Write both means of each block and the bits into `message`."""
-        if library := native.fitting(values):
-            library.mt_pack_signs(
-                values.data_ptr(), values.numel(), message.data_ptr(), native.place(left)
-            )
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
+        if library := native.library_for(values):
+            outputs = message.data_ptr(), native.address(left)
+            library.mt_pack_signs(values.data_ptr(), values.numel(), *outputs)
             return
-        blocks = in_blocks(values)
-        below = blocks < 0
-        means = torch.stack(
-            [
-                halved(torch.where(below, 0, blocks)) / (blocks > 0).sum(1).clamp(min=1),
-                halved(torch.where(blocks > 0, 0, blocks)) / below.sum(1).clamp(min=1),
-            ],
-            1,
-        )
-        end = 8 * len(blocks)
-        message[:end].view(torch.float32).copy_(means.view(-1))
-        bits = below.view(-1, 8, BLOCK // 8) << torch.arange(8, device=values.device)[:, None]
-        message[end : end + BLOCK // 8 * len(blocks)].copy_(bits.sum(1).view(-1))
+        blocks = to_blocks(values)
+        positive, negative = blocks > 0, blocks < 0
+        high = pairwise_sum(torch.where(negative, 0, blocks)) / positive.sum(1).clamp(min=1)
+        low = pairwise_sum(torch.where(positive, 0, blocks)) / negative.sum(1).clamp(min=1)
+        start = 8 * len(blocks)
+        message[:start].view(torch.float32).copy_(torch.stack([high, low], 1).view(-1))
+        bits = negative.view(-1, 8, BLOCK // 8) << torch.arange(8, device=values.device)[:, None]
+        message[start : start + BLOCK // 8 * len(blocks)].copy_(bits.sum(1).view(-1))
         if left is not None:
-            torch.sub(values, self._decoded(message, values.numel()), out=left)
+            torch.sub(values, self._decode(message, values.numel()), out=left)
 
-    def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:
-        """Let `total` be the sum of the numbers that the rows of `messages` stand for."""
-        if library := native.fitting(total):
-            native.summed(library.mt_sum_signs, messages, total)
-            return
-        for number, message in enumerate(messages):
-            (total.add_ if number else total.copy_)(self._decoded(message, total.numel()))
+    def sum(self, messages: Tensor, total: Tensor) -> None:
+        if not native.try_sum("mt_sum_signs", messages, total):
+            native.sum_into(total, (self._decode(row, total.numel()) for row in messages))
 
     @staticmethod
-    def _decoded(message: torch.Tensor, count: int) -> torch.Tensor:
+    def _decode(message: Tensor, count: int) -> Tensor:
         blocks = -(-count // BLOCK)
-        end = 8 * blocks
-        means = message[:end].view(torch.float32).view(-1, 2, 1)
-        packed = message[end : end + BLOCK // 8 * blocks].view(-1, 1, BLOCK // 8)
-        below = packed >> torch.arange(8, device=message.device)[:, None] & 1
-        below = below.view(-1, BLOCK).bool()
-        return torch.where(below, means[:, 1], means[:, 0]).view(-1)[:count]
+        start = 8 * blocks
+        means = message[:start].view(torch.float32).view(-1, 2, 1)
+        packed = message[start : start + BLOCK // 8 * blocks].view(-1, 1, BLOCK // 8)
+        negative = (packed >> torch.arange(8, device=message.device)[:, None] & 1).view(-1, BLOCK)
+        return torch.where(negative.bool(), means[:, 1], means[:, 0]).view(-1)[:count]

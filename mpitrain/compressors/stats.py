@@ -1,23 +1,22 @@
-"""Traffic: what an optimizer sends so that its ranks agree, beside what it would without method."""
-
-from __future__ import annotations
+"""Counts the bytes that an optimizer sends, and what dense gradients would have needed."""
 
 from typing import NamedTuple
 
 
 class Traffic(NamedTuple):
-    """What one rank has sent for its gradients or parameters since the optimizer was made.
+    """Communication statistics of one rank since the optimizer was created.
 
-    An all-reduce of b bytes on p ranks sends 2 (p-1)/p b from each, a message to all (p-1) b.
+    On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
 
-    sent: bytes.
-    dense: bytes, if all gradients travelled in every step and as they are.
-    encoding: seconds in which compressors computed.
-    residual: length of what compressors have left behind, all gradients in one vector.
-    drift: how far this rank went beside the mean move in the last round, 1: as far; in gossip how
-    far its model is from its peer's, 1: as far as that is long.
-    gain: how many times sooner a MiB is there compressed than as it is; 0: not known.
-    late: how many gradients of this rank came when a step had gone on without them.
+    Attributes:
+        sent: Bytes sent for gradients or parameters.
+        dense: Bytes that an uncompressed all-reduce in every step would have sent.
+        encoding: Seconds spent compressing and decompressing.
+        residual: L2 norm of all error-feedback residuals.
+        drift: Distance of this rank's last parameter delta from the average delta, relative to the
+            average's norm. With gossip, the distance to the peer's model relative to its norm.
+        gain: Measured speedup of a compressed 1 MiB exchange over a dense one; 0 if unknown.
+        late: Number of this rank's gradients that were too late for their step.
     """
 
     sent: int
@@ -29,50 +28,45 @@ class Traffic(NamedTuple):
     late: int = 0
 
     def __str__(self) -> str:
-        share = f", {100 * self.sent / self.dense:.1f} % of what plain gradients take" * (
-            self.dense > 0
-        )
+        share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
         parts = [f"sent {self.sent / 1e6:.1f} MB{share}"]
         if self.encoding:
-            parts.append(f"{self.encoding:.1f} s of compressing")
+            parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:
-            parts.append(f"{self.residual:.3g} left behind")
+            parts.append(f"residual norm {self.residual:.3g}")
         if self.drift:
-            parts.append(f"replicas {self.drift:.2g} times as far apart as they moved")
+            parts.append(f"relative replica drift {self.drift:.2g}")
         if self.gain >= 1:
-            parts.append(f"a message {self.gain:.1f} times as fast as plain gradients")
+            parts.append(f"compressed exchange {self.gain:.1f} times as fast as dense")
         elif self.gain:
-            parts.append(
-                f"a message {1 / self.gain:.1f} times as slow as plain gradients: "
-                "compressing does not pay here"
-            )
+            parts.append(f"compressed exchange {1 / self.gain:.1f} times as slow as dense")
+            parts.append("compression does not help here")
         if self.late:
             parts.append(f"{self.late} times too late for a step")
         return "; ".join(parts)
 
 
 class Meter:
-    """Counts for `Traffic`. size: how many ranks there are."""
+    """Accumulates the counts for `Traffic` on one of `size` ranks."""
 
     def __init__(self, size: int) -> None:
         self.sent = self.dense = self.seconds = 0.0
-        self._share = (size - 1) / size
+        self._share = (size - 1) / size  # a rank does not send its own chunk
 
     def send(self, nbytes: int, times: int) -> None:
-        """Note a message of so many bytes, of which each rank sends all but its own part."""
+        """Count a collective. `times` is 2 for an all-reduce and 1 for either half of it."""
         self.sent += times * self._share * nbytes
 
     def message(self, nbytes: int) -> None:
-        """Note a message of so many bytes to one rank."""
+        """Count a point-to-point message."""
         self.sent += nbytes
 
-    def ask(self, collective: str, nbytes: int) -> None:
-        """Note what a talk asks for, with a message of so many bytes."""
+    def request(self, collective: str, nbytes: int) -> None:
         if collective == "swap":
             self.message(nbytes // 2)
         else:
             self.send(nbytes, 2 if collective == "all_reduce" else 1)
 
     def step(self, nbytes: int) -> None:
-        """Note a step whose gradients have so many bytes."""
+        """Count the dense all-reduce that a step with `nbytes` of gradients would need."""
         self.dense += 2 * self._share * nbytes

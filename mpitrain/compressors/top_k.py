@@ -1,107 +1,117 @@
-"""Top-k: of each tensor only the largest numbers travel, with their places."""
-
-from __future__ import annotations
+"""Sparsifies each gradient tensor to its largest elements."""
 
 from dataclasses import dataclass
 from math import ceil
 from typing import Any, ClassVar
 
 import torch
+from torch import Tensor
 
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import gathered
+from mpitrain.compressors.protocol import Residual, Segments
 from mpitrain.errors import UsageError
 
-_ROOM = 1 << 14  # SAMPLE of native/select.c
+_SAMPLE = 1 << 14  # SAMPLE in native/select.c
 
 
-@dataclass(frozen=True)
-class TopK:
-    """The largest `share` of each tensor's gradients travels; the rest is added to the next ones.
+class Sparsifier:
+    """Base class of the compressors that send a `share` of the elements, with error feedback."""
 
-    share: 0.01 by default, so that a rank receives 2 % of the bytes for each of the others.
-
-    Where that is no less than the dense gradients take, these travel. It trains more slowly than
-    dense gradients at the same number of steps.
-
-        message    | values, float32 | places, int32 |
-
-    Source: Stich et al., Sparsified SGD with memory (NeurIPS 2018), algorithm 1.
-    """
-
-    share: float = 0.01
+    share: float
     unit: ClassVar[int] = 1
     feedback: ClassVar[bool] = True
-    talk = staticmethod(gathered)
 
     def __post_init__(self) -> None:
         check_share(self, self.share)
 
+    def _counts(self, segments: Segments) -> list[int]:
+        return [ceil(self.share * (segment.end - segment.begin)) for segment in segments]
+
+
+@dataclass(frozen=True)
+class TopK(Sparsifier):
+    """Send the largest gradients of each tensor with their indices, with error feedback.
+
+    It falls back to a dense all-reduce when that sends no more bytes. It converges more slowly per
+    step than dense gradients.
+    Source: Stich et al., Sparsified SGD with memory (NeurIPS 2018), algorithm 1.
+
+    Args:
+        share: Fraction of the elements to send. At 0.01, a rank receives 2 % of the dense bytes
+            from each other rank.
+
+    Example:
+        >>> compressor = TopK(0.05)  # for DistributedOptimizer(..., compressor=compressor)
+    """
+
+    share: float = 0.01
+    talk = staticmethod(gathered)
+
     def length(self, count: int) -> int:
-        """Return the bytes of the message for `count` values."""
         return 8 * ceil(self.share * count)
 
-    def encode(
-        self, values: torch.Tensor, message: torch.Tensor, left: torch.Tensor | None
-    ) -> None:
-        """Write the largest of `values` and their places into `message`."""
-        select(values, *_parts(message), left)
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
+        select(values, *split_message(message), left)
 
-    def sum(self, messages: torch.Tensor, total: torch.Tensor) -> None:
-        """Let `total` be the sum of the numbers in the rows of `messages`, where they belong."""
-        if library := native.fitting(total):
-            native.summed(library.mt_sum_largest, messages, total, messages.shape[1] // 8)
-            return
-        total.zero_()
-        for message in messages:
-            largest, places = _parts(message)
-            total.index_add_(0, places, largest.to(total.dtype))
+    def sum(self, messages: Tensor, total: Tensor) -> None:
+        sum_sparse(messages, total)
 
 
-def select(
-    values: torch.Tensor, largest: torch.Tensor, places: torch.Tensor, left: torch.Tensor | None
-) -> None:
-    """Write the largest of `values`, of equal ones the first, and their places, in their order.
-
-    left: where to write the rest, or None. Cost: about one pass over memory in the native part.
-    """
-    count = largest.numel()
-    if library := native.fitting(values):
-        room = 2 * count + _ROOM
-        scratch = torch.empty(2 * room, dtype=torch.int32)
-        library.mt_pack_largest(
-            values.data_ptr(),
-            values.numel(),
-            count,
-            largest.data_ptr(),
-            places.data_ptr(),
-            native.place(left),
-            scratch.data_ptr(),
-            room,
-        )
-        return
-    sizes = values.abs()
-    sizes.masked_fill_(sizes.isnan(), torch.inf)
-    least = torch.topk(sizes, count, sorted=False).values.min()
-    above = (sizes > least).nonzero()[:, 0]
-    equal = (sizes == least).nonzero()[: count - len(above), 0]
-    chosen = torch.cat([above, equal]).sort().values
-    places.copy_(chosen)
-    largest.copy_(values[chosen])
-    if left is not None:
-        left.copy_(values)
-        left.index_add_(0, chosen, largest.to(left.dtype), alpha=-1)
-
-
-def check_share(code: Any, share: Any) -> None:
-    """Raise unless `share` is part of the whole."""
-    if isinstance(share, bool) or not (isinstance(share, (int, float)) and 0 < share <= 1):
-        raise UsageError(
-            f"{type(code).__name__}(share={share!r}): give the share of the gradients "
-            "that travels, more than 0 and at most 1, such as 0.01"
-        )
-
-
-def _parts(message: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def split_message(message: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the two halves of a sparse message: float32 values and int32 indices."""
     half = message.numel() // 2
     return message[:half].view(torch.float32), message[half:].view(torch.int32)
+
+
+def sum_sparse(messages: Tensor, total: Tensor) -> None:
+    if not native.try_sum("mt_sum_largest", messages, total, messages.shape[1] // 8):
+        total.zero_()
+        for values, indices in map(split_message, messages):
+            total.index_add_(0, indices, values.to(total.dtype))
+
+
+def select(values: Tensor, largest: Tensor, indices: Tensor, residual: Residual) -> None:
+    """Fill `largest` and `indices` with the largest of `values` by magnitude, in index order.
+
+    Ties go to the lower index. The native kernel needs about one pass over memory.
+    """
+    count = largest.numel()
+    if library := native.library_for(values):
+        capacity = 2 * count + _SAMPLE
+        scratch = torch.empty(2 * capacity, dtype=torch.int32)
+        outputs = map(native.address, (largest, indices, residual, scratch))
+        library.mt_pack_largest(values.data_ptr(), values.numel(), count, *outputs, capacity)
+        return
+    magnitudes = values.abs()
+    magnitudes.masked_fill_(magnitudes.isnan(), torch.inf)
+    cutoff = torch.topk(magnitudes, count, sorted=False).values.min()
+    above = (magnitudes > cutoff).nonzero()[:, 0]
+    equal = (magnitudes == cutoff).nonzero()[: count - len(above), 0]
+    chosen = torch.cat([above, equal]).sort().values
+    indices.copy_(chosen)
+    largest.copy_(values[chosen])
+    write_residual(residual, values, chosen, largest)
+
+
+def select_segments(values: Tensor, segments: Segments, counts: list[int]) -> tuple[Tensor, Tensor]:
+    """Return the `counts` largest elements of the segments, and their indices within them."""
+    largest = torch.empty(sum(counts), dtype=torch.float32, device=values.device)
+    indices = torch.empty_like(largest, dtype=torch.int32)
+    parts = zip(segments, largest.split(counts), indices.split(counts), strict=True)
+    for segment, its_largest, its_indices in parts:
+        select(values[segment.begin : segment.end], its_largest, its_indices, None)
+    return largest, indices
+
+
+def write_residual(residual: Residual, values: Tensor, indices: Tensor, sent: Tensor) -> None:
+    if residual is not None:
+        residual.copy_(values).index_add_(0, indices, sent.to(residual.dtype), alpha=-1)
+
+
+def check_share(compressor: object, share: Any) -> None:
+    if isinstance(share, bool) or not (isinstance(share, (int, float)) and 0 < share <= 1):
+        raise UsageError(
+            f"{type(compressor).__name__}(share={share!r}): give the fraction of the gradients "
+            "to send, above 0 and at most 1, such as 0.01"
+        )

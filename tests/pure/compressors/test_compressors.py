@@ -29,7 +29,7 @@ from mpitrain.compressors import (
     make_compressor,
     native,
 )
-from mpitrain.compressors.threshold import above
+from mpitrain.compressors.threshold import indices_above
 from mpitrain.errors import UsageError
 
 NARROW = {"bf16": 2 ** -8, "fp16": 2 ** -11, "int8": 1 / 120, "int4": 1 / 6.5}
@@ -311,9 +311,9 @@ def test_native_and_torch_leave_the_same_bits(name, count, monkeypatch):
 def test_native_and_torch_find_the_same_places(count, monkeypatch):
     values = normal(count)
     values[::11] = float("nan")
-    places = above(values, 0.5)
+    places = indices_above(values, 0.5)
     monkeypatch.setattr(native, "library", lambda: None)
-    assert torch.equal(places, above(values, 0.5))
+    assert torch.equal(places, indices_above(values, 0.5))
 
 
 @pytest.mark.parametrize("count, least", [(1 << 20, 0), (1 << 20, 3), (300_001, 2)])

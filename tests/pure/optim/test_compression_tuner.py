@@ -60,8 +60,8 @@ def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
     assert rows[1]["traffic"]["sent"] == 4_000_000 and rows[1]["traffic"]["residual"] is None
     report.main([run])
     said = capsys.readouterr().out
-    assert "sent 4.0 MB, 25.0 % of what plain gradients take" in said
-    assert "4.0 times as slow as plain gradients: compressing does not pay here" in said
+    assert "sent 4.0 MB, 25.0 % of dense gradients" in said
+    assert "4.0 times as slow as dense; compression does not help here" in said
 
 
 @pytest.mark.parametrize("plain, packed, pays", [(0.2, 0.1, True), (0.1, 0.2, False),
