@@ -227,6 +227,9 @@ RENAMED = {
     "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
     "bench.report": "size=format_size",
     # comm
+    "chooser": "Chooser=AlgorithmSelector",
+    "differentiable": "barred=non_differentiable follows=needs_grad",
+    "tracked": "through=autograd_for",
     "meeting": "Entry=Collective Meeting=Rendezvous",
     "together": "Lane=Channel SECONDS=TIMEOUT Wishless=UntimedControl Words=ControlChannel",
     "turns": "Call=TurnEvent Turns=TurnQueue shut=held_lock",
@@ -254,6 +257,16 @@ RENAMED = {
     "pace": "Pace=SchedulerTracker",
     "datasets": "beside=optim.consistency:beside",
     # executors
+    "executors.questions": "ANSWER=REPLY_TAG ASKED=MAX_PEERS QUESTION=REQUEST_TAG "
+    "Questions=RemoteStatus",
+    "executors.standstill": "EVEN=UNEVEN_HINT Standstill=DeadlockDetector TRAINING=TRAINING_CALLS "
+    "error=make_error odd_one=find_culprit standing=find_deadlock state=fingerprint "
+    "where=describe_call",
+    "executors.watch.questions": "ANSWER=REPLY_TAG ASKED=MAX_PEERS QUESTION=REQUEST_TAG "
+    "Questions=RemoteStatus",
+    "executors.watch.standstill": "EVEN=UNEVEN_HINT Standstill=DeadlockDetector "
+    "TRAINING=TRAINING_CALLS error=make_error odd_one=find_culprit standing=find_deadlock "
+    "state=fingerprint where=describe_call",
     "collectives.all_to_all": "ARRIVING=RECEIVES LEAVING=SENDS",
     "executors.engine.alone": "again=make_shortcut begun=adopt_started do=run_inline enter=enqueue "
     "go_on=wait_resting look=poll_resting lose=fail_submit rouse=activate",

@@ -1,41 +1,36 @@
-"""Chooser: which algorithm is used for so many bytes among the ranks of one Communicator."""
+"""Selects the algorithm of a collective for the ranks of one Communicator."""
 
-from __future__ import annotations
+from dataclasses import dataclass
 
 from mpitrain.collectives.choose import choose
 from mpitrain.collectives.measured import Measured
 
 
-class Chooser:
-    """Chooses by what was measured, else by prices; see `collectives.choose`.
+@dataclass
+class AlgorithmSelector:
+    """Uses the measurements of `mpitrain tune` if there are any, and otherwise the cost model."""
 
-    nodes: the node of every rank. measured: what `mpitrain tune` found here, or None.
-    """
+    nodes: tuple[int, ...]  # the node of each rank
+    reproducible: bool
+    measured: Measured | None
 
-    def __init__(
-        self, nodes: tuple[int, ...], reproducible: bool, measured: Measured | None
-    ) -> None:
-        self._nodes = nodes
-        self._count = len(set(nodes))
-        self._reproducible = reproducible
-        self._measured = measured
+    def __post_init__(self) -> None:
+        self._node_count = len(set(self.nodes))
 
     def __call__(self, collective: str, nbytes: int, slots: bool) -> str:
-        """Return the name of an algorithm; "node" is the shared slots, if there are some.
-
-        Unless measured otherwise, they beat messages at every length. They can sum in fixed order,
-        which the row named direct cannot: so a measured row says nothing of reproducible sums.
-        """
-        size = len(self._nodes)
-        known = self._measured and self._measured.find(collective, size, self._count, nbytes)
-        if slots and self._count == 1 and (self._reproducible or known is None):
+        """Return an algorithm's name; "node" is shared memory, available if `slots` is true."""
+        size, fixed, measured = len(self.nodes), self.reproducible, self.measured
+        best = measured and measured.find(collective, size, self._node_count, nbytes)
+        # Shared memory beats messages at every size unless measured otherwise. It also sums in a
+        # fixed order, which a measured winner such as "direct" may not.
+        if slots and self._node_count == 1 and (fixed or best is None):
             return "node"
         return choose(
             collective,
             size,
             nbytes,
-            nodes=self._nodes,
-            reproducible=self._reproducible,
-            measured=self._measured,
+            nodes=self.nodes,
+            reproducible=fixed,
+            measured=measured,
             slots=slots,
         )

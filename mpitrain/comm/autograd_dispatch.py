@@ -1,33 +1,30 @@
-"""Tracked: whether autograd has to know what a verb makes of its operand. Imports no torch."""
-
-from __future__ import annotations
+"""Decides whether autograd must record a collective, without importing torch until it must."""
 
 from types import ModuleType
-from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.spans import Span, is_tensor
 
 
-def through(x: Any, in_place: bool = True) -> ModuleType | None:
-    """Return what does the verb so that gradients pass; None where the verb does it by itself."""
-    parts = [part for part in (x if isinstance(x, (list, tuple)) else [x]) if is_tensor(part)]
-    if not any(part.requires_grad for part in parts):
+def autograd_for(x: object, in_place: bool = True) -> ModuleType | None:
+    """Return the module of differentiable collectives if `x` needs it, else None."""
+    parts = x if isinstance(x, (list, tuple)) else [x]
+    if not any(is_tensor(part) and part.requires_grad for part in parts):
         return None
     from mpitrain.comm import autograd
 
-    return autograd if any(autograd.follows(p, in_place) for p in parts) else None
+    return autograd if any(autograd.needs_grad(part, in_place) for part in parts) else None
 
 
-def check_bound(collective: str, x: Any, span: Span) -> None:
-    """Raise UsageError for what `bind` cannot use where it lies, call after call."""
+def check_bound(collective: str, x: object, span: Span) -> None:
+    """Raise UsageError unless `bind` can use `x` in place."""
     what = f"a {type(x).__name__} of shape {tuple(getattr(x, 'shape', ()))}"
     if span.settle is not None or span.device is not None:
         raise UsageError(
             f"bind takes a contiguous host tensor or array; {what} would have to be "
             "copied each time"
         )
-    if through(x):
+    if autograd_for(x):
         raise UsageError(
             f"no gradient passes through a bound call, and {what} is part of a loss: "
             f"call comm.{collective}(x), or bind x.detach()"

@@ -12,8 +12,8 @@ from mpitrain import config
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm import objects
-from mpitrain.comm.algorithm_selector import Chooser
-from mpitrain.comm.autograd_dispatch import check_bound, through
+from mpitrain.comm.algorithm_selector import AlgorithmSelector
+from mpitrain.comm.autograd_dispatch import autograd_for, check_bound
 from mpitrain.comm.lanes import Bound, GroupLane, Spare
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices import device
@@ -59,7 +59,7 @@ class Communicator:
         self.debug = debug
         self._engine = engine
         self._name = name
-        self._choose = Chooser(nodes, reproducible, measured)
+        self._choose = AlgorithmSelector(nodes, reproducible, measured)
         self._measured = measured  # what `mpitrain tune` found here, a Measured, or None
         self._ranks = tuple(range(self.size)) if ranks is None else ranks  # in the job
         self._seat = self.local_rank if seat is None else seat  # on the node, in the job
@@ -93,7 +93,7 @@ class Communicator:
         """
         if done := self._caller.repeat(self._verbs, x, op, algorithm, async_op):
             return done if async_op else x
-        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):
             return passing.all_reduce(self, x, op, algorithm, async_op)
         return self._verb("all_reduce", span_of(x, "all_reduce"), op, algorithm, async_op, x)
 
@@ -108,7 +108,7 @@ class Communicator:
             what = "a list" if shape is None else f"one of shape {tuple(shape)}"
             raise UsageError(f"reduce_scatter takes a flat contiguous tensor, not {what}; "
                              "pass x.reshape(-1)")
-        if getattr(x, "requires_grad", False) and (passing := through(x)):
+        if getattr(x, "requires_grad", False) and (passing := autograd_for(x)):
             return passing.reduce_scatter(self, x, op, algorithm, async_op)
         bounds = chunk_bounds(span.count, self.size)
         chunk = x[bounds[self.rank]:bounds[self.rank + 1]]
@@ -117,7 +117,7 @@ class Communicator:
     def all_gather(self, x, algorithm="auto", async_op=False):
         """Return a new tensor of shape `(size, *x.shape)` with every rank's `x`."""
         check_one(x, "all_gather")
-        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+        if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_gather(self, x, algorithm, async_op)
         out = empty_like(x, (self.size, *x.shape))
         out[self.rank] = x
@@ -132,7 +132,7 @@ class Communicator:
         if not x.shape:
             raise UsageError("all_gather_v joins along the first dimension and x has none; "
                              "use all_gather")
-        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+        if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_gather_v(self, x, algorithm, async_op)
         rows = self.all_gather(numpy.array([x.shape[0]], numpy.int64)).reshape(-1)
         ends = [0, *(int(end) for end in rows.cumsum())]
@@ -151,7 +151,7 @@ class Communicator:
         if not x.shape or x.shape[0] % self.size:
             raise UsageError(f"all_to_all: the first dimension of shape {tuple(x.shape)} is not "
                              f"divisible by the {self.size} ranks; pad it")
-        if getattr(x, "requires_grad", False) and (passing := through(x, in_place=False)):
+        if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_to_all(self, x, async_op)
         out = empty_like(x, x.shape)
         if self.size == 1:
@@ -162,15 +162,15 @@ class Communicator:
 
     def broadcast(self, x, root=0, algorithm="auto", async_op=False):
         """Overwrite `x` in place with that of rank `root`, and return it."""
-        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
-            return passing.barred(self, "broadcast", x, root, algorithm, async_op)
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):
+            return passing.non_differentiable(self, "broadcast", x, root, algorithm, async_op)
         span = span_of(x, "broadcast", writable=self.rank != root)
         return self._verb("broadcast", span, None, algorithm, async_op, x, root=root)
 
     def reduce(self, x, root=0, op="sum", algorithm="auto", async_op=False):
         """Reduce `x` in place on rank `root`. Other ranks keep their values."""
-        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := through(x)):
-            return passing.barred(self, "reduce", x, root, op, algorithm, async_op)
+        if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):
+            return passing.non_differentiable(self, "reduce", x, root, op, algorithm, async_op)
         span = span_of(x if self.rank == root else copy_of(x), "reduce")
         if self.rank != root:
             span.settle = None

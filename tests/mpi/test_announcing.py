@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import mpitrain as mt
-from mpitrain.executors.watchdog.remote_status import Questions
+from mpitrain.executors.watchdog.remote_status import RemoteStatus
 
 pytestmark = pytest.mark.mpi
 
@@ -66,7 +66,7 @@ def test_an_optimizer_that_never_steps_excuses_nobody(comm):
 def test_nothing_is_under_way_at_the_end_though_answers_were_late(comm):
     """MPI_Finalize asks for that; an MPI that keeps messages in its memory does not notice."""
     mine = comm.mpi.Dup()
-    questions = Questions(mine, lambda: {"rank": comm.rank})
+    questions = RemoteStatus(mine, lambda: {"rank": comm.rank})
     if comm.rank == 0:
         questions.ask(patience=0.0)
         assert not questions.answers

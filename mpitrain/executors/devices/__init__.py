@@ -1,1 +1,1 @@
-"""Devices: operations on memory that is not the host's."""
+"""Collectives on GPU memory."""

@@ -8,7 +8,6 @@ from collections import deque
 from mpitrain.errors import Broken, PeerFailed
 from mpitrain.executors.engine.call_log import CallLog
 from mpitrain.executors.runners import storage
-from mpitrain.executors.runners.spans import is_tensor
 from mpitrain.executors.runners.stages import Progress, Staged
 
 TAGS = 32768  # MPI guarantees tags up to 32767; far more than can be under way in one lane
@@ -123,7 +122,7 @@ class Operation:
 
     def guard_operand(self):
         """Have `Work.wait` check that the tensor is still where the result is written."""
-        if self.work._settle is None and self.address and is_tensor(self.keep):
+        if self.work._settle is None and self.address and storage.is_tensor(self.keep):
             self.work._settle = storage.guard(self.keep, self.address, self.work.what)
 
     def start(self, runner):

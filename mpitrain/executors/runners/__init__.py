@@ -1,1 +1,1 @@
-"""Runners: Plans, and what carries them out."""
+"""Turns algorithms into plans of messages, and runs them in C, in Python or in shared memory."""

@@ -12,7 +12,7 @@ import numpy
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices.device import device_of
 from mpitrain.executors.runners.dtypes import dtype_of, known
-from mpitrain.executors.runners.storage import has_storage
+from mpitrain.executors.runners.storage import has_storage, is_tensor
 
 _strided = set()  # torch's layout of that name: to ask for the name takes longer
 _memory = c_char.from_buffer
@@ -33,11 +33,6 @@ class Span:
         self.owner = owner
         self.settle = settle  # () -> None: copies the result back; None where it lies in place
         self.device = device
-
-
-def is_tensor(x):
-    """Say whether `x` is a torch tensor, without importing torch."""
-    return hasattr(x, "data_ptr")
 
 
 def is_array(x):

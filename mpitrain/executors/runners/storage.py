@@ -4,13 +4,16 @@ Collectives work on raw addresses, but torch can move a tensor to other memory a
 share_memory_(), set_(), resize_() or an assignment to `.data`.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from typing import Any
 
 from mpitrain.errors import UsageError
+
+
+def is_tensor(x: object) -> bool:
+    """Return whether `x` is a torch tensor, without importing torch."""
+    return hasattr(x, "data_ptr")
 
 
 def has_storage(x: Any) -> bool:
@@ -44,19 +47,15 @@ def guard(x: Any, address: int, what: str) -> Callable[[], None]:
     """
     storage = x.untyped_storage()
     # Holding the storage keeps the memory through set_() and `.data = ...`. For a retained one it
-    # would count as a user of the gradients' memory, see `gradients.lent`.
+    # would count as a user of the gradients' memory, see `AliasTracker`.
     memory = getattr(storage, "mpitrain_allocation", storage)
     nbytes = None if memory is storage else x.nbytes
 
     def check() -> None:
         if x.data_ptr() == address:
             return
-        if not (
-            x.nbytes == nbytes
-            and x.is_cpu
-            and x.is_contiguous()
-            and 0 <= address - memory.data_ptr() < memory.nbytes
-        ):
+        same_shape = x.nbytes == nbytes and x.is_cpu and x.is_contiguous()
+        if not (same_shape and 0 <= address - memory.data_ptr() < memory.nbytes):
             raise UsageError(
                 f"{what}: the tensor moved to other memory before wait() returned, "
                 "so the result is lost; call wait() before share_memory_(), set_(), "

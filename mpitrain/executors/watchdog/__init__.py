@@ -1,11 +1,11 @@
-"""The watch: what this rank is doing, and what became of the others."""
+"""The watchdog, which publishes this rank's status and detects failed or deadlocked ranks."""
 
 import importlib
 from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    """Return what `watch` defines: for programs that import it from here."""
+    """Forward to `watch.py`, which released programs import under this name."""
     if name.startswith("_"):
         raise AttributeError(name)
     return getattr(importlib.import_module(f"{__name__}.watch"), name)

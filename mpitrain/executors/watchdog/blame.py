@@ -6,7 +6,7 @@ Functions of pages (`status`) and of the Work that is waited for; `watch` gather
 from collections import Counter
 
 from mpitrain.errors import Disagreement, Timeout
-from mpitrain.executors.watchdog.deadlock import where
+from mpitrain.executors.watchdog.deadlock import describe_call
 from mpitrain.executors.watchdog.status import describe, fate
 
 ENOUGH = 1500  # characters: then the other ranks are not described any more
@@ -64,7 +64,7 @@ def _written(page, work, call):
             work.place + 1):
         return call  # the rank has gone on since
     verb = call.split()[0].removesuffix("()")
-    return where({**page, "call": call if name == f"comm.{verb}()" else name})
+    return describe_call({**page, "call": call if name == f"comm.{verb}()" else name})
 
 
 def lost(pages, work, me, now):

@@ -1,147 +1,117 @@
-"""Ranks that wait for each other for ever: found from their status pages, and put into words. Pure.
+"""Detects a deadlock from the ranks' status pages, without waiting for the timeout.
 
-One has come to the end of its program, or waits in another call, while the others train: no
-deadline need pass to know that nobody will go on. It is the odd one out that is told, and ends.
-
-A page says which call the rank waits for, as (lane, place), and how many calls of each lane it has
-made, with the last ones. A rank waits for those that have not made its call, or another one in its
-place. It stands still if all of these do.
+A page names the call that its rank waits for, as (channel, sequence number), and the latest calls
+on each channel. A rank waits for the ranks that have not made that call, or made a different one.
+It is deadlocked if they all are. The error is raised on the rank that is out of step.
 """
-
-from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 from mpitrain.errors import Disagreement
+from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.watchdog.place import END
 
 Pages = Mapping[int, Mapping[str, Any]]
+WaitsFor = dict[int, list[int]]  # rank: the ranks that it waits for
 GRACE = 10.0  # seconds
-EVEN = "divide the data with mpitrain.Sampler, or train within `with optimizer.join():`"
-TRAINING = ("loss.", "autograd.", "optimizer.")  # calls of a training step begin so
+UNEVEN_HINT = "divide the data with mpitrain.Sampler, or train within `with optimizer.join():`"
+TRAINING_CALLS = ("loss.", "autograd.", "optimizer.")
 
 
-def standing(pages: Pages, size: int) -> dict[int, list[int]]:
-    """Return {rank: the ranks it waits for} of all that wait for each other, {} if none do.
-
-    size: of the job. Only if every rank can be heard of: one that cannot may be on its way.
-    """
+def find_deadlock(pages: Pages, size: int) -> WaitsFor:
+    """Return the deadlocked ranks; none if a page is missing, since that rank may still come."""
     if len(pages) < size:
         return {}
-    waits = {rank: missing for rank in sorted(pages) if (missing := _missing(pages, rank))}
-    while True:
-        going = [rank for rank, missing in waits.items() if not waits.keys() >= set(missing)]
-        if not going:
-            return waits
-        for rank in going:
+    waits = {rank: peers for rank in sorted(pages) if (peers := _awaited_ranks(pages, rank))}
+    while live := [rank for rank, peers in waits.items() if not waits.keys() >= set(peers)]:
+        for rank in live:
             del waits[rank]
+    return waits
 
 
-def _missing(pages: Pages, me: int) -> list[int]:
-    """Return the ranks that have not made the call that `me` waits for, or another one instead."""
+def _awaited_ranks(pages: Pages, me: int) -> list[int]:
     if not pages[me].get("awaits"):
         return []
-    name, place = pages[me]["awaits"]
-    lanes = {
-        rank: lane for rank, page in pages.items() for lane in page["lanes"] if lane["name"] == name
-    }
-    calls = {rank: lane["last"].get(str(place)) for rank, lane in lanes.items()}
+    name, number = pages[me]["awaits"]
+    logs = {rank: log for rank in pages for log in pages[rank]["lanes"] if log["name"] == name}
+    calls = {rank: log["last"].get(str(number)) for rank, log in logs.items()}
+
+    def differs(rank: int) -> bool:
+        return None not in (calls[rank], calls.get(me)) and calls[rank] != calls[me]
+
     return [
-        rank
-        for rank, lane in lanes.items()
-        if rank != me
-        and (
-            lane["calls"] <= place
-            or None not in (calls[rank], calls.get(me))
-            and calls[rank] != calls[me]
-        )
+        rank for rank in logs if rank != me and (logs[rank]["calls"] <= number or differs(rank))
     ]
 
 
-def state(pages: Pages, stuck: Mapping[int, list[int]]) -> list[Any]:
-    """Return what stays the same as long as these ranks stand still."""
-    return [
-        (rank, pages[rank]["awaits"], [entry["calls"] for entry in pages[rank]["lanes"]])
-        for rank in sorted(stuck)
-    ]
+def fingerprint(pages: Pages, stuck: WaitsFor) -> list[object]:
+    """Return a value that changes when one of the ranks makes progress."""
+    counts = {rank: [log["calls"] for log in pages[rank]["lanes"]] for rank in stuck}
+    return [(rank, pages[rank]["awaits"], counts[rank]) for rank in sorted(stuck)]
 
 
-def odd_one(pages: Pages, stuck: Mapping[int, list[int]]) -> int:
-    """Return the rank that is out of step: the same on every rank.
+def find_culprit(pages: Pages, stuck: WaitsFor) -> int:
+    """Return the rank that has exited, or else one in the rarest call, preferably not training."""
+    waits = {rank: (pages[rank]["call"], *pages[rank]["awaits"]) for rank in stuck}
+    counts = Counter(waits.values())
 
-    One whose program has ended, else one that waits where the fewest do, and does not train.
-    """
-    calls = {rank: pages[rank]["call"] for rank in stuck}
-    alike = Counter((calls[rank], *pages[rank]["awaits"]) for rank in stuck)
-    return min(
-        stuck,
-        key=lambda rank: (
-            calls[rank] != END,
-            alike[(calls[rank], *pages[rank]["awaits"])],
-            calls[rank].startswith(TRAINING),
-            rank,
-        ),
-    )
+    def order(rank: int) -> tuple[int, ...]:
+        call = pages[rank]["call"]
+        return call != END, counts[waits[rank]], call.startswith(TRAINING_CALLS), rank
+
+    return min(stuck, key=order)
 
 
-def error(pages: Pages, stuck: Mapping[int, list[int]], me: int) -> Disagreement:
-    """Return what the rank `me` is to be told."""
+def make_error(pages: Pages, stuck: WaitsFor, me: int) -> Disagreement:
     other = next((rank for rank in stuck[me] if pages[rank]["call"] != END), stuck[me][0])
-    ended, trains = (pages[me]["call"] == END, pages[other]["call"].startswith(TRAINING))
+    ended, trains = pages[me]["call"] == END, pages[other]["call"].startswith(TRAINING_CALLS)
     steps = pages[me].get("step")
-    mine = f"this rank waits in {where(pages[me])}"
+    mine = f"this rank waits in {describe_call(pages[me])}"
     if ended:
         mine = "this rank has ended its program" + (f" after {steps} steps" if steps else "")
     doing = "still trains, in" if trains else "waits in"
-    remedy = "every rank must make the same calls in the same order"
+    hint = "every rank must make the same calls in the same order"
     if ended and trains:
-        remedy = f"every rank must make the same number of steps: {EVEN}"
-    elif trains != pages[me]["call"].startswith(TRAINING):
-        remedy += f", none below `if comm.rank == 0:`; if some have fewer batches, {EVEN}"
-    return Disagreement(f"{mine}, and rank {other} {doing} {where(pages[other])}; {remedy}")
+        hint = f"every rank must make the same number of steps: {UNEVEN_HINT}"
+    elif trains != pages[me]["call"].startswith(TRAINING_CALLS):
+        hint += f", none below `if comm.rank == 0:`; if some have fewer batches, {UNEVEN_HINT}"
+    return Disagreement(f"{mine}, and rank {other} {doing} {describe_call(pages[other])}; {hint}")
 
 
-def where(page: Mapping[str, Any]) -> str:
-    """Return the call that a page's rank is in, and the place in its program."""
+def describe_call(page: Mapping[str, Any]) -> str:
     call = page.get("call") or "a call"
     return f"{call} at {page['at']}" if page.get("at") else str(call)
 
 
-class Standstill:
-    """Tells a rank that it will wait for ever. me: the rank; size: of the job.
+class DeadlockDetector:
+    """Reports a deadlock once every rank in it has rewritten its page without making progress.
 
-    The odd one out is told once nothing has changed between two pages of every rank that stands
-    still; the others only if that one has not ended GRACE seconds later.
+    The culprit reports at once; the others only if it has not exited GRACE seconds later.
     """
 
-    def __init__(self, me: int, size: int) -> None:
-        self._me, self._size = me, size
-        self._waits: tuple[str, int] | None = None
-        self._looks = 0
-        self._state: list[Any] = []
-        self._written: dict[int, float] = {}
-        self._since = 0.0
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank, self._size = rank, size
+        self._awaited: tuple[str, int] | None = None
+        self._polls, self._since = 0, 0.0
+        self._fingerprint: list[object] = []
+        self._page_times: dict[int, float] = {}
 
-    def looks(self, awaited: Any) -> int:
-        """Return how often this has been asked since the program began to wait for `awaited`.
+    def count_polls(self, work: Work | None) -> int:
+        """Return how often this was called before during the current wait for `work`."""
+        awaited = (work.lane.name, work.place) if work else None
+        self._polls = self._polls + 1 if work and awaited == self._awaited else 0
+        self._awaited = awaited
+        return self._polls
 
-        awaited: a Work, or None if it does not wait.
-        """
-        waits = awaited and (awaited.lane.name, awaited.place)
-        self._looks = self._looks + 1 if awaited and waits == self._waits else 0
-        self._waits = waits
-        return self._looks
-
-    def look(self, pages: Pages, now: float) -> Disagreement | None:
-        """Return what is to be told, None for nothing. now: seconds of any one clock."""
-        stuck = standing(pages, self._size)
-        found = state(pages, stuck) if self._me in stuck else []
-        if not found or found != self._state:
-            self._state, self._since = found, now
-            self._written = {rank: page["time"] for rank, page in pages.items()}
+    def check(self, pages: Pages, now: float) -> Disagreement | None:
+        stuck = find_deadlock(pages, self._size)
+        current = fingerprint(pages, stuck) if self._rank in stuck else []
+        if not current or current != self._fingerprint:
+            self._fingerprint, self._since = current, now
+            self._page_times = {rank: page["time"] for rank, page in pages.items()}
             return None
-        anew = all(pages[rank]["time"] > self._written[rank] for rank in stuck)
-        mine = odd_one(pages, stuck) == self._me or now - self._since > GRACE
-        return error(pages, stuck, self._me) if anew and mine else None
+        rewritten = all(pages[rank]["time"] > self._page_times[rank] for rank in stuck)
+        due = find_culprit(pages, stuck) == self._rank or now - self._since > GRACE
+        return make_error(pages, stuck, self._rank) if rewritten and due else None

@@ -1,82 +1,71 @@
-"""What a rank asks those of other nodes, through MPI: what are you doing?
-
-Only the watch uses it, on a communicator of its own and from one thread at a time. Every question
-gets an answer, the status page, if its rank lives; one that comes too late is received and dropped.
-"""
+"""Fetches the status pages of ranks on other nodes through MPI."""
 
 import json
 import time
 from collections.abc import Callable
 from typing import Any
 
-ASKED = 64  # ranks that one rank asks at most: more would flood the one that is slow
-QUESTION, ANSWER = 1, 2
+MAX_PEERS = 64  # asking more ranks would flood the straggler with requests
+REQUEST_TAG, REPLY_TAG = 1, 2
 
 
-class Questions:
-    """Asks and answers. content: what returns this rank's page."""
+class RemoteStatus:
+    """Requests and serves pages on the watchdog's own communicator, from one thread at a time."""
 
-    def __init__(self, comm: Any, content: Callable[[], dict[str, Any]]) -> None:
-        self.answers: dict[int, dict[str, Any]] = {}  # rank: its page, of the newest question
-        self._comm = comm
-        self._content = content
-        self._number = 0
-        self._owed = 0  # answers that have not come
-        self._sent: list[tuple[Any, bytes]] = []  # under way: (request, buffer)
+    def __init__(self, comm: Any, own_page: Callable[[], dict[str, Any]]) -> None:
+        self.answers: dict[int, dict[str, Any]] = {}  # by rank, for the latest request
+        self._comm, self._own_page = comm, own_page
+        self._request_id = self._missing_replies = 0
+        self._sends: list[tuple[Any, bytes]] = []  # (MPI request, buffer)
 
     def ask(self, patience: float) -> None:
-        """Ask the other ranks and collect what comes within `patience` seconds."""
+        """Request the other ranks' pages, and collect replies for up to `patience` seconds."""
         rank, size = self._comm.Get_rank(), self._comm.Get_size()
-        near = [(rank + n) % size for n in range(1, size)][:ASKED]
-        self.answers, self._number = {}, self._number + 1
-        question = self._number.to_bytes(8, "big")
-        for peer in near:
-            self._sent.append((self._comm.Isend(question, peer, QUESTION), question))
-        self._owed += len(near)
+        peers = [(rank + offset) % size for offset in range(1, size)][:MAX_PEERS]
+        self.answers, self._request_id = {}, self._request_id + 1
+        request = self._request_id.to_bytes(8, "big")
+        self._sends += [(self._comm.Isend(request, peer, REQUEST_TAG), request) for peer in peers]
+        self._missing_replies += len(peers)
         deadline = time.monotonic() + patience
-        while len(self.answers) < len(near) and time.monotonic() < deadline:
+        while len(self.answers) < len(peers) and time.monotonic() < deadline:
             self.answer()
-            if not self._take():
+            if not self._receive_reply():
                 time.sleep(0.01)
 
     def answer(self) -> None:
-        """Answer the questions that have come; nothing blocks."""
+        """Reply to the pending requests without blocking."""
+        self._sends = [(send, buffer) for send, buffer in self._sends if not send.Test()]
+        while message := self._receive(REQUEST_TAG):
+            peer, request = message
+            page = {**self._own_page(), "question": int.from_bytes(request, "big")}
+            reply = json.dumps(page).encode()
+            self._sends.append((self._comm.Isend(reply, peer, REPLY_TAG), reply))
+
+    def _receive_reply(self) -> bool:
+        if message := self._receive(REPLY_TAG):
+            self._missing_replies -= 1
+            page = json.loads(message[1])
+            if page.pop("question") == self._request_id:  # replies to earlier requests are dropped
+                self.answers[message[0]] = page
+        return bool(message)
+
+    def _receive(self, tag: int) -> tuple[int, bytearray] | None:
         from mpi4py import MPI
 
-        self._sent = [(request, text) for request, text in self._sent if not request.Test()]
         status = MPI.Status()
-        while self._comm.Iprobe(MPI.ANY_SOURCE, QUESTION, status):
-            question = bytearray(8)
-            self._comm.Recv(question, status.source, QUESTION)
-            page = {**self._content(), "question": int.from_bytes(question, "big")}
-            text = json.dumps(page).encode()
-            self._sent.append((self._comm.Isend(text, status.source, ANSWER), text))
-
-    def _take(self) -> bool:
-        """Receive an answer, if one has come; say whether."""
-        from mpi4py import MPI
-
-        status = MPI.Status()
-        if not self._comm.Iprobe(MPI.ANY_SOURCE, ANSWER, status):
-            return False
+        if not self._comm.Iprobe(MPI.ANY_SOURCE, tag, status):
+            return None
         data = bytearray(status.Get_count(MPI.BYTE))
-        self._comm.Recv(data, status.source, ANSWER)
-        self._owed -= 1
-        page = json.loads(data)
-        if page.pop("question") == self._number:
-            self.answers[status.source] = page
-        return True
+        self._comm.Recv(data, status.source, tag)
+        return status.source, data
 
     def settle(self, seconds: float) -> None:
-        """Return when nothing is under way: before, MPI must not be ended. Collective.
-
-        A rank comes to the barrier with all its answers, and goes on to answer until all have come.
-        """
-        end, deadline = None, time.monotonic() + seconds
+        """Serve requests until all ranks have their replies, as MPI_Finalize needs. Collective."""
+        barrier, deadline = None, time.monotonic() + seconds
         while time.monotonic() < deadline:
             self.answer()
-            if not self._take() and not self._owed and end is None:
-                end = self._comm.Ibarrier()
-            if end is not None and end.Test():
+            if not self._receive_reply() and not self._missing_replies and barrier is None:
+                barrier = self._comm.Ibarrier()
+            if barrier is not None and barrier.Test():
                 return
             time.sleep(0.0001)

@@ -23,9 +23,9 @@ import time
 from mpitrain import trace
 from mpitrain.errors import Disagreement, PeerFailed
 from mpitrain.executors.watchdog import blame
-from mpitrain.executors.watchdog.deadlock import Standstill, where
+from mpitrain.executors.watchdog.deadlock import DeadlockDetector, describe_call
 from mpitrain.executors.watchdog.place import Place
-from mpitrain.executors.watchdog.remote_status import ASKED, Questions
+from mpitrain.executors.watchdog.remote_status import MAX_PEERS, RemoteStatus
 from mpitrain.executors.watchdog.status import (
     Page,
     fate,
@@ -62,7 +62,7 @@ class Watch:
         self.step, self._before, self._since = None, 0, 0  # done: in all, before this start, since
         self.patient_until = 0.0  # see `be_patient`
         self._announced = []   # (what, since when) that does not count against anybody's deadline
-        self._questions = None if comm is None else Questions(comm, self.content)
+        self._questions = None if comm is None else RemoteStatus(comm, self.content)
         self._run = run
         self._directory = directory
         self._run_dir = run_dir
@@ -72,7 +72,7 @@ class Watch:
         self._host, self._processes = socket.gethostname(), process_space()
         self._page = Page(page_path(directory, rank))
         self._place = Place()
-        self._standstill = Standstill(rank, size)
+        self._standstill = DeadlockDetector(rank, size)
         self._looked = {}      # (lane, place) of a long wait: when to look at it again
         self._heard = {}       # rank: (time of its page, since when that has stood still)
         self._wanted = threading.Event()
@@ -121,7 +121,7 @@ class Watch:
     def _here(self, work):
         """Say where the program waits for `work`, in its own words."""
         at, call = self._place()
-        return where({"call": call or work.what, "at": at})
+        return describe_call({"call": call or work.what, "at": at})
 
     def failure(self, work, error):
         """Return the error for a transfer that MPI reports as failed: `error` and who is lost.
@@ -235,14 +235,14 @@ class Watch:
 
     def _judge(self):
         """Let the program's wait end if it never will by itself: see `standstill`."""
-        looks = self._standstill.looks(self.engine.seat.awaited)
+        looks = self._standstill.count_polls(self.engine.seat.awaited)
         if looks and self.engine.verdict is None:
             pages = self._read()
-            if self._questions is not None and len(pages) < self.size <= ASKED:  # else it floods
+            if self._questions is not None and len(pages) < self.size <= MAX_PEERS:  # or it floods
                 if looks % ASK_EVERY == 0:
                     self._questions.ask(PATIENCE)
                 pages = {**self._questions.answers, **pages}
-            self.engine.verdict = self._standstill.look(pages, time.monotonic())
+            self.engine.verdict = self._standstill.check(pages, time.monotonic())
 
     def _warn(self):
         """Say once on stderr, of a wait that has grown long, what its deadline would say."""
