@@ -257,6 +257,10 @@ RENAMED = {
     "pace": "Pace=SchedulerTracker",
     "datasets": "beside=optim.consistency:beside",
     # executors
+    "executors.place": "FOREIGN=utils.user_code:LIBRARIES PACKAGE=utils.user_code:PACKAGE "
+    "is_foreign=is_library",
+    "executors.watch.place": "FOREIGN=utils.user_code:LIBRARIES PACKAGE=utils.user_code:PACKAGE "
+    "is_foreign=is_library",
     "executors.questions": "ANSWER=REPLY_TAG ASKED=MAX_PEERS QUESTION=REQUEST_TAG "
     "Questions=RemoteStatus",
     "executors.standstill": "EVEN=UNEVEN_HINT Standstill=DeadlockDetector TRAINING=TRAINING_CALLS "

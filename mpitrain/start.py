@@ -15,7 +15,6 @@ import pkgutil
 import runpy
 import signal
 import sys
-import sysconfig
 import threading
 import time
 import traceback
@@ -34,7 +33,7 @@ from mpitrain.runtime import (
     records,
 )
 from mpitrain.runtime.preemption import outcome, signals
-from mpitrain.utils import filesystem, rdma, resources
+from mpitrain.utils import filesystem, rdma, resources, user_code
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 LINGER_SECONDS = 30  # how long a rank that cannot finalize MPI waits for the others to finish
@@ -188,10 +187,8 @@ def _trace(error):
 
 def _place(error):
     """Say at which line of the program `error` was raised, or its call of ours that raised it."""
-    others = (os.path.dirname(os.path.abspath(__file__)), *sysconfig.get_paths().values())
     calls = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)
-             if os.path.exists(frame.f_code.co_filename)
-             and not os.path.abspath(frame.f_code.co_filename).startswith(others)]
+             if not user_code.is_library(frame.f_code.co_filename)]
     if not calls:
         return ""
     code, line = calls[-1]

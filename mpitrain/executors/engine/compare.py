@@ -12,7 +12,7 @@ import numpy
 from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners.spans import span_of
 from mpitrain.executors.watchdog.blame import apart, odd_one
-from mpitrain.executors.watchdog.place import is_foreign
+from mpitrain.utils.user_code import is_library
 
 CALL, PLACE = 128, 64  # bytes of what a rank tells
 
@@ -40,6 +40,6 @@ def compare(caller, lane, call):
 
 def _place(frame):
     """Return " at train.py:12", the innermost line of the program itself; '' if it has none."""
-    while frame is not None and is_foreign(frame.f_code.co_filename):
+    while frame is not None and is_library(frame.f_code.co_filename):
         frame = frame.f_back
     return f" at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}" if frame else ""

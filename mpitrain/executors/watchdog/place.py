@@ -11,9 +11,8 @@ import re
 import threading
 
 from mpitrain.utils import memfile
+from mpitrain.utils.user_code import is_library
 
-PACKAGE = os.path.abspath(os.path.join(os.path.dirname(__file__), "..", ".."))
-FOREIGN = (PACKAGE, os.path.dirname(os.__file__), "<")   # not the user's: ours, Python's
 _FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
 END = "the end of its program"
 # What a program calls, by the end of the file's path: as people write it.
@@ -61,7 +60,7 @@ def innermost(told, thread):
     first = ""
     for path, line, function in _frames(told, thread):
         place = f"{os.path.basename(path)}:{line} in {function}"
-        if not is_foreign(path):
+        if not is_library(path):
             return place
         first = first or place
     return "" if called(told, thread) == END else first
@@ -74,7 +73,7 @@ def called(told, thread):
     """
     call = ""
     for path, _, function in _frames(told, thread):
-        if not is_foreign(path):
+        if not is_library(path):
             break
         known = next((end for end in CALLS if path.endswith(end)), None)
         if known and function == "_at_exit":
@@ -99,9 +98,3 @@ def _frames(told, thread):
         if match is None:
             return
         yield match.groups()
-
-
-def is_foreign(path):
-    """Say whether `path` is not the program's; the example program is installed with us."""
-    return (not path.startswith(f"{PACKAGE}/jobs/")
-            and (path.startswith(FOREIGN) or "site-packages" in path))

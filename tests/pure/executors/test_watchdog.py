@@ -18,6 +18,7 @@ from mpitrain.executors.engine.lane import Lane, Work
 from mpitrain.executors.watchdog import blame, place, watch
 from mpitrain.executors.watchdog.status import Page, page_path, process_space, read_page
 from mpitrain.runtime import records
+from mpitrain.utils.user_code import PACKAGE
 
 RUN = "this run"
 
@@ -164,6 +165,7 @@ def test_a_launch_removes_nothing_of_the_user_from_its_run_directory(tmp_path):
 OUTSIDE = """
 import time
 from mpitrain.executors.engine.engine import Engine
+from mpitrain.utils.user_code import PACKAGE
 from mpitrain.executors.watchdog.watch import Watch
 import sys, types
 runner = types.SimpleNamespace(wake=lambda: None)
@@ -191,7 +193,7 @@ def test_a_page_that_is_too_long_keeps_how_far_its_lanes_are(tmp_path):
 def test_the_page_says_where_the_main_thread_is_outside_of_mpitrain():
     told = (f'Thread 0x{7:016x} (most recent call first):\n  File "/a/other.py", line 1 in no\n\n'
             f'Current thread 0x{12:016x} [main] (most recent call first):\n'
-            f'  File "{place.PACKAGE}/comm/communicator.py", line 5 in barrier\n'
+            f'  File "{PACKAGE}/comm/communicator.py", line 5 in barrier\n'
             '  File "/home/me/train.py", line 12 in step\n')
     assert place.innermost(told, 12) == "train.py:12 in step"
     assert place.called(told, 12) == "comm.barrier()"
@@ -233,16 +235,16 @@ def test_the_page_counts_the_steps_of_the_whole_run(waiting):
 
 def test_a_module_of_ours_that_is_imported_is_no_call():
     told = (f"Thread 0x{12:016x} (most recent call first):\n"
-            f'  File "{place.PACKAGE}/optim/optimizer.py", line 5 in <module>\n'
+            f'  File "{PACKAGE}/optim/optimizer.py", line 5 in <module>\n'
             '  File "/home/me/train.py", line 12 in step\n')
     assert (place.innermost(told, 12), place.called(told, 12)) == ("train.py:12 in step", "")
 
 
 def test_at_its_end_a_program_is_in_no_call_of_its_own():
     told = (f"Thread 0x{12:016x} (most recent call first):\n"
-            f'  File "{place.PACKAGE}/executors/runners/native.py", line 5 in advance\n'
-            f'  File "{place.PACKAGE}/comm/world.py", line 12 in shutdown\n'
-            f'  File "{place.PACKAGE}/comm/world.py", line 99 in _at_exit\n')
+            f'  File "{PACKAGE}/executors/runners/native.py", line 5 in advance\n'
+            f'  File "{PACKAGE}/comm/world.py", line 12 in shutdown\n'
+            f'  File "{PACKAGE}/comm/world.py", line 99 in _at_exit\n')
     assert place.called(told, 12) == place.END
     assert place.innermost(told, 12) == ""
 
@@ -260,8 +262,8 @@ def test_while_its_failure_is_reported_a_program_is_where_it_was(monkeypatch):
     look = place.Place()
     before = look()
     monkeypatch.setattr(place, "_frames", lambda told, thread: iter([
-        (f"{place.PACKAGE}/runtime/records.py", "58", "failed"),
-        (f"{place.PACKAGE}/start.py", "133", "_fail"), ("<frozen runpy>", "88", "_run_code")]))
+        (f"{PACKAGE}/runtime/records.py", "58", "failed"),
+        (f"{PACKAGE}/start.py", "133", "_fail"), ("<frozen runpy>", "88", "_run_code")]))
     assert look() == before != ("", "")
     look.close()
 
