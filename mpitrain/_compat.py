@@ -18,9 +18,11 @@ MOVED = {
     # backend
     "backend.doors": "backend.registration",
     "backend.group": "backend.process_group",
+    "backend.lengths": "backend.ops",
     "backend.messages": "backend.p2p",
     "backend.moved": "backend.ops",
     "backend.records": "backend.profiler",
+    "backend.summed": "backend.ops",
     "backend.way": "backend.context",
     "backend.works": "backend.work",
     # cli
@@ -220,6 +222,22 @@ MOVED = {
 # Released module: "Old=New" for each renamed definition; "Old=module:New" if it is elsewhere.
 RENAMED = {
     # backend
+    "backend.barriers": "PAUSE=POLL_SECONDS",
+    "backend.doors": "Mpi=ProcessGroupMPI open_all=register_backend",
+    "backend.group": "PLAIN=FAST_OPS QUICK=FAST_DTYPES TABLE=METHODS",
+    "backend.lengths": "divide=copy_chunks memory=mpi_buffer one=single rows=row_bounds "
+    "short=dtype_name",
+    "backend.members": "A_GROUP=BARRIERS_PER_GROUP Circle=RankSet MOST=MAX_REUSABLE "
+    "Roll=BarrierState begin=open_world circle_of=acquire_subset "
+    "whole=get_world",
+    "backend.messages": "PATIENCE=DRAIN_SECONDS PAUSE=POLL_SECONDS PIECE=CHUNK_BYTES "
+    "Pieces=ChunkedWork Post=P2PChannel Received=AnySourceWork",
+    "backend.moved": "KINDS=MPI_TYPES",
+    "backend.records": "Shown=ProfiledWork recorded=profiled",
+    "backend.reductions": "BITS=BITWISE WORDS=OP_NAMES movable=as_supported",
+    "backend.way": "Way=GroupContext",
+    "backend.works": "Act=AsyncWork Done=CompletedWork Failed=FailedTensor "
+    "Follower=CallbackThread follow=schedule together=combine_works",
     # checkpoint
     # cli
     "bench.main": "in_ranks=cli.common.ranks:in_ranks",

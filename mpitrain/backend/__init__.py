@@ -1,29 +1,24 @@
-"""A backend for torch.distributed: programs written for it run over MPI as they are.
+"""A torch.distributed backend that runs existing programs over MPI.
 
-    dist.init_process_group()                  # started by `mpitrain launch`, mpirun or srun
-    dist.init_process_group("mpitrain")        # or "mpi"
+    dist.init_process_group()            # under `mpitrain launch`, mpirun or srun
+    dist.init_process_group("mpitrain")  # or "mpi"
 
-torch calls `register` at the end of `import torch`, by the entry point "torch.backends". What
-travels is carried by the lanes of a Communicator, as everything else of mpitrain.
+torch calls `register` at the end of `import torch`, through the entry point "torch.backends".
 """
-
-from __future__ import annotations
 
 import logging
 
 
 def register() -> None:
-    """Make the backend known to torch, unless MPITRAIN_BACKEND=0. Loads no MPI, never raises."""
+    """Register the backend, unless MPITRAIN_BACKEND=0. Loads no MPI and never raises."""
     try:
         from mpitrain import config
         from mpitrain.backend import registration
 
         if config.backend_wanted():
-            registration.open_all()
+            registration.register_backend()
     except Exception as error:  # it would fail `import torch`, as would a warning under -W error
         logging.getLogger(__name__).warning(
-            "mpitrain: could not register the torch.distributed backend (%s: %s); set "
-            "MPITRAIN_BACKEND=0 if you do not need it",
-            type(error).__name__,
-            error,
+            "mpitrain: could not register the torch.distributed backend "
+            f"({type(error).__name__}: {error}); set MPITRAIN_BACKEND=0 if you do not need it"
         )

@@ -1,6 +1,4 @@
-"""Barriers: the plain one, and the one that says who has not come and leaves the group as it is."""
-
-from __future__ import annotations
+"""The plain barrier, and the monitored one that names missing ranks without breaking the group."""
 
 import time
 from datetime import timedelta
@@ -9,54 +7,50 @@ from typing import Any
 import numpy
 from torch.distributed import DistBackendError
 
-from mpitrain.backend.context import Way
-from mpitrain.backend.work import DONE
+from mpitrain.backend.context import GroupContext
+from mpitrain.backend.work import DONE, AsyncWork
 
-PAUSE = 0.0005  # seconds between two looks
-TAG = 30001  # of the messages of monitored barriers, in a lane that only groups use
+POLL_SECONDS = 0.0005
+TAG = 30001  # of monitored barriers, on the internal channel
 
 
-def barrier(way: Way, opts: Any) -> Any:
-    """Return when every rank has called it."""
-    if opts.asyncOp or way.deadline(opts) is not None:
-        return way.act(opts, way.start_meeting(), [])
-    way.meet()
+def barrier(ctx: GroupContext, opts: Any) -> AsyncWork:
+    if opts.asyncOp or ctx.timeout_of(opts) is not None:
+        return ctx.wrap(opts, ctx.start_barrier(), [])
+    ctx.barrier()
     return DONE
 
 
-def monitored_barrier(way: Way, timeout: Any, wait_all_ranks: bool) -> None:
-    """Return when every rank has called it; within the timeout, else raise on all that have.
+def monitored_barrier(ctx: GroupContext, timeout: Any, wait_all_ranks: bool) -> None:
+    """Wait for all ranks; at the timeout raise on those that have called it.
 
-    Rank 0 names the first that is missing; with wait_all_ranks, all of them. Each call has a
-    number: a rank that comes late meets nobody, and the next call is not taken for this one.
+    Rank 0 names the first missing rank, or all with `wait_all_ranks`. Calls are numbered, so the
+    message of a late rank is not mistaken for one of the next call.
     """
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    seconds = way.seconds or way.caller.engine.timeout if seconds is None else float(seconds)
-    way.roll.number += 1
-    end = time.monotonic() + seconds
-    if way.rank == 0:
-        _call_the_roll(way, end, seconds, wait_all_ranks)
-        return
-    way.notices.send(numpy.array([way.roll.number]), 0, TAG)
-    answer = _heard(way, 0, end + seconds)  # the first has its time from when it came
+    seconds = ctx.seconds or ctx.caller.engine.timeout if seconds is None else float(seconds)
+    ctx.barriers.sequence += 1
+    deadline = time.monotonic() + seconds
+    if ctx.rank == 0:
+        return _check_attendance(ctx, deadline, seconds, wait_all_ranks)
+    ctx.internal.send(numpy.array([ctx.barriers.sequence]), 0, TAG)
+    answer = _receive(ctx, 0, deadline + seconds)  # rank 0's timeout starts at its own call
     if answer is None or not answer[1]:
         raise DistBackendError(
-            f"Rank {way.rank} successfully reached monitoredBarrier, but received errors while "
-            "waiting for send/recv from rank 0: another rank has not come, which rank 0 names"
+            f"Rank {ctx.rank} successfully reached monitoredBarrier, but received errors while "
+            "waiting for send/recv from rank 0: a rank is missing; see the error of rank 0"
         )
 
 
-def _call_the_roll(way: Way, end: float, seconds: float, wait_all_ranks: bool) -> None:
+def _check_attendance(ctx: GroupContext, deadline: float, seconds: float, wait_all: bool) -> None:
     if not seconds > 0:
         raise DistBackendError(f"Rank 0 timed out in monitoredBarrier after {seconds * 1000:g} ms")
     missing: list[int] = []
-    for rank in range(1, way.size):
-        if _heard(way, rank, end) is None:
+    for rank in range(1, ctx.size):
+        if (wait_all or not missing) and _receive(ctx, rank, deadline) is None:
             missing.append(rank)
-            if not wait_all_ranks:
-                break
-    for rank in range(1, way.size):
-        way.notices.send(numpy.array([way.roll.number, not missing]), rank, TAG)
+    for rank in range(1, ctx.size):
+        ctx.internal.send(numpy.array([ctx.barriers.sequence, not missing]), rank, TAG)
     if missing:
         raise DistBackendError(
             f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} failed to pass "
@@ -64,19 +58,18 @@ def _call_the_roll(way: Way, end: float, seconds: float, wait_all_ranks: bool) -
         )
 
 
-def _heard(way: Way, rank: int, end: float) -> Any:
-    """Return what `rank` has sent for this call, None if nothing came until `end`."""
+def _receive(ctx: GroupContext, rank: int, deadline: float) -> numpy.ndarray | None:
+    """Return the message of `rank` for the current call, or None at the deadline."""
+    pending = ctx.barriers.pending
     while True:
-        waiting = way.roll.expected.pop(rank, None)  # a message that an earlier call has given up
-        if waiting is None:
-            words = numpy.zeros(2 if rank == 0 else 1, numpy.int64)
-            waiting = words, way.notices.recv(words, rank, TAG)
-        words, work = waiting
-        while not work.done():
-            if time.monotonic() >= end:
-                way.roll.expected[rank] = waiting
+        if rank not in pending:
+            message = numpy.zeros(2 if rank == 0 else 1, numpy.int64)
+            pending[rank] = message, ctx.internal.recv(message, rank, TAG)
+        while not pending[rank][1].done():
+            if time.monotonic() >= deadline:
                 return None
-            time.sleep(PAUSE)
+            time.sleep(POLL_SECONDS)
+        message, work = pending.pop(rank)
         work.wait()
-        if words[0] >= way.roll.number:
-            return words
+        if message[0] >= ctx.barriers.sequence:
+            return message

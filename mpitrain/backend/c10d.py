@@ -4,8 +4,6 @@ Every `import torch` imports this module, so it looks up no name of torch before
 The other private names are in `mpitrain.utils.torch_compat`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

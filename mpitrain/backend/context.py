@@ -1,6 +1,4 @@
-"""Way: how the operations of one group travel: in lanes of the engine, with the group's timeout."""
-
-from __future__ import annotations
+"""Launches the operations of one process group on the engine, with the group's timeout."""
 
 import time
 from collections.abc import Callable
@@ -8,87 +6,71 @@ from threading import get_ident
 from typing import Any
 
 import torch
+from mpi4py import MPI
 
-from mpitrain.backend.work import DONE, Act, as_torch, within_callback
+from mpitrain.backend.members import RankSet
+from mpitrain.backend.work import DONE, AsyncWork, Finish, as_torch, within_callback
 from mpitrain.errors import Error
 from mpitrain.executors.engine.lane import Lane, Operation, Work
+from mpitrain.executors.runners.library import Call
 from mpitrain.executors.runners.spans import span_of
-from mpitrain.utils import torch_compat
+from mpitrain.utils.torch_compat import called_from_checkpoint
 
 
-class Way:
-    """That of the ranks of a Circle. seconds: the timeout of the group, None for the engine's."""
+class GroupContext:
+    """What the operations of a group share. `seconds` is its timeout, None for the engine's."""
 
-    def __init__(self, circle: Any, seconds: float | None) -> None:
-        comm = circle.comm
+    def __init__(self, rank_set: RankSet, seconds: float | None) -> None:
+        comm = rank_set.comm
         self.rank, self.size = comm.rank, comm.size
-        self.messages, self.notices = circle.messages, circle.notices
+        self.messages, self.internal = rank_set.messages, rank_set.internal
         self.caller, self._engine = comm._caller, comm._engine
-        self._lane, self._callbacks = circle.lane, circle.callbacks
-        self._home = get_ident()  # the thread of the program
+        self._channel, self._callback_channel = rank_set.channel, rank_set.callback_channel
+        self._program_thread = get_ident()
         self.seconds = seconds if seconds and seconds != self._engine.timeout else None
-        self.roll = circle.roll
-        self.roll.begin()
-        self.collected: list[Act] | None = None  # begun, where several operations are to be one
+        self.barriers = rank_set.barriers
+        self.barriers.start_group()
 
     @property
-    def lane(self) -> Lane:
-        """The lane for what this thread calls.
+    def channel(self) -> Lane:
+        """The channel of the calling thread.
 
-        Another one has its own, for its calls come between others on each rank: callbacks, and
-        checkpoints that torch saves while the program trains on.
+        Callbacks and torch's asynchronous checkpoints have their own, because their calls
+        interleave with the program's differently on each rank.
         """
-        if get_ident() == self._home:
-            return self._lane
-        return (
-            self._callbacks
-            if within_callback() or torch_compat.called_from_checkpoint()
-            else self._lane
-        )
+        if get_ident() != self._program_thread and (within_callback() or called_from_checkpoint()):
+            return self._callback_channel
+        return self._channel
 
-    def deadline(self, opts: Any) -> float | None:
-        """Return the seconds that an operation has, None for the engine's."""
+    def timeout_of(self, opts: Any) -> float | None:
         seconds: float = opts.timeout.total_seconds()
         return seconds if seconds > 0 else self.seconds
 
-    def collect(self, act: Act) -> Act:
-        """Return `act`; where several operations are to be one, remember it."""
-        if self.collected is not None:
-            self.collected.append(act)
-        return act
-
-    def now(self, collective: str, x: torch.Tensor, op: str | None) -> None:
-        """Do `collective` to `x` and return when it has ended: the shortest way."""
-        self.caller.run(self.lane, collective, span_of(x, collective), op, "auto")
+    def run(self, collective: str, x: torch.Tensor, op: str | None) -> None:
+        """Run a blocking collective on the fast path."""
+        self.caller.run(self.channel, collective, span_of(x, collective), op, "auto")
 
     def start(
         self,
         opts: Any,
         collective: str,
-        x: Any,
+        x: torch.Tensor | list[torch.Tensor],
         op: str | None = None,
         root: int = 0,
         bounds: tuple[int, ...] | None = None,
     ) -> Work:
-        """Begin `collective` on `x`, a tensor or a list of them, in place; return a Work.
+        """Launch a collective in place. A synchronous one completes here, which is faster."""
+        channel, span = self.channel, span_of(x, collective)
+        call = self.caller.call_of(channel, collective, span, op, "auto", root, bounds)
+        return self.caller.launch(channel, call, span, None, blocking=self._blocks(opts))
 
-        It has ended if the program waits for it in any case: to do it here is shorter.
-        """
-        lane, span = self.lane, span_of(x, collective)
-        call = self.caller.call_of(lane, collective, span, op, "auto", root, bounds)
-        return self.caller.launch(lane, call, span, None, blocking=self._waits(opts))
-
-    def act(
-        self, opts: Any, work: Work, tensors: list[Any], finish: Callable[[], Any] | None = None
-    ) -> Act:
-        """Return what the program gets for `work`; see Act. If it has ended here, there is nothing
-        to wait for: an Act would take longer than all the rest of a short operation.
-        """
+    def wrap(self, opts: Any, work: Work, tensors: list[Any], finish: Finish = None) -> AsyncWork:
+        """Return `work` as torch's, or DONE: an AsyncWork costs more than a short operation."""
         if opts.asyncOp or not work.ended:
-            seconds = self.deadline(opts)
-            if seconds is not None:  # which may be more than the engine's
+            seconds = self.timeout_of(opts)
+            if seconds is not None:  # it may exceed the engine's
                 work.awaited_until = time.monotonic() + seconds
-            return Act([work], tensors, finish, seconds)
+            return AsyncWork([work], tensors, finish, seconds)
         try:
             work.wait()
         except Error as error:
@@ -97,31 +79,30 @@ class Way:
             finish()
         return DONE
 
-    def meet(self) -> None:
-        """Return when every rank has called it."""
-        self.caller.meet(self.lane, "barrier()")
+    def barrier(self) -> None:
+        self.caller.meet(self.channel, "barrier()")
 
-    def start_meeting(self) -> Work:
-        """Begin to wait for every rank; return a Work."""
-        lane = self.lane
-        call, span = self.caller.meeting(lane, "barrier()")
-        return self.caller.launch(lane, call, span, None)
+    def start_barrier(self) -> Work:
+        channel = self.channel
+        call, span = self.caller.meeting(channel, "barrier()")
+        return self.caller.launch(channel, call, span, None)
 
-    def _waits(self, opts: Any) -> bool:
-        return not opts.asyncOp and self.deadline(opts) is None
+    def start_mpi(
+        self, opts: Any, label: str, post: Callable[[MPI.Comm], MPI.Request], keep: object
+    ) -> Work:
+        """Launch a collective of the MPI library, and hold on to `keep` while it is in flight."""
 
-    def library(self, opts: Any, what: str, begin: Callable[[Any], Any], keep: Any) -> Work:
-        """Begin a collective of the MPI library's own: begin(communicator) -> library.Call.
+        def operation(work: Work) -> Operation:
+            return Operation(work, call=lambda: Call(post(work.lane.comm)), keep=keep)
 
-        what: the same on all ranks. keep: what must live as long as it is under way.
-        """
-        return self.submit(
-            opts, what, lambda work: Operation(work, call=lambda: begin(work.lane.comm), keep=keep)
-        )
+        return self.submit(opts, label, operation)
 
-    def submit(self, opts: Any, what: str, operation: Callable[[Work], Operation]) -> Work:
-        """Begin operation(its Work); return that. what: the same on all ranks."""
-        lane = self.lane
-        work = Work(self._engine, lane, what)
-        (self._engine.run if self._waits(opts) else self._engine.submit)(lane, operation(work))
+    def submit(self, opts: Any, label: str, operation: Callable[[Work], Operation]) -> Work:
+        """Launch operation(work). `label` must be the same on all ranks."""
+        channel = self.channel
+        work = Work(self._engine, channel, label)
+        (self._engine.run if self._blocks(opts) else self._engine.submit)(channel, operation(work))
         return work
+
+    def _blocks(self, opts: Any) -> bool:
+        return not opts.asyncOp and self.timeout_of(opts) is None

@@ -1,11 +1,8 @@
-"""Members: the ranks of a process group, and the lanes that they have for it.
+"""Creates the communicators and channels of process groups, and reuses those of destroyed ones.
 
-torch asks only the members of a subgroup to make it, so these meet by messages: with a deadline,
-and the one that does not come is named. Only then they make an MPI communicator, which nothing can
-end. What a destroyed group had serves the next one of the same ranks.
+torch calls `new_group` on the members only. They first exchange messages, which can time out and
+name a missing rank, and only then create the MPI communicator, which cannot be interrupted.
 """
-
-from __future__ import annotations
 
 import weakref
 from typing import Any
@@ -22,127 +19,115 @@ from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import PeerFailed
 from mpitrain.executors.engine.lane import Lane
 
-A_GROUP = 1 << 32  # numbers of monitored barriers that a group may use
-MOST = 62  # circles of the same ranks: bits of what they tell each other
-_whole: weakref.WeakKeyDictionary[Any, Circle] = weakref.WeakKeyDictionary()
+BARRIERS_PER_GROUP = 1 << 32
+MAX_REUSABLE = 62  # RankSets of the same ranks: the bits of an int64 mask
+_worlds: "weakref.WeakKeyDictionary[Communicator, RankSet]" = weakref.WeakKeyDictionary()
 
 
-class Roll:
-    """What monitored barriers know, of a circle's groups one after the other.
-
-    number: that of the last one, the same on all ranks that have called as many. expected: messages
-    that earlier ones have given up, by rank.
-    """
+class BarrierState:
+    """The state of monitored barriers, shared by the successive groups of a RankSet."""
 
     def __init__(self) -> None:
-        self.number = 0
-        self.expected: dict[int, Any] = {}
+        self.sequence = 0  # number of the latest call
+        self.pending: dict[int, tuple[numpy.ndarray, Any]] = {}  # rank: an unfinished receive
 
-    def begin(self) -> None:
-        """A group is made of the ranks: here they are in step again."""
-        self.number = (self.number // A_GROUP + 1) * A_GROUP
+    def start_group(self) -> None:
+        """Skip to a number that all ranks agree on, whatever barriers they have missed."""
+        self.sequence = (self.sequence // BARRIERS_PER_GROUP + 1) * BARRIERS_PER_GROUP
 
 
-class Circle:
-    """The ranks of a group.
+class RankSet:
+    """The communicator and the channels behind a process group."""
 
-    lane: what the program calls. callbacks: what is called beside it, see `Way.lane`, whose order
-    is one of its own. messages: from one rank to another; notices: the same, of groups themselves.
+    def __init__(self, comm: Communicator, channel: Lane, callback_channel: Lane) -> None:
+        self.comm, self.channel, self.callback_channel = comm, channel, callback_channel
+        self.messages = Messages(comm, "messages")  # the program's send and recv
+        self.internal = Messages(comm, "notices")  # group creation and monitored barriers
+        self.subsets: dict[tuple[int, ...], list[RankSet]] = {}  # by their ranks
+        self.in_use = False
+        self.only_torch = False  # torch.distributed has initialized mpitrain, not the program
+        self.barriers = BarrierState()
+
+
+def open_world(seconds: float | None) -> RankSet:
+    """Return the RankSet of all ranks, replacing a failed one. All ranks must call it.
+
+    `seconds` is the timeout, unless the program has called `mpitrain.init` itself.
     """
-
-    def __init__(self, comm: Any, lane: Lane, callbacks: Lane) -> None:
-        self.comm, self.lane, self.callbacks = comm, lane, callbacks
-        self.messages, self.notices = Messages(comm, "messages"), Messages(comm, "notices")
-        self.parts: dict[tuple[int, ...], list[Circle]] = {}  # made so far, by their ranks
-        self.used = False
-        self.only_torch = False  # whether the ranks met for torch.distributed
-        self.roll = Roll()
-
-
-def begin(seconds: float | None) -> Circle:
-    """Return that of all ranks, sound where an earlier one has failed. Collective.
-
-    seconds: until a wait is given up, unless the program has called `mpitrain.init` itself.
-    """
-    before = world.current() if world.is_initialized() else None
+    previous = world.current() if world.is_initialized() else None
     timeout = None if seconds is None else config.timeout_or(seconds)
     comm = world.renew(timeout, debug=dist.get_debug_level() == dist.DebugLevel.DETAIL)
-    if comm not in _whole:
-        _whole[comm] = Circle(comm, comm.lane("torch").lane, comm.lane("callbacks").lane)
-        _whole[comm].only_torch = comm is not before
-    elif timeout is not None and _whole[comm].only_torch:
+    if comm not in _worlds:
+        _worlds[comm] = RankSet(comm, comm.lane("torch").lane, comm.lane("callbacks").lane)
+        _worlds[comm].only_torch = comm is not previous
+    elif timeout is not None and _worlds[comm].only_torch:
         comm._engine.timeout = timeout
-    return _whole[comm]
+    return _worlds[comm]
 
 
-def whole(seconds: float | None = None) -> Circle:
-    """Return that of all ranks. Collective, if there is none yet."""
-    made = _whole.get(world.current()) if world.is_initialized() else None
-    return made or begin(seconds)
+def get_world(seconds: float | None = None) -> RankSet:
+    """Return the RankSet of all ranks. Collective if there is none yet."""
+    existing = _worlds.get(world.current()) if world.is_initialized() else None
+    return existing or open_world(seconds)
 
 
-def circle_of(everyone: Circle, ranks: list[int], seconds: float | None) -> Circle:
-    """Return a Circle of `ranks`, this one too, that no group uses. Collective over them."""
-    made = everyone.parts.setdefault(tuple(ranks), [])
-    free = sum(1 << place for place, circle in enumerate(made) if not circle.used)
-    common = _meet(everyone, ranks, free, seconds)
-    if common:
-        circle = made[(common & -common).bit_length() - 1]
+def acquire_subset(everyone: RankSet, ranks: list[int], seconds: float | None) -> RankSet:
+    """Return an unused RankSet of `ranks`, all of which must call it."""
+    subsets = everyone.subsets.setdefault(tuple(ranks), [])
+    free = sum(1 << index for index, subset in enumerate(subsets) if not subset.in_use)
+    if common := _common_bits(everyone, ranks, free, seconds):
+        subset = subsets[(common & -common).bit_length() - 1]
     else:
         try:
-            circle = _circle(everyone.comm, ranks, len(made))
+            subset = _create_subset(everyone.comm, ranks, len(subsets))
         except (PeerFailed, MPI.Exception) as error:
-            count = sum(map(len, everyone.parts.values()))
-            raise as_torch(
-                PeerFailed(
-                    f"MPI could not create a process group beside the {count} that this rank has. "
-                    "Each takes 5 communicators, and MPICH has about 2048: reuse groups, "
-                    "or release one of "
-                    f"the same ranks with destroy_process_group(group). MPI reported: {error}"
-                )
-            ) from error
-        made.append(circle)
-    circle.used = True
-    return circle
+            count = sum(map(len, everyone.subsets.values()))
+            message = (
+                f"MPI could not create a process group beside the {count} that this rank has. "
+                "Each takes 5 communicators, and MPICH has about 2048: reuse groups, or release "
+                f"one of the same ranks with destroy_process_group(group). MPI reported: {error}"
+            )
+            raise as_torch(PeerFailed(message)) from error
+        subsets.append(subset)
+    subset.in_use = True
+    return subset
 
 
-def _circle(comm: Any, ranks: list[int], number: int) -> Circle:
-    name = f"{comm._name}/{','.join(map(str, ranks))}" + (f" {number + 1}" if number else "")
-    engine = comm._engine
-    members = comm.mpi.Get_group().Incl(ranks)
-    own = engine.exclusively(lambda: comm.mpi.Create_group(members), f"making the group {name}")
-    members.Free()
-    engine.owned.append(own)
-    nodes = [comm.nodes[rank] for rank in ranks]
-    order = list(dict.fromkeys(nodes))
-    part = Communicator(
-        own,
+def _create_subset(parent: Communicator, ranks: list[int], index: int) -> RankSet:
+    name = f"{parent._name}/{','.join(map(str, ranks))}" + (f" {index + 1}" if index else "")
+    engine, group = parent._engine, parent.mpi.Get_group().Incl(ranks)
+    mpi = engine.exclusively(lambda: parent.mpi.Create_group(group), f"making the group {name}")
+    group.Free()
+    engine.owned.append(mpi)
+    nodes = [parent.nodes[rank] for rank in ranks]
+    comm = Communicator(
+        mpi,
         engine,
-        tuple(order.index(node) for node in nodes),
-        timeout=comm.timeout,
-        reproducible=comm.reproducible,
-        debug=comm.debug,
+        tuple(map(list(dict.fromkeys(nodes)).index, nodes)),
+        timeout=parent.timeout,
+        reproducible=parent.reproducible,
+        debug=parent.debug,
         name=name,
-        ranks=tuple(comm._ranks[rank] for rank in ranks),
-        measured=comm._measured,
-        seat=comm._seat,
+        ranks=tuple(parent._ranks[rank] for rank in ranks),
+        measured=parent._measured,
+        seat=parent._seat,
     )
-    return Circle(part, part._verbs, part.control._lane.lane)  # nobody steps here: that is free
+    return RankSet(comm, comm._verbs, comm.control._lane.lane)  # no optimizer uses this control
 
 
-def _meet(everyone: Circle, ranks: list[int], free: int, seconds: float | None) -> int:
-    """Return the bits of `free` that are set on all of `ranks`, once all have called it."""
-    me, first = everyone.comm.rank, ranks[0]
-    told = numpy.array([free & (1 << MOST) - 1], numpy.int64)
-    post, about = everyone.notices, f", to make the group of ranks {ranks}"
-    if me != first:
-        post.send(told, first, 0, about).wait(seconds)
-        post.recv(told, first, 0, about).wait(seconds)
-        return int(told[0])
-    heard = {rank: numpy.zeros(1, numpy.int64) for rank in ranks if rank != me}
-    for rank, work in [(rank, post.recv(word, rank, 0, about)) for rank, word in heard.items()]:
+def _common_bits(everyone: RankSet, ranks: list[int], bits: int, seconds: float | None) -> int:
+    """Return the bitwise and of `bits` over `ranks`, computed by the first of them."""
+    rank, leader = everyone.comm.rank, ranks[0]
+    mask = numpy.array([bits & (1 << MAX_REUSABLE) - 1], numpy.int64)
+    messages, purpose = everyone.internal, f", to make the group of ranks {ranks}"
+    if rank != leader:
+        messages.send(mask, leader, 0, purpose).wait(seconds)
+        messages.recv(mask, leader, 0, purpose).wait(seconds)
+        return int(mask[0])
+    masks = {peer: numpy.zeros(1, numpy.int64) for peer in ranks if peer != rank}
+    for peer, work in [(peer, messages.recv(masks[peer], peer, 0, purpose)) for peer in masks]:
         work.wait(seconds)
-        told &= heard[rank]
-    for rank in heard:
-        post.send(told, rank, 0, about).wait(seconds)
-    return int(told[0])
+        mask &= masks[peer]
+    for peer in masks:
+        messages.send(mask, peer, 0, purpose).wait(seconds)
+    return int(mask[0])

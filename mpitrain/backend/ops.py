@@ -1,262 +1,370 @@
-"""Moved: the operations of torch's process groups that only bring values elsewhere.
+"""The collectives of a process group, with the semantics of torch.distributed.
 
-As those of `summed`. Where the engine has no algorithm, the MPI library's own does it.
+Tensors may be strided and of any dtype. Arguments are checked before anything is sent. Where the
+engine has no algorithm, the MPI library's collective is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any
+from itertools import accumulate, pairwise
+from typing import Any, TypeVar
 
 import torch
 from mpi4py import MPI
+from torch import Tensor
 
-from mpitrain.backend.context import Way
-from mpitrain.backend.lengths import (
-    Tensors,
-    bounds_of,
-    check_list,
-    check_storage,
-    counts,
-    divide,
-    memory,
-    one,
-    readable,
-    root_of,
-    rows,
-    short,
-)
-from mpitrain.backend.reductions import movable
-from mpitrain.backend.work import Act, together
+from mpitrain.backend.context import GroupContext
+from mpitrain.backend.reductions import BITWISE, Reduction, as_supported, reduction
+from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.all_to_all import Blocks, Direct, beats_library
 from mpitrain.executors.engine.lane import Work
-from mpitrain.executors.runners.library import Call
+from mpitrain.executors.runners.spans import check_one
 
+T = TypeVar("T")
+Tensors = Sequence[Tensor]
+Bounds = tuple[int, ...]  # where each rank's chunk of a flat tensor starts, and the last one ends
 # by the size of an element
-KINDS = {1: MPI.BYTE, 2: MPI.INT16_T, 4: MPI.INT32_T, 8: MPI.INT64_T, 16: MPI.C_DOUBLE_COMPLEX}
+MPI_TYPES = {1: MPI.BYTE, 2: MPI.INT16_T, 4: MPI.INT32_T, 8: MPI.INT64_T, 16: MPI.C_DOUBLE_COMPLEX}
 
 
-def broadcast(way: Way, tensors: Tensors, opts: Any) -> Act:
-    """Overwrite a tensor with the root's."""
-    x = one(tensors)
-    return way.act(opts, way.start(opts, "broadcast", movable(x), root=opts.rootRank), [x])
+def all_reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+    how = reduction(opts.reduceOp, tensors[0].dtype, ctx.size)
+    if len(tensors) > 1:
+        if how.plain and len({x.dtype for x in tensors}) == 1:
+            work = ctx.start(opts, "all_reduce", list(tensors), how.op)
+            return ctx.wrap(opts, work, list(tensors))
+        return combine_works([all_reduce(ctx, [x], opts) for x in tensors], list(tensors))
+    x = tensors[0]
+    if x.is_sparse:
+        return _sparse_all_reduce(ctx, x, how, opts)
+    if how.op in BITWISE:
+        return _bitwise_reduce(ctx, x, x, slice(None), how.op, opts)
+    operand = how.operand(x)
+    work = ctx.start(opts, "all_reduce", operand, how.op)
+    return ctx.wrap(opts, work, [x], None if how.plain else lambda: how.store(operand, x))
 
 
-def all_gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: Any) -> Act:
-    """Fill `output` with the tensors of all ranks, one after the other."""
-    if output.numel() != source.numel() * way.size or source.dtype != output.dtype:
+def _bitwise_reduce(
+    ctx: GroupContext, output: Tensor, source: Tensor, chunk: slice, op: str, opts: Any
+) -> AsyncWork:
+    """Gather all ranks' values and reduce `chunk` locally: the engine has no bitwise operators."""
+    gathered = source.new_empty((ctx.size, source.numel()))
+    gathered[ctx.rank] = source.reshape(-1)
+
+    def finish() -> None:
+        result = gathered[0, chunk].clone()
+        for row in gathered[1:, chunk]:
+            BITWISE[op](result, row, out=result)
+        output.copy_(result.view_as(output))
+
+    return ctx.wrap(opts, ctx.start(opts, "all_gather", as_supported(gathered)), [output], finish)
+
+
+def _sparse_all_reduce(ctx: GroupContext, x: Tensor, how: Reduction, opts: Any) -> AsyncWork:
+    """Gather all indices and values. Always blocks, because the sizes must be known first."""
+    if how.op not in ("sum", "mean") or not how.plain:
+        raise UsageError(f"{opts.reduceOp} of a sparse tensor: only SUM and AVG are supported")
+    local, timeout = x.coalesce(), ctx.timeout_of(opts)
+    nnz = torch.zeros(ctx.size, dtype=torch.int64)
+    nnz[ctx.rank] = len(local.values())
+    ctx.start(opts, "all_reduce", nnz, "sum").wait(timeout)
+    ends = [0, *nnz.cumsum(0).tolist()]
+
+    def gather_rows(rows: Tensor) -> Tensor:
+        gathered = rows.new_empty((ends[-1], *rows.shape[1:]))
+        gathered[ends[ctx.rank] : ends[ctx.rank + 1]] = rows
+        bounds = tuple(end * rows.shape[1:].numel() for end in ends)
+        ctx.start(opts, "all_gather", gathered, bounds=bounds).wait(timeout)
+        return gathered
+
+    indices, values = gather_rows(local.indices().t()).t(), gather_rows(local.values())
+    total = torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=False).coalesce()
+    x.copy_(total / ctx.size if how.op == "mean" else total)
+    return AsyncWork([], [x])
+
+
+def reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+    x, root = single(tensors), opts.rootRank
+    target = x if ctx.rank == root else x.clone()  # the other ranks keep their values
+    how = reduction(opts.reduceOp, x.dtype, ctx.size)
+    if how.op in BITWISE:
+        return all_reduce(ctx, [target], opts)
+    operand = how.operand(target)
+    work = ctx.start(opts, "reduce", operand, how.op, root)
+    return ctx.wrap(opts, work, [x], (lambda: how.store(operand, x)) if target is x else None)
+
+
+def reduce_scatter_single(
+    ctx: GroupContext, output: Tensor, source: Tensor, opts: Any
+) -> AsyncWork:
+    if source.numel() != output.numel() * ctx.size or source.dtype != output.dtype:
         raise UsageError(
-            f"all_gather: the output has {output.numel()} elements of {output.dtype}; "
-            f"for an input of {source.numel()} of {source.dtype} on each of "
-            f"{way.size} ranks it must have {source.numel() * way.size}"
+            f"reduce_scatter: the input has {_describe(source)}; for an output of "
+            f"{_describe(output)} on {ctx.size} ranks it must have {output.numel() * ctx.size}"
         )
-    check_storage("all_gather", output)
-    source = readable("all_gather", source)
-    whole = (
-        output
-        if output.is_contiguous()
-        else torch.empty_like(output, memory_format=torch.contiguous_format)
-    )
-    mine = whole.view(way.size, -1)[way.rank] if source.numel() else source
-    if mine.data_ptr() != source.data_ptr():
-        mine.copy_(source)
-    work = way.start(opts, "all_gather", movable(whole))
-    return way.act(opts, work, [output], None if whole is output else lambda: output.copy_(whole))
+    return _reduce_scatter(ctx, output, _flat_input("reduce_scatter", source), None, opts)
 
 
-def all_gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
-    """Fill a list of tensors with those of all ranks, which may differ in length."""
-    parts, source = one(outputs), one(sources)
-    check_list(way, parts, "output")
-    if parts[way.rank].numel() != source.numel() or parts[way.rank].dtype != source.dtype:
+def reduce_scatter(
+    ctx: GroupContext, outputs: Tensors, sources: Sequence[Tensors], opts: Any
+) -> AsyncWork:
+    output, chunks = single(outputs), single(sources)
+    check_list(ctx, chunks, "input")
+    if chunks[ctx.rank].numel() != output.numel():
         raise UsageError(
-            f"all_gather: this rank's input has {source.numel()} elements of "
-            f"{source.dtype}, and its place in the output {parts[way.rank].numel()} "
-            f"of {parts[way.rank].dtype}"
+            f"reduce_scatter: the output has {output.numel()} elements, and this "
+            f"rank's input {chunks[ctx.rank].numel()}"
         )
-    bounds = bounds_of(parts)
-    whole = source.new_empty(bounds[-1])
-    whole[bounds[way.rank] : bounds[way.rank + 1]] = readable("all_gather", source)
-    return way.act(
-        opts,
-        way.start(opts, "all_gather", movable(whole), bounds=bounds),
-        list(parts),
-        lambda: divide(whole, bounds, parts),
-    )
+    flat = torch.cat([_flat_input("reduce_scatter", chunk) for chunk in chunks])
+    return _reduce_scatter(ctx, output, flat, bounds_of(chunks), opts)
 
 
-def all_gather_single_coalesced(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
-    """Do all_gather_single to several pairs of tensors."""
-    return together(
-        [
-            all_gather_single(way, output, source, opts)
-            for output, source in zip(outputs, sources, strict=True)
-        ],
-        list(outputs),
-    )
+def reduce_scatter_coalesced(
+    ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any
+) -> AsyncWork:
+    works = [reduce_scatter_single(ctx, *pair, opts) for pair in zip(outputs, sources, strict=True)]
+    return combine_works(works, list(outputs))
 
 
-def all_gather_coalesced(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
-    """Gather several tensors: outputs[r][i] is rank r's sources[i]."""
-    return together(
-        [
-            all_gather(way, [[row[i] for row in outputs]], [source], opts)
-            for i, source in enumerate(sources)
-        ],
-        list(outputs),
-    )
+def _reduce_scatter(
+    ctx: GroupContext, output: Tensor, flat: Tensor, bounds: Bounds | None, opts: Any
+) -> AsyncWork:
+    """Without `bounds`, the chunks are equal and `flat` is the program's: it must not change."""
+    how = reduction(opts.reduceOp, flat.dtype, ctx.size)
+    start = bounds[ctx.rank] if bounds else ctx.rank * output.numel()
+    chunk = slice(start, start + output.numel())
+    if how.op in BITWISE:
+        return _bitwise_reduce(ctx, output, flat, chunk, how.op, opts)
+    operand = how.operand(flat)
+    if operand is flat and not bounds:
+        operand = flat.clone()
+    work = ctx.start(opts, "reduce_scatter", operand, how.op, bounds=bounds)
+    return ctx.wrap(opts, work, [output], lambda: how.store(operand[chunk], output))
 
 
-def gather(way: Way, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> Act:
-    """Fill the root's list of tensors with those of all ranks."""
-    source, root = readable("gather", one(sources)).contiguous(), root_of(way, opts)
-    what = f"gather {short(source)} x {source.numel()} to rank {root}"
-    kind = KINDS[source.element_size()]
-    if way.rank != root:
-        return way.act(
-            opts,
-            way.library(
-                opts,
-                what,
-                lambda comm: Call(comm.Igatherv([memory(source), kind], None, root)),
-                source,
-            ),
-            [],
+def broadcast(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+    x = single(tensors)
+    return ctx.wrap(opts, ctx.start(opts, "broadcast", as_supported(x), root=opts.rootRank), [x])
+
+
+def all_gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
+    if output.numel() != source.numel() * ctx.size or source.dtype != output.dtype:
+        raise UsageError(
+            f"all_gather: the output has {_describe(output)}; for an input of "
+            f"{_describe(source)} on {ctx.size} ranks it must have {source.numel() * ctx.size}"
         )
-    parts = one(outputs)
-    check_list(way, parts, "output")
-    bounds = bounds_of(parts)
-    whole = source.new_empty(bounds[-1])
-    return way.act(
-        opts,
-        way.library(
-            opts,
-            what,
-            lambda comm: Call(
-                comm.Igatherv(
-                    [memory(source), kind], [memory(whole), counts(bounds), bounds[:-1], kind], root
-                )
-            ),
-            (source, whole),
-        ),
-        list(parts),
-        lambda: divide(whole, bounds, parts),
-    )
+    _check_storage("all_gather", output)
+    source = _flat_input("all_gather", source)
+    buffer, finish = _output_buffer(output)
+    own_chunk = buffer.view(ctx.size, -1)[ctx.rank] if source.numel() else source
+    if own_chunk.data_ptr() != source.data_ptr():
+        own_chunk.copy_(source)
+    return ctx.wrap(opts, ctx.start(opts, "all_gather", as_supported(buffer)), [output], finish)
 
 
-def gather_single(way: Way, output: torch.Tensor, source: torch.Tensor, opts: Any) -> Act:
-    """Fill the root's `output` with the tensors of all ranks, one after the other."""
-    if way.rank != root_of(way, opts):
-        return gather(way, [], [source], opts)
-    if output.numel() != source.numel() * way.size:
+def all_gather(
+    ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any
+) -> AsyncWork:
+    """Gather tensors that may differ in length."""
+    chunks, source = single(outputs), single(sources)
+    check_list(ctx, chunks, "output")
+    if chunks[ctx.rank].numel() != source.numel() or chunks[ctx.rank].dtype != source.dtype:
+        raise UsageError(
+            f"all_gather: this rank's input has {_describe(source)}, and its tensor in the "
+            f"output list {_describe(chunks[ctx.rank])}"
+        )
+    bounds = bounds_of(chunks)
+    flat = source.new_empty(bounds[-1])
+    flat[bounds[ctx.rank] : bounds[ctx.rank + 1]] = _flat_input("all_gather", source)
+    work = ctx.start(opts, "all_gather", as_supported(flat), bounds=bounds)
+    return ctx.wrap(opts, work, list(chunks), lambda: copy_chunks(flat, bounds, chunks))
+
+
+def all_gather_single_coalesced(
+    ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any
+) -> AsyncWork:
+    works = [all_gather_single(ctx, *pair, opts) for pair in zip(outputs, sources, strict=True)]
+    return combine_works(works, list(outputs))
+
+
+def all_gather_coalesced(
+    ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any
+) -> AsyncWork:
+    """Fill outputs[r][i] with rank r's sources[i]."""
+    works = [all_gather(ctx, [[r[i] for r in outputs]], [x], opts) for i, x in enumerate(sources)]
+    return combine_works(works, list(outputs))
+
+
+def gather(ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> AsyncWork:
+    source, root = _flat_input("gather", single(sources)).contiguous(), root_of(ctx, opts)
+    label = f"gather {dtype_name(source)} x {source.numel()} to rank {root}"
+    send = _message(source)
+    if ctx.rank != root:
+        work = ctx.start_mpi(opts, label, lambda comm: comm.Igatherv(send, None, root), source)
+        return ctx.wrap(opts, work, [])
+    chunks = single(outputs)
+    check_list(ctx, chunks, "output")
+    bounds = bounds_of(chunks)
+    flat = source.new_empty(bounds[-1])
+    recv = _message(flat, bounds)
+    work = ctx.start_mpi(opts, label, lambda comm: comm.Igatherv(send, recv, root), (source, flat))
+    return ctx.wrap(opts, work, list(chunks), lambda: copy_chunks(flat, bounds, chunks))
+
+
+def gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
+    if ctx.rank != root_of(ctx, opts):
+        return gather(ctx, [], [source], opts)
+    if output.numel() != source.numel() * ctx.size:
         raise UsageError(
             f"gather: the output has {output.numel()} elements; for an input of "
-            f"{source.numel()} on each of {way.size} ranks it must have "
-            f"{source.numel() * way.size}"
+            f"{source.numel()} on {ctx.size} ranks it must have {source.numel() * ctx.size}"
         )
-    return gather(way, [list(output.view(way.size, source.numel()))], [source], opts)
+    return gather(ctx, [list(output.view(ctx.size, source.numel()))], [source], opts)
 
 
-def scatter(way: Way, outputs: Tensors, sources: Sequence[Tensors], opts: Any) -> Act:
-    """Give each rank its tensor of the root's list."""
-    output, root = one(outputs), root_of(way, opts)
-    check_storage("scatter", output)
-    mine = (
-        output
-        if output.is_contiguous()
-        else torch.empty_like(output, memory_format=torch.contiguous_format)
-    )
-    what = f"scatter {short(output)} x {output.numel()} from rank {root}"
-    kind = KINDS[output.element_size()]
-    given, whole = None, None
-    if way.rank == root:
-        parts = one(sources)
-        check_list(way, parts, "input")
-        bounds = bounds_of(parts)
-        whole = torch.cat([readable("scatter", part) for part in parts])
-        given = [memory(whole), counts(bounds), bounds[:-1], kind]
-    finish = None if mine is output else lambda: output.copy_(mine)
-    return way.act(
-        opts,
-        way.library(
-            opts,
-            what,
-            lambda comm: Call(comm.Iscatterv(given, [memory(mine), kind], root)),
-            (mine, whole),
-        ),
-        [output],
-        finish,
-    )
+def scatter(
+    ctx: GroupContext, outputs: Tensors, sources: Sequence[Tensors], opts: Any
+) -> AsyncWork:
+    output, root = single(outputs), root_of(ctx, opts)
+    _check_storage("scatter", output)
+    buffer, finish = _output_buffer(output)
+    label = f"scatter {dtype_name(output)} x {output.numel()} from rank {root}"
+    flat, send, recv = None, None, _message(buffer)
+    if ctx.rank == root:
+        chunks = single(sources)
+        check_list(ctx, chunks, "input")
+        flat = torch.cat([_flat_input("scatter", chunk) for chunk in chunks])
+        send = [mpi_buffer(flat), counts(bounds := bounds_of(chunks)), bounds[:-1], recv[-1]]
+    work = ctx.start_mpi(opts, label, lambda comm: comm.Iscatterv(send, recv, root), (buffer, flat))
+    return ctx.wrap(opts, work, [output], finish)
 
 
 def all_to_all_single(
-    way: Way,
-    output: torch.Tensor,
-    source: torch.Tensor,
+    ctx: GroupContext,
+    output: Tensor,
+    source: Tensor,
     output_splits: Sequence[int],
     input_splits: Sequence[int],
     opts: Any,
-) -> Act:
-    """Send rows of `source` to each rank, and fill `output` with what they send; splits: rows."""
-    sent = rows(way, source, input_splits, "input")
-    received = rows(way, output, output_splits, "output")
-    mine = (
-        output
-        if output.is_contiguous()
-        else torch.empty_like(output, memory_format=torch.contiguous_format)
-    )
-    flat = readable("all_to_all", source).contiguous()
-    work = _all_to_all(way, mine, flat, received, sent, opts)
-    return way.act(opts, work, [output], None if mine is output else lambda: output.copy_(mine))
+) -> AsyncWork:
+    sent = row_bounds(ctx, source, input_splits, "input")
+    received = row_bounds(ctx, output, output_splits, "output")
+    buffer, finish = _output_buffer(output)
+    flat = _flat_input("all_to_all", source).contiguous()
+    return ctx.wrap(opts, _all_to_all(ctx, buffer, flat, received, sent, opts), [output], finish)
 
 
-def all_to_all(way: Way, outputs: Tensors, sources: Tensors, opts: Any) -> Act:
-    """Send sources[r] to rank r, and fill outputs[r] with what it sends."""
-    check_list(way, outputs, "output")
-    check_list(way, sources, "input")
+def all_to_all(ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
+    check_list(ctx, outputs, "output")
+    check_list(ctx, sources, "input")
     bounds = bounds_of(outputs)
-    whole = outputs[0].new_empty(bounds[-1])
-    flat = torch.cat([readable("all_to_all", source) for source in sources])
-    work = _all_to_all(way, whole, flat, bounds, bounds_of(sources), opts)
-    return way.act(opts, work, list(outputs), lambda: divide(whole, bounds, outputs))
+    buffer = outputs[0].new_empty(bounds[-1])
+    flat = torch.cat([_flat_input("all_to_all", source) for source in sources])
+    work = _all_to_all(ctx, buffer, flat, bounds, bounds_of(sources), opts)
+    return ctx.wrap(opts, work, list(outputs), lambda: copy_chunks(buffer, bounds, outputs))
 
 
 def _all_to_all(
-    way: Way,
-    output: torch.Tensor,
-    flat: torch.Tensor,
-    received: Sequence[int],
-    sent: Sequence[int],
-    opts: Any,
+    ctx: GroupContext, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
 ) -> Work:
-    check_storage("all_to_all", output)
-    what = f"all_to_all {short(flat)}"
-    mine, room = counts(sent)[way.rank], counts(received)[way.rank]
-    if mine != room or flat.element_size() != output.element_size():
+    _check_storage("all_to_all", output)
+    own_sent, own_received = counts(sent)[ctx.rank], counts(received)[ctx.rank]
+    if own_sent != own_received or flat.element_size() != output.element_size():
         raise UsageError(
-            f"all_to_all: rank {way.rank} sends itself {mine} of {short(flat)} and "
-            f"expects {room} of {short(output)}; let input and output agree"
+            f"all_to_all: rank {ctx.rank} sends itself {own_sent} of {dtype_name(flat)} and "
+            f"expects {own_received} of {dtype_name(output)}; input and output must agree"
         )
-    if flat.data_ptr() == output.data_ptr():  # what arrives would overwrite what has yet to leave
+    if flat.data_ptr() == output.data_ptr():  # received chunks would overwrite unsent ones
         flat = flat.clone()
-    if beats_library(way.caller.nodes) and flat.is_cpu and output.is_cpu:
+    label, keep = f"all_to_all {dtype_name(flat)}", (flat, output)
+    if beats_library(ctx.caller.nodes) and flat.is_cpu and output.is_cpu:
         source, target = (
             Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
             for x, bounds in ((flat, sent), (output, received))
         )
-        return way.submit(
-            opts, what, lambda work: Direct(way.caller, work, source, target, (flat, output))
+        return ctx.submit(opts, label, lambda work: Direct(ctx.caller, work, source, target, keep))
+    send, recv = _message(flat, sent), _message(output, received)
+    return ctx.start_mpi(opts, label, lambda comm: comm.Ialltoallv(send, recv), keep)
+
+
+def single(per_device: Sequence[T]) -> T:
+    """Unpack one of torch's lists that have an entry for each device of a process."""
+    if len(per_device) != 1:
+        raise UsageError(f"{len(per_device)} tensors for one operation; pass one per process")
+    return per_device[0]
+
+
+def root_of(ctx: GroupContext, opts: Any) -> int:
+    if not 0 <= opts.rootRank < ctx.size:
+        raise UsageError(f"root={opts.rootRank}: give a rank from 0 to {ctx.size - 1}")
+    return opts.rootRank
+
+
+def check_list(ctx: GroupContext, chunks: Tensors, what: str) -> None:
+    if len(chunks) != ctx.size:
+        raise UsageError(f"the {what} list has {len(chunks)} tensors; there are {ctx.size} ranks")
+
+
+def bounds_of(chunks: Tensors) -> Bounds:
+    return (0, *accumulate(chunk.numel() for chunk in chunks))
+
+
+def counts(bounds: Bounds) -> list[int]:
+    return [stop - start for start, stop in pairwise(bounds)]
+
+
+def row_bounds(ctx: GroupContext, x: Tensor, splits: Sequence[int], what: str) -> Bounds:
+    """Return the bounds for `splits` rows per rank, or for equal chunks if it is empty."""
+    rows = x.shape[0] if x.dim() else 1
+    sizes = splits or [rows // ctx.size] * ctx.size
+    if len(sizes) != ctx.size or min(sizes) < 0 or sum(sizes) != rows:
+        raise UsageError(
+            f"all_to_all: the {what} has {rows} rows, to be divided as "
+            f"{list(splits) or 'equal parts'} among {ctx.size} ranks"
         )
-    kind = KINDS[flat.element_size()]
-    return way.library(
-        opts,
-        what,
-        lambda comm: Call(
-            comm.Ialltoallv(
-                [memory(flat), counts(sent), sent[:-1], kind],
-                [memory(output), counts(received), received[:-1], kind],
-            )
-        ),
-        (flat, output),
-    )
+    width = x.numel() // rows if rows else 0
+    return (0, *accumulate(count * width for count in sizes))
+
+
+def copy_chunks(flat: Tensor, bounds: Bounds, chunks: Tensors) -> None:
+    for chunk, (start, stop) in zip(chunks, pairwise(bounds), strict=True):
+        chunk.copy_(flat[start:stop].view_as(chunk))
+
+
+def _check_storage(collective: str, x: Tensor) -> None:
+    check_one(x, collective)
+    if x.is_meta:
+        raise UsageError(f"{collective}: a tensor on 'meta' has no storage; materialize it first")
+
+
+def _flat_input(collective: str, x: Tensor) -> Tensor:
+    if type(x) not in (Tensor, torch.nn.Parameter):
+        x = x.clone()  # a plain tensor if `x` is the pending result of a functional collective
+    _check_storage(collective, x)
+    return x.reshape(-1)
+
+
+def _output_buffer(output: Tensor) -> tuple[Tensor, Finish]:
+    """Return contiguous memory to receive into, and the function that copies it to `output`."""
+    if output.is_contiguous():
+        return output, None
+    buffer = torch.empty_like(output, memory_format=torch.contiguous_format)
+    return buffer, lambda: output.copy_(buffer)
+
+
+def mpi_buffer(x: Tensor) -> Any:
+    return MPI.memory.fromaddress(x.data_ptr(), x.numel() * x.element_size())
+
+
+def _message(x: Tensor, bounds: Bounds = ()) -> list[Any]:
+    """Describe a contiguous tensor to mpi4py, with counts and offsets if it has `bounds`."""
+    layout = (counts(bounds), bounds[:-1]) if bounds else ()
+    return [mpi_buffer(x), *layout, MPI_TYPES[x.element_size()]]
+
+
+def dtype_name(x: Tensor) -> str:
+    return str(x.dtype).removeprefix("torch.")
+
+
+def _describe(x: Tensor) -> str:
+    return f"{x.numel()} elements of {x.dtype}"

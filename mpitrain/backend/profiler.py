@@ -1,62 +1,51 @@
-"""Records: operations as torch's profiler shows them, from their start to their end."""
-
-from __future__ import annotations
+"""Shows operations in torch's profiler, from launch to completion."""
 
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import Any
+from datetime import timedelta
 
 import torch
 
-from mpitrain.backend.work import Act, follow
+from mpitrain.backend.work import AsyncWork, schedule
 from mpitrain.utils import torch_compat
 
 
-def recorded(name: str, given: Any, begin: Callable[[], Act]) -> Act:
-    """Return begin(), an operation that the profiler under way is told of as `name`.
-
-    given: the tensors that this rank gives, in lists or not; it may want their shapes.
-    Who waits for the operation waits until the profiler knows of its end.
-    """
-    record = torch_compat.begin_record(name, torch_compat.tree_leaves(given))
-    act, ended = begin(), threading.Event()
-    over: torch.futures.Future[None] = torch.futures.Future()
-    torch_compat.end_record(record, over)  # in the follower, with what the profiler needs
+def profiled(name: str, inputs: object, start: Callable[[], AsyncWork]) -> AsyncWork:
+    """Return start(), recorded as `name` with the shapes of the tensors in `inputs`."""
+    record = torch_compat.begin_record(name, torch_compat.tree_leaves(inputs))
+    work, recorded = start(), threading.Event()
+    completed: torch.futures.Future[None] = torch.futures.Future()
+    torch_compat.end_record(record, completed)  # carries the profiler's state to the other thread
 
     def end() -> None:
-        with contextlib.suppress(Exception):  # who waits is told
-            act.wait()
-        over.set_result(None)
-        ended.set()
+        with contextlib.suppress(Exception):  # the program's own wait raises it
+            work.wait()
+        completed.set_result(None)
+        recorded.set()
 
-    follow(end)
-    return Shown(act, ended)
+    schedule(end)
+    return ProfiledWork(work, recorded)
 
 
-class Shown(Act):
-    """An Act whose end the profiler has to see. Its methods are those of the Act."""
+class ProfiledWork(AsyncWork):
+    """An operation that completes only when the profiler has recorded its end."""
 
-    def __init__(self, act: Act, ended: threading.Event) -> None:
-        super().__init__([], act.result(), None)
-        self._act, self._ended = act, ended
+    def __init__(self, work: AsyncWork, recorded: threading.Event) -> None:
+        super().__init__([], work.result())
+        self._work, self._recorded = work, recorded
 
-    def wait(self, timeout: Any = None) -> bool:
-        """Return when it has ended, and the profiler knows."""
-        self._act.wait(timeout)
-        self._ended.wait()
-        return True
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        self._work.wait(timeout)
+        return self._recorded.wait()
 
     def is_completed(self) -> bool:
-        """Say whether it has ended."""
-        return self._act.is_completed() and self._ended.is_set()
+        return self._work.is_completed() and self._recorded.is_set()
 
     def exception(self) -> BaseException | None:
-        """Return why it has failed, if it has."""
-        return self._act.exception()
+        return self._work.exception()
 
     def source_rank(self) -> int:
-        """Return who sent it."""
-        return self._act.source_rank()
+        return self._work.source_rank()
 
     _source_rank = source_rank

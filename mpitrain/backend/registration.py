@@ -1,16 +1,14 @@
 """Registers the backend, and decides in `init_process_group` whether a program gets it.
 
-Every `import torch` runs `open_all`, so this module imports torch, MPI and `torch_compat` only
-inside functions. docs/torch-distributed.md has the table of who gets which backend.
+Every `import torch` runs this module, so it imports torch, MPI and `torch_compat` only inside
+functions. The manual's page on torch.distributed says which program gets which backend.
 """
-
-from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlparse
 
 from mpitrain import config
@@ -18,21 +16,24 @@ from mpitrain.backend import c10d
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 
+if TYPE_CHECKING:
+    from mpitrain.comm.communicator import Communicator
+
 NAME = "mpitrain"
 _torch_defaults: dict[str, str] = {}  # device type: the default backend that ours has replaced
 
 
-def open_all() -> None:
+def register_backend() -> None:
     """Register the backend with torch.distributed, once. Local."""
     import torch.distributed as dist
 
     if not dist.is_available() or NAME in dist.Backend.backend_list:
         return
-    dist.Backend.register_backend(NAME, _make, extended_api=True, devices=["cpu"])
+    dist.Backend.register_backend(NAME, _create_backend, extended_api=True, devices=["cpu"])
     c10d.wrap_rendezvous("env", _rendezvous)
     os.register_at_fork(after_in_child=_restore_defaults)
     if launch.by_mpi() and not dist.is_mpi_available():
-        c10d.offer_mpi(Mpi)
+        c10d.offer_mpi(ProcessGroupMPI)
     if launch.started_by_mpitrain():
         _replace_default("cpu")  # Lightning looks it up before `init_process_group`
         _wrap_gloo_only_functions()  # before the program imports them by name
@@ -78,12 +79,9 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
 
     me = launch.identity()
     mpi_size = world.current().size if world.is_initialized() else me.size
-    if ours or (
-        backend == dist.Backend.UNDEFINED
-        and size in (None, mpi_size)
-        and not torch.accelerator.is_available()
-    ):
-        comm = _begin(timeout)
+    unspecified = backend == dist.Backend.UNDEFINED and size in (None, mpi_size)
+    if ours or (unspecified and not torch.accelerator.is_available()):
+        comm = _open_world(timeout)
         rank = comm.rank if rank is None else rank
         ranks = comm.all_gather_object(rank)  # so that all ranks decide alike
         in_order = list(range(comm.size))
@@ -98,12 +96,9 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
     elif size in (None, me.size) and (
         not complete or launch.address_is_ours() and me.size > me.local_size
     ):
-        mpi = world.connect(timeout=_chosen(timeout))  # no engine: the program uses gloo or NCCL
-        yield (
-            rendezvous.tcp_store(mpi.rank, mpi.bcast),
-            mpi.rank if rank is None else rank,
-            size or mpi.size,
-        )
+        mpi = world.connect(timeout=_seconds(timeout))  # no engine: the program uses gloo or NCCL
+        store = rendezvous.tcp_store(mpi.rank, mpi.bcast)
+        yield store, mpi.rank if rank is None else rank, size or mpi.size
     else:
         yield from original(url, **options)
 
@@ -135,47 +130,46 @@ def _check_child(rank: int | None, size: int | None) -> None:
         _check_request(rank, size, parent.rank, parent.size)
 
 
-def _begin(timeout: timedelta | None) -> Any:
-    launch.load_mpi(timeout=_chosen(timeout))  # else the import starts MPI, without deadlines
+def _open_world(timeout: timedelta | None) -> "Communicator":
+    launch.load_mpi(timeout=_seconds(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import members
 
-    return members.begin(None if timeout is None else timeout.total_seconds()).comm
+    return members.open_world(None if timeout is None else timeout.total_seconds()).comm
 
 
-class Mpi:
-    """Stands for the class that torch lacks where it was built without MPI."""
+class ProcessGroupMPI:
+    """Replaces the class that torch lacks when it is built without MPI."""
 
     @staticmethod
     def create(ranks: list[int]) -> Any:
-        """Return the group of these ranks, of all if there are none; None on others."""
+        """Return the group of `ranks`, or of all ranks if it is empty; None on non-members."""
         timeout = c10d.arguments_of("_new_process_group_helper").get("timeout")
         call = c10d.arguments_of("init_process_group")
         if not call or call["world_size"] == 0:  # a common placeholder with this backend
-            return _group("mpi", ranks, timeout)
+            return _create_group("mpi", ranks, timeout)
         rank, size = (None if call[name] == -1 else call[name] for name in ("rank", "world_size"))
         _check_child(rank, size)
-        group = _group("mpi", ranks, timeout)
+        group = _create_group("mpi", ranks, timeout)
         _check_request(rank, size, group.rank(), group.size())
         return group
 
 
-def _make(options: Any, _: Any) -> Any:
-    """Return the group that torch asks for."""
+def _create_backend(options: Any, _: Any) -> Any:
     ranks = list(options.global_ranks_in_group)
     if not ranks:
         _check_child(options.group_rank, options.group_size)
-    group = _group(NAME, ranks, options.timeout)
+    group = _create_group(NAME, ranks, options.timeout)
     _check_request(options.group_rank, options.group_size, group.rank(), group.size())
     return group
 
 
-def _group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
+def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
     import torch.distributed as dist
     from torch.distributed.constants import default_pg_timeout
 
-    launch.load_mpi(timeout=_chosen(timeout))  # else the import starts MPI, without deadlines
+    launch.load_mpi(timeout=_seconds(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import members
-    from mpitrain.backend import process_group as group
+    from mpitrain.backend.process_group import Group
 
     _wrap_gloo_only_functions()
     devices = c10d.arguments_of("_new_process_group_helper").get("backend_config")
@@ -187,50 +181,43 @@ def _group(name: str, ranks: list[int], timeout: timedelta | None) -> Any:
         )
     seconds = None if timeout is None else timeout.total_seconds()
     if not ranks:
-        return group.Group(
-            members.begin(seconds),
-            name,
-            None if timeout == default_pg_timeout else _chosen(timeout),
-        )
-    everyone = members.whole(seconds)
+        own_timeout = None if timeout == default_pg_timeout else timeout
+        return Group(members.open_world(seconds), name, _seconds(own_timeout))
+    everyone = members.get_world(seconds)
+    comm = everyone.comm
     if dist.is_initialized():  # `ranks` are those of the default group, which may be gloo's
-        _check_request(
-            dist.get_rank(), dist.get_world_size(), everyone.comm.rank, everyone.comm.size
-        )
-    if everyone.comm.rank not in ranks:
+        _check_request(dist.get_rank(), dist.get_world_size(), comm.rank, comm.size)
+    if comm.rank not in ranks:
         return None
-    return group.Group(
-        members.circle_of(everyone, ranks, seconds),
-        name,
-        _chosen(c10d.arguments_of("new_group").get("timeout")),
-    )
+    own_timeout = c10d.arguments_of("new_group").get("timeout")
+    return Group(members.acquire_subset(everyone, ranks, seconds), name, _seconds(own_timeout))
 
 
-def _chosen(timeout: timedelta | None) -> float | None:
-    """Return the seconds that a group has of its own; None: those of all ranks' group."""
+def _seconds(timeout: timedelta | None) -> float | None:
+    """Return the seconds of a given timeout, which MPITRAIN_TIMEOUT overrides."""
     return None if timeout is None else config.timeout_or(timeout.total_seconds())
 
 
 @cache
 def _wrap_gloo_only_functions() -> None:
-    c10d.wrap_function("monitored_barrier", _monitored)
-    c10d.wrap_function("_register_builtin_comm_hook", _built_in)
+    c10d.wrap_function("monitored_barrier", _monitored_barrier)
+    c10d.wrap_function("_register_builtin_comm_hook", _register_builtin_hook)
 
 
-def _monitored(
-    before: Any, group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
+def _monitored_barrier(
+    original: Any, group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
 ) -> Any:
-    """Do torch's monitored_barrier, which it offers to gloo alone, for our groups, too."""
+    """Extend torch's monitored_barrier, which accepts only gloo, to our groups."""
     import torch.distributed as dist
 
     ours: Any = group if group is not None else dist.group.WORLD
-    if getattr(ours, "circle", None) is None:
-        return before(group, timeout, wait_all_ranks)
+    if getattr(ours, "rank_set", None) is None:
+        return original(group, timeout, wait_all_ranks)
     return ours.monitored_barrier(timeout, wait_all_ranks)
 
 
-def _built_in(before: Any, reducer: Any, kind: Any) -> None:
-    """Give DDP a hook that is written in Python for one in C++, which looks into gloo's futures."""
+def _register_builtin_hook(original: Any, reducer: Any, kind: Any) -> None:
+    """Replace DDP's built-in C++ hooks, which expect gloo's futures, by their Python versions."""
     import torch.distributed as dist
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
@@ -238,14 +225,10 @@ def _built_in(before: Any, reducer: Any, kind: Any) -> None:
 
     call = c10d.arguments_of("_register_builtin_comm_hook", "torch.nn.parallel.distributed")
     group = getattr(call.get("self"), "process_group", None)
-    if getattr(group, "circle", None) is None:
-        before(reducer, kind)
-        return
-    torch_compat.register_hook(
-        reducer,
-        group,
-        {
-            dist.BuiltinCommHookType.ALLREDUCE: default_hooks.allreduce_hook,
-            dist.BuiltinCommHookType.FP16_COMPRESS: default_hooks.fp16_compress_hook,
-        }[kind],
-    )
+    if getattr(group, "rank_set", None) is None:
+        return original(reducer, kind)
+    hooks = {
+        dist.BuiltinCommHookType.ALLREDUCE: default_hooks.allreduce_hook,
+        dist.BuiltinCommHookType.FP16_COMPRESS: default_hooks.fp16_compress_hook,
+    }
+    torch_compat.register_hook(reducer, group, hooks[kind])

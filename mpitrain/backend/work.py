@@ -1,12 +1,9 @@
-"""Works: what an asynchronous operation of torch.distributed returns, and the futures of them.
+"""The Work and Future objects that asynchronous torch.distributed operations return.
 
-Who calls `wait` drives the engine itself. A future is for those that do not: a thread, the
-follower, waits in their stead, in the order in which futures were asked for and callbacks were
-attached. So callbacks run in the same order on all ranks, and may start operations of their own and
-wait for them: these travel in a lane that only callbacks use.
+`wait` drives the engine in the calling thread. For futures a callback thread does the waiting, in
+the order in which they were requested and callbacks were attached. Callbacks thus run in the same
+order on all ranks, and may run collectives of their own, on a separate channel.
 """
-
-from __future__ import annotations
 
 import contextlib
 import queue
@@ -21,52 +18,44 @@ from torch.distributed import DistBackendError
 from mpitrain.errors import Error, Timeout
 from mpitrain.utils import torch_compat
 
-_kinds: dict[type[Error], type[Error]] = {}  # of mpitrain's errors: those that torch has, too
+Finish = Callable[[], object] | None  # puts the result in place when the operation has completed
+_error_classes: dict[type[Error], type[Error]] = {}
 
 
 def as_torch(error: Error) -> Error:
-    """Return `error` as one that programs for torch catch: a DistBackendError, a RuntimeError."""
+    """Return `error` as one that is also a DistBackendError, which torch programs catch."""
     if isinstance(error, DistBackendError):
         return error
-    late = "the timeout of an operation has passed: " if isinstance(error, Timeout) else ""
-    return _backend_error(type(error), f"{late}{error}")
+    prefix = "the timeout of an operation has passed: " if isinstance(error, Timeout) else ""
+    return _backend_error(type(error), f"{prefix}{error}")
 
 
-def _backend_error(kind: type[Error], message: str) -> Error:
-    if kind not in _kinds:
-        _kinds[kind] = type(
-            kind.__name__,
-            (kind, DistBackendError),
-            {
-                "__module__": __name__,  # where pickle would not find the class by its name
-                "__reduce__": lambda error: (_backend_error, (kind, str(error))),
-            },
-        )
-    return _kinds[kind](message)
+def _backend_error(base: type[Error], message: str) -> Error:
+    def reduce(error: Error) -> tuple[Any, ...]:  # pickle cannot find the class by its name
+        return _backend_error, (base, str(error))
+
+    if base not in _error_classes:
+        members = {"__module__": __name__, "__reduce__": reduce}
+        _error_classes[base] = type(base.__name__, (base, DistBackendError), members)
+    return _error_classes[base](message)
 
 
-class Act(torch_compat.Work):
-    """An operation of a group under way, as one or several Works of the engine.
-
-    finish: called once all have ended, to put the result where the program wants it. tensors: the
-    result. seconds: the deadline of each wait, None for the engine's.
-    """
+class AsyncWork(torch_compat.Work):
+    """An operation in flight, made of the engine's `works`, whose result is `tensors`."""
 
     def __init__(
         self,
         works: Sequence[Any],
         tensors: list[Any],
-        finish: Callable[[], Any] | None = None,
-        seconds: float | None = None,
+        finish: Finish = None,
+        seconds: float | None = None,  # timeout of each wait; None for the engine's
     ) -> None:
         super().__init__()
-        self.works, self._tensors, self._finish = works, tensors, finish
-        self._seconds = seconds
+        self.works, self._tensors, self._finish, self._seconds = works, tensors, finish, seconds
         self._lock = threading.Lock()
         self._future: Future | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return when it has ended; raise what mpitrain's own Work raises."""
         seconds = timeout.total_seconds() if timeout else 0
         with self._lock:
             for work in self.works:
@@ -80,121 +69,95 @@ class Act(torch_compat.Work):
         return True
 
     def synchronize(self) -> None:
-        """Return when it has ended."""
         self.wait()
 
     def is_completed(self) -> bool:
-        """Say whether it has ended, well or badly; the result is in its place then."""
         if not all(work.done() for work in self.works):
             return False
-        if self.exception() is None:
-            self.wait()
-        return True
+        return self.exception() is not None or self.wait()  # which puts the result in place
 
     def is_success(self) -> bool:
-        """Say whether it has ended well."""
         return self.is_completed() and self.exception() is None
 
     def exception(self) -> BaseException | None:
-        """Return why it has failed, if it has."""
         return next((work.error for work in self.works if work.error is not None), None)
 
     def result(self) -> list[Any]:
-        """Return the tensors of the result."""
         return self._tensors
 
     def source_rank(self) -> int:
-        """Return who sent it: of a message only."""
         raise RuntimeError("only a message that was received has a sender")
 
     _source_rank = source_rank
 
-    def get_future(self) -> Future:
-        """Return a future of the list of tensors."""
+    def get_future(self) -> "Future":
         if self._future is None:
             self._future = Future(self)
-            follow(self._future.settle, self)
+            schedule(self._future.resolve, self)
         return self._future
 
 
-def together(acts: Sequence[Act], tensors: list[Any]) -> Act:
-    """Return one Act for several."""
-
-    def finish() -> None:
-        for act in acts:
-            act.wait()
-
-    return Act([], tensors, finish)
+def combine_works(works: Sequence[AsyncWork], tensors: list[Any]) -> AsyncWork:
+    return AsyncWork([], tensors, lambda: [work.wait() for work in works])
 
 
-class Done(torch_compat.Work):
-    """An operation that has ended: one object for all that nobody asks anything."""
+class CompletedWork(torch_compat.Work):
+    """The result of a synchronous operation. All of them share the instance DONE."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return at once."""
         return True
 
     def result(self) -> list[Any]:
-        """Return nothing."""
         return []
 
 
-DONE: Any = Done()
+DONE: AsyncWork = CompletedWork()  # type: ignore[assignment]
 
 
 class Future(torch.futures.Future):  # type: ignore[type-arg]
     """A future whose callbacks run in the order in which they were attached, on every rank."""
 
-    def __init__(self, act: Act | None = None) -> None:
+    def __init__(self, work: AsyncWork | None = None) -> None:
         super().__init__()
-        self._act = act
+        self._work = work
 
-    def settle(self) -> None:
-        """Give it the result of its operation."""
-        assert self._act is not None
+    def resolve(self, compute: Callable[[], object] | None = None) -> None:
+        """Complete with what `compute` returns or raises; by default with the work's result."""
         try:
-            self._act.wait()
+            value = (compute or self.wait)()
         except Exception as error:
             self.fail(error)
         else:
-            self.set_result(self._act.result())
+            self.set_result(value)
 
     def wait(self) -> Any:
-        """Return the value, once it is there. Who waits for an operation drives it."""
-        if self._act is not None and not self.done():
-            self._act.wait()
-            return self._act.result()
+        if self._work is not None and not self.done():
+            self._work.wait()
+            return self._work.result()
         return super().wait()
 
-    def then(self, callback: Callable[[Any], Any]) -> Future:
-        """Return the future of callback(this one)."""
-        made = Future()
-
-        def call() -> None:
-            with contextlib.suppress(Exception):  # the callback is told when it asks for the value
+    def then(self, callback: Callable[[Any], Any]) -> "Future":
+        def compute() -> object:
+            with contextlib.suppress(Exception):  # raised when the callback reads the value
                 self.wait()
-            try:
-                value = callback(self)
-            except Exception as error:
-                made.fail(error)
-            else:
-                made.set_result(value)
+            return callback(self)
 
-        follow(call)
-        return made
+        chained = Future()
+        schedule(lambda: chained.resolve(compute))
+        return chained
 
     def fail(self, error: Exception) -> None:
-        """End it with `error`, which is raised by whoever asks for the value, C++ included."""
+        """Complete with `error`, which every reader of the value gets, C++ included."""
 
-        def unwrap(_: Any) -> None:
+        def unwrap(_: object) -> None:
             raise error
 
         self._set_unwrap_func(unwrap)
-        self.set_result(Failed(error))
+        self.set_result(FailedTensor(error))
 
 
-class Failed(torch.Tensor):
-    """The value of a failed future: a tensor whose every use raises the error.
+class FailedTensor(torch.Tensor):
+    """The value of a failed future: a tensor without storage whose every use raises the error.
 
     Python cannot set the error state of a future, so DDP's C++ code reads the value in any case.
     """
@@ -202,59 +165,44 @@ class Failed(torch.Tensor):
     error: Exception
     __torch_function__ = torch_compat.disabled_torch_function  # type: ignore[assignment]
 
-    def __new__(cls, error: Exception) -> Failed:
-        """Make a tensor without storage."""
+    def __new__(cls, error: Exception) -> "FailedTensor":
         failed: Any = torch_compat.wrapper_subclass(cls, (1,), device=torch.device("cpu"))
         failed.error = error
         return failed
 
     @classmethod
-    def __torch_dispatch__(
-        cls,
-        _: Any,
-        types: Any,
-        args: Any = (),  # type: ignore[override]
-        kwargs: Any = None,
-    ) -> Any:
-        error = next(
-            x.error for x in torch_compat.tree_leaves((args, kwargs)) if isinstance(x, cls)
-        )
+    def __torch_dispatch__(cls, _: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        leaves = torch_compat.tree_leaves((args, kwargs))
+        error = next(x.error for x in leaves if isinstance(x, cls))
         if isinstance(error, RuntimeError):
             raise error
         raise RuntimeError(f"{type(error).__name__}: {error}") from error  # the class gloo raises
 
 
-class Follower:
-    """A thread that calls functions in their order, each when it is its turn."""
+class CallbackThread(threading.Thread):
+    """Runs the queued `tasks` in order."""
 
     def __init__(self) -> None:
-        self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._follow, name="mpitrain futures", daemon=True)
-        self._thread.start()
-        self.put = self._tasks.put
+        super().__init__(name="mpitrain futures", daemon=True)
+        self.tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.start()
 
-    def here(self) -> bool:
-        """Say whether this is the thread: what a callback calls, it calls from here."""
-        return threading.get_ident() == self._thread.ident
-
-    def _follow(self) -> None:
+    def run(self) -> None:
         while True:
-            self._tasks.get()()
+            self.tasks.get()()
 
 
-_follower: list[Follower] = []  # made when the first future is asked for
+_callback_thread: list[CallbackThread] = []  # started for the first future
 
 
 def within_callback() -> bool:
-    """Say whether this thread runs callbacks of futures."""
-    return bool(_follower) and _follower[0].here()
+    return bool(_callback_thread) and threading.get_ident() == _callback_thread[0].ident
 
 
-def follow(task: Callable[[], None], act: Act | None = None) -> None:
-    """Have the follower do `task`; at once, if this is the follower, or if `act` has ended."""
-    if within_callback() or (act is not None and act.is_completed()):
-        task()
-        return
-    if not _follower:
-        _follower.append(Follower())
-    _follower[0].put(task)
+def schedule(task: Callable[[], None], work: AsyncWork | None = None) -> None:
+    """Run `task` in the callback thread; at once if this is it, or if `work` has completed."""
+    if within_callback() or (work is not None and work.is_completed()):
+        return task()
+    if not _callback_thread:
+        _callback_thread.append(CallbackThread())
+    _callback_thread[0].tasks.put(task)

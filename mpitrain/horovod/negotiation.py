@@ -116,7 +116,7 @@ class Rounds:
     @translate_errors()
     def _common(self, joined: bool, wants: dict[str, Request]) -> list[tuple[str, Request]] | None:
         """Return what all ranks that have not joined ask for, in one order; None if all have."""
-        told = self.group.circle.comm.all_gather_object(None if joined else wants)
+        told = self.group.rank_set.comm.all_gather_object(None if joined else wants)
         active = {rank: wants for rank, wants in enumerate(told) if wants is not None}
         now = set(range(len(told))) - set(active)
         self._last, self._joined = now - self._joined or now, now

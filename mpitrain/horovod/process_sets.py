@@ -62,15 +62,15 @@ class ProcessSet:
 
     def open(self) -> None:
         """Make what it needs. Collective over its ranks; nothing on others."""
-        from mpitrain.backend.members import circle_of, whole
+        from mpitrain.backend.members import acquire_subset, get_world
         from mpitrain.backend.process_group import Group
         from mpitrain.horovod.negotiation import Rounds
 
-        everyone = whole()
+        everyone = get_world()
         if self._ranks is None:
             self._rounds = Rounds(Group(everyone, "horovod"))
         elif everyone.comm.rank in self._ranks:
-            self._rounds = Rounds(Group(circle_of(everyone, self._ranks, None), "horovod"))
+            self._rounds = Rounds(Group(acquire_subset(everyone, self._ranks, None), "horovod"))
 
     def close(self) -> None:
         """Let go of it. Local."""

@@ -12,7 +12,7 @@ from mpitrain.horovod.process_sets import ProcessSet, global_process_set
 
 def _place(process_set: ProcessSet, root: int) -> tuple[Any, int]:
     """Return the Communicator of a set, and the root's number in it."""
-    comm = process_set.rounds.group.circle.comm
+    comm = process_set.rounds.group.rank_set.comm
     return comm, process_set.place_of(root)
 
 
@@ -63,7 +63,7 @@ def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> list[Any]:
     """Return the objects of all ranks."""
-    comm = process_set.rounds.group.circle.comm
+    comm = process_set.rounds.group.rank_set.comm
     return list(comm.all_gather_object(obj))
 
 

@@ -292,14 +292,14 @@ def test_a_monitored_barrier_names_who_is_missing_and_the_group_goes_on(rank, si
 
 def test_a_group_may_have_more_time_than_all_ranks_have(rank, monkeypatch):
     part = dist.new_group(timeout=timedelta(seconds=60))
-    monkeypatch.setattr(dist.group.WORLD.circle.comm._engine, "timeout", 0.5)
+    monkeypatch.setattr(dist.group.WORLD.rank_set.comm._engine, "timeout", 0.5)
     for call in (dist.barrier, lambda group: dist.all_reduce(torch.ones(1), group=group)):
         time.sleep(1 if rank == 0 else 0)
         call(group=part)
 
 
 def test_a_message_that_nobody_waits_for_has_no_deadline(rank, size):
-    engine, x = dist.group.WORLD.circle.comm._engine, torch.zeros(1)
+    engine, x = dist.group.WORLD.rank_set.comm._engine, torch.zeros(1)
     work = dist.irecv(x, (rank - 1) % size)
     assert not work.is_completed() and engine._underway.overdue(0) is None
     dist.barrier()
@@ -308,7 +308,7 @@ def test_a_message_that_nobody_waits_for_has_no_deadline(rank, size):
 
 
 def test_a_communicator_and_a_group_take_turns(rank, size):
-    comm = dist.group.WORLD.circle.comm
+    comm = dist.group.WORLD.rank_set.comm
     for _ in range(3):
         mine, theirs = torch.full((7,), rank + 1.0), torch.full((7,), rank + 1.0)
         comm.all_reduce(mine)
@@ -318,7 +318,7 @@ def test_a_communicator_and_a_group_take_turns(rank, size):
 
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_store_that_all_ranks_share(rank, size, nodes):
-    comm = dist.group.WORLD.circle.comm
+    comm = dist.group.WORLD.rank_set.comm
     place = SimpleNamespace(rank=rank, size=size, node_count=nodes,
                             broadcast_object=comm.broadcast_object)
     store = rendezvous.store_of(place)

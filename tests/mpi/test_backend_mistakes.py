@@ -33,7 +33,7 @@ def size():
 
 
 def test_bits_of_floats_are_refused():
-    with pytest.raises(ValueError, match="only integers have bits"):
+    with pytest.raises(ValueError, match="need an integer dtype"):
         dist.all_reduce(torch.ones(1), ReduceOp.BXOR)
 
 
@@ -68,8 +68,8 @@ def test_lengths_that_do_not_fit_are_refused_before_anything_moves(size):
 def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):
     def fail(*_):
         raise Timeout("nobody came")
-    for name in ("now", "meet"):
-        monkeypatch.setattr(dist.group.WORLD._way, name, fail)
+    for name in ("run", "barrier"):
+        monkeypatch.setattr(dist.group.WORLD._ctx, name, fail)
     for call in (lambda: dist.all_reduce(torch.ones(1)), dist.barrier):
         with pytest.raises(RuntimeError, match="nobody came"):
             call()
@@ -77,11 +77,11 @@ def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):
 
 @pytest.mark.parametrize("only_torch", [True, False])
 def test_the_next_group_of_all_ranks_brings_its_own_timeout(monkeypatch, only_torch):
-    circle = dist.group.WORLD.circle
-    engine = circle.comm._engine
+    rank_set = dist.group.WORLD.rank_set
+    engine = rank_set.comm._engine
     monkeypatch.setattr(engine, "timeout", 50)
-    monkeypatch.setattr(circle, "only_torch", only_torch)
-    assert members.begin(70.0) is circle and engine.timeout == (70 if only_torch else 50)
+    monkeypatch.setattr(rank_set, "only_torch", only_torch)
+    assert members.open_world(70.0) is rank_set and engine.timeout == (70 if only_torch else 50)
 
 
 def test_a_group_of_two_backends_is_refused():

@@ -74,7 +74,7 @@ class Ours(type):
     """What says that one of our groups is a ProcessGroupGloo."""
 
     def __instancecheck__(cls, thing):
-        return hasattr(thing, "circle")
+        return hasattr(thing, "rank_set")
 
 
 class Gloo(metaclass=Ours):
@@ -82,7 +82,7 @@ class Gloo(metaclass=Ours):
 
     def __new__(cls, store, rank, size, timeout):
         ranks = arguments_of("_new_process_group_helper")["global_ranks_in_group"]
-        group = registration._group("gloo", list(ranks), timeout)
+        group = registration._create_group("gloo", list(ranks), timeout)
         group.options = types.SimpleNamespace()
         group._set_sequence_number_for_group = lambda: None
         group.getBackendName = lambda: "mpitrain"  # by "gloo" C++ takes it for that class

@@ -46,9 +46,9 @@ def test_registering_loads_no_mpi():
 
 def test_an_operator_is_brought_into_a_form_that_the_engine_has():
     plain = reduction(ReduceOp.SUM, torch.float32, 4)
-    assert plain.plain and plain.word == "sum"
+    assert plain.plain and plain.op == "sum"
     mean = reduction(ReduceOp.AVG, torch.int64, 4)
-    assert mean.word == "sum" and mean.after(torch.tensor([7, -7])).tolist() == [1, -1]
+    assert mean.op == "sum" and mean.after(torch.tensor([7, -7])).tolist() == [1, -1]
     wide = reduction(ReduceOp.PRODUCT, torch.uint16, 4).operand(torch.ones(1, dtype=torch.uint16))
     assert wide.dtype == torch.int32
     with pytest.raises(UsageError, match="convert to int64"):
@@ -81,7 +81,7 @@ def test_a_callback_that_fails_ends_its_future():
 
 
 def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
-    monkeypatch.setattr(p2p, "PIECE", 4)
+    monkeypatch.setattr(p2p, "CHUNK_BYTES", 4)
     begun = []
     engine = SimpleNamespace(lanes=[], submit=lambda lane, operation: begun.append(operation.work),
                              poll=lambda: None)
