@@ -306,6 +306,10 @@ RENAMED = {
     "gradients.standing": "GRAPH=CREATE_GRAPH_WARNING Standing=GradState",
     "gradients.untouched": "Untouched=ChangeTracker",
     # horovod
+    "horovod.optimizer": "AT_ONCE=FUSION_BYTES Distributed=DistributedMixin "
+    "Exchange=GradientReducer",
+    "horovod.rounds": "Rounds=Negotiator",
+    "horovod.state": "tensors_of=horovod.optimizer:trainable_params",
     # optim
     "hyperparameters": "warn=utils.user_code:warn",
     # runtime

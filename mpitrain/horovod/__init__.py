@@ -1,146 +1,74 @@
-"""Horovod's names for PyTorch, over mpitrain: a program changes one import.
+"""Horovod's PyTorch API on top of mpitrain.
 
-    import mpitrain.horovod as hvd        # was: import horovod.torch as hvd
-
-`verbs` has what communicates, `rounds` how ranks find out that they mean the same.
+Replace `import horovod.torch as hvd` by `import mpitrain.horovod as hvd`.
 """
 
-from mpitrain.batch_norm import SyncBatchNorm
-from mpitrain.horovod.compression import Compression
-from mpitrain.horovod.exceptions import HorovodInternalError
-from mpitrain.horovod.mpi_ops import (
-    Adasum,
-    Average,
-    Max,
-    Min,
-    Product,
-    Sum,
-    allgather,
-    allgather_async,
-    allreduce,
-    allreduce_,
-    allreduce_async,
-    allreduce_async_,
-    alltoall,
-    alltoall_async,
-    barrier,
-    broadcast,
-    broadcast_,
-    broadcast_async,
-    broadcast_async_,
-    grouped_allgather,
-    grouped_allgather_async,
-    grouped_allreduce,
-    grouped_allreduce_,
-    grouped_allreduce_async,
-    grouped_allreduce_async_,
-    grouped_reducescatter,
-    grouped_reducescatter_async,
-    join,
-    poll,
-    reducescatter,
-    reducescatter_async,
-    sparse_allreduce_async,
-    synchronize,
-)
-from mpitrain.horovod.optimizer import DistributedOptimizer
-from mpitrain.horovod.process_sets import (
-    ProcessSet,
-    add_process_set,
-    ccl_built,
-    cross_rank,
-    cross_size,
-    cuda_built,
-    ddl_built,
-    global_process_set,
-    gloo_built,
-    gloo_enabled,
-    init,
-    is_homogeneous,
-    is_initialized,
-    local_rank,
-    local_size,
-    mpi_built,
-    mpi_enabled,
-    mpi_threads_supported,
-    nccl_built,
-    rank,
-    remove_process_set,
-    rocm_built,
-    shutdown,
-    size,
-)
-from mpitrain.horovod.state import (
-    allgather_object,
-    broadcast_object,
-    broadcast_optimizer_state,
-    broadcast_parameters,
-)
+from types import ModuleType as _Module
 
-__all__ = [
-    "Adasum",
-    "Average",
-    "Compression",
-    "DistributedOptimizer",
-    "Max",
-    "Min",
-    "ProcessSet",
-    "Product",
-    "Sum",
-    "SyncBatchNorm",
-    "add_process_set",
-    "allgather",
-    "allgather_async",
-    "allgather_object",
-    "allreduce",
-    "allreduce_",
-    "allreduce_async",
-    "allreduce_async_",
-    "alltoall",
-    "alltoall_async",
-    "barrier",
-    "broadcast",
-    "broadcast_",
-    "broadcast_async",
-    "broadcast_async_",
-    "broadcast_object",
-    "broadcast_optimizer_state",
-    "broadcast_parameters",
-    "ccl_built",
-    "cross_rank",
-    "cross_size",
-    "cuda_built",
-    "ddl_built",
-    "global_process_set",
-    "gloo_built",
-    "gloo_enabled",
-    "grouped_allgather",
-    "grouped_allgather_async",
-    "grouped_allreduce",
-    "grouped_allreduce_",
-    "grouped_allreduce_async",
-    "grouped_allreduce_async_",
-    "grouped_reducescatter",
-    "grouped_reducescatter_async",
-    "init",
-    "is_homogeneous",
-    "is_initialized",
-    "join",
-    "local_rank",
-    "local_size",
-    "mpi_built",
-    "mpi_enabled",
-    "mpi_threads_supported",
-    "nccl_built",
-    "poll",
-    "rank",
-    "reducescatter",
-    "reducescatter_async",
-    "remove_process_set",
-    "rocm_built",
-    "shutdown",
-    "size",
-    "synchronize",
-    "HorovodInternalError",
-    "sparse_allreduce_async",
-]
+from mpitrain.batch_norm import SyncBatchNorm as SyncBatchNorm
+from mpitrain.horovod.compression import Compression as Compression
+from mpitrain.horovod.exceptions import HorovodInternalError as HorovodInternalError
+from mpitrain.horovod.mpi_ops import Adasum as Adasum
+from mpitrain.horovod.mpi_ops import Average as Average
+from mpitrain.horovod.mpi_ops import Max as Max
+from mpitrain.horovod.mpi_ops import Min as Min
+from mpitrain.horovod.mpi_ops import Product as Product
+from mpitrain.horovod.mpi_ops import Sum as Sum
+from mpitrain.horovod.mpi_ops import allgather as allgather
+from mpitrain.horovod.mpi_ops import allgather_async as allgather_async
+from mpitrain.horovod.mpi_ops import allreduce as allreduce
+from mpitrain.horovod.mpi_ops import allreduce_ as allreduce_
+from mpitrain.horovod.mpi_ops import allreduce_async as allreduce_async
+from mpitrain.horovod.mpi_ops import allreduce_async_ as allreduce_async_
+from mpitrain.horovod.mpi_ops import alltoall as alltoall
+from mpitrain.horovod.mpi_ops import alltoall_async as alltoall_async
+from mpitrain.horovod.mpi_ops import barrier as barrier
+from mpitrain.horovod.mpi_ops import broadcast as broadcast
+from mpitrain.horovod.mpi_ops import broadcast_ as broadcast_
+from mpitrain.horovod.mpi_ops import broadcast_async as broadcast_async
+from mpitrain.horovod.mpi_ops import broadcast_async_ as broadcast_async_
+from mpitrain.horovod.mpi_ops import grouped_allgather as grouped_allgather
+from mpitrain.horovod.mpi_ops import grouped_allgather_async as grouped_allgather_async
+from mpitrain.horovod.mpi_ops import grouped_allreduce as grouped_allreduce
+from mpitrain.horovod.mpi_ops import grouped_allreduce_ as grouped_allreduce_
+from mpitrain.horovod.mpi_ops import grouped_allreduce_async as grouped_allreduce_async
+from mpitrain.horovod.mpi_ops import grouped_allreduce_async_ as grouped_allreduce_async_
+from mpitrain.horovod.mpi_ops import grouped_reducescatter as grouped_reducescatter
+from mpitrain.horovod.mpi_ops import grouped_reducescatter_async as grouped_reducescatter_async
+from mpitrain.horovod.mpi_ops import join as join
+from mpitrain.horovod.mpi_ops import poll as poll
+from mpitrain.horovod.mpi_ops import reducescatter as reducescatter
+from mpitrain.horovod.mpi_ops import reducescatter_async as reducescatter_async
+from mpitrain.horovod.mpi_ops import sparse_allreduce_async as sparse_allreduce_async
+from mpitrain.horovod.mpi_ops import synchronize as synchronize
+from mpitrain.horovod.optimizer import DistributedOptimizer as DistributedOptimizer
+from mpitrain.horovod.process_sets import ProcessSet as ProcessSet
+from mpitrain.horovod.process_sets import add_process_set as add_process_set
+from mpitrain.horovod.process_sets import ccl_built as ccl_built
+from mpitrain.horovod.process_sets import cross_rank as cross_rank
+from mpitrain.horovod.process_sets import cross_size as cross_size
+from mpitrain.horovod.process_sets import cuda_built as cuda_built
+from mpitrain.horovod.process_sets import ddl_built as ddl_built
+from mpitrain.horovod.process_sets import global_process_set as global_process_set
+from mpitrain.horovod.process_sets import gloo_built as gloo_built
+from mpitrain.horovod.process_sets import gloo_enabled as gloo_enabled
+from mpitrain.horovod.process_sets import init as init
+from mpitrain.horovod.process_sets import is_homogeneous as is_homogeneous
+from mpitrain.horovod.process_sets import is_initialized as is_initialized
+from mpitrain.horovod.process_sets import local_rank as local_rank
+from mpitrain.horovod.process_sets import local_size as local_size
+from mpitrain.horovod.process_sets import mpi_built as mpi_built
+from mpitrain.horovod.process_sets import mpi_enabled as mpi_enabled
+from mpitrain.horovod.process_sets import mpi_threads_supported as mpi_threads_supported
+from mpitrain.horovod.process_sets import nccl_built as nccl_built
+from mpitrain.horovod.process_sets import rank as rank
+from mpitrain.horovod.process_sets import remove_process_set as remove_process_set
+from mpitrain.horovod.process_sets import rocm_built as rocm_built
+from mpitrain.horovod.process_sets import shutdown as shutdown
+from mpitrain.horovod.process_sets import size as size
+from mpitrain.horovod.state import allgather_object as allgather_object
+from mpitrain.horovod.state import broadcast_object as broadcast_object
+from mpitrain.horovod.state import broadcast_optimizer_state as broadcast_optimizer_state
+from mpitrain.horovod.state import broadcast_parameters as broadcast_parameters
+
+__all__ = [name for name in dir() if name[0] != "_" and not isinstance(globals()[name], _Module)]

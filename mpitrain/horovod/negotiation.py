@@ -1,16 +1,15 @@
-"""Rounds: how the ranks of a set find out what all of them want to be done, and then do it.
+"""Matches the named operations that the ranks of a process set have requested, and runs them.
 
-In Horovod an operation has a name, and ranks may ask for several in any order. So what is asked for
-waits until somebody waits for it. Then the ranks compare: mostly all want the same, of which one
-short all-reduce tells. Else they tell each other the names, and do what all have asked for. A rank
-that has joined takes part with zeros.
+In Horovod ranks may request operations in any order, so a request is queued until it is awaited.
+One small all-reduce then tells whether all queues are equal, which is the usual case. Otherwise the
+ranks exchange their requests and run the common ones. A rank that has joined contributes zeros.
 """
-
-from __future__ import annotations
 
 import zlib
 from collections import Counter
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.distributed import AllreduceOptions, ReduceOp
@@ -19,16 +18,19 @@ from mpitrain.errors import Disagreement
 from mpitrain.horovod.calls import TABLE
 from mpitrain.horovod.exceptions import translate_errors
 
+if TYPE_CHECKING:
+    from mpitrain.backend.process_group import Group
+
 JOINED = -(1 << 40)  # below every digest, and below its negative
 
 
 class Request(NamedTuple):
-    """What is to be done, as the ranks must agree on it."""
+    """The description of an operation, which must be equal on all ranks."""
 
-    kind: str  # of `calls.TABLE`
+    kind: str  # a key of `calls.TABLE`
     dtype: torch.dtype | None
-    shapes: tuple[tuple[int, ...], ...]  # of the tensors; of one that is gathered, without its rows
-    options: tuple[Any, ...]  # what that kind needs to know
+    shapes: tuple[tuple[int, ...], ...]  # with 0 rows where their number may differ between ranks
+    options: tuple[Any, ...]
 
     def __str__(self) -> str:
         shapes = ", ".join(str(shape) for shape in self.shapes[:3])
@@ -36,75 +38,72 @@ class Request(NamedTuple):
         return f"{self.kind}{self.options} of {self.dtype}, {shapes}{more}"
 
 
+@dataclass(eq=False, repr=False)
 class Handle:
-    """Something asked for: its result, once it is done."""
+    """An asynchronous operation, for `poll` and `synchronize`."""
 
-    def __init__(self, request: Request, tensors: list[torch.Tensor]) -> None:
-        self.request, self.tensors = request, tensors
-        self.done = False
-        self.result: Any = None
-        self.finish: Any = None  # result -> what the program gets
-        self.rounds: Any = None  # that it is done in
+    request: Request
+    tensors: list[torch.Tensor]
+    negotiator: Any = None
+    finish: Callable[[Any], Any] | None = None  # converts the result for the program
+    done: bool = False
+    result: Any = None
 
 
-class Rounds:
-    """Those of the ranks of a process group."""
+class Negotiator:
+    """The queue of requests of one process set."""
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: "Group") -> None:
         self.group = group
         self._pending: dict[str, Handle] = {}
-        self._counts: Counter[str] = Counter()
+        self._unnamed: Counter[str] = Counter()
         self._joined: set[int] = set()
-        self._last: set[int] = set()
-        most: Any = AllreduceOptions()
-        most.reduceOp, most.asyncOp = ReduceOp.MAX, False
-        self._most = most
+        self._last_joined: set[int] = set()
+        self._max: Any = AllreduceOptions()
+        self._max.reduceOp, self._max.asyncOp = ReduceOp.MAX, False
 
-    def put(self, name: str | None, request: Request, tensors: list[torch.Tensor]) -> Handle:
-        """Ask for `request` on `tensors`; return its Handle at once."""
+    def enqueue(self, name: str | None, handle: Handle) -> Handle:
         if name is None:
-            name = f"{request.kind}.noname.{self._counts[request.kind]}"
-            self._counts[request.kind] += 1
+            kind = handle.request.kind
+            name = f"{kind}.noname.{self._unnamed[kind]}"
+            self._unnamed[kind] += 1
         if name in self._pending:
             raise Disagreement(
-                f"{name!r} was asked for already, and is not done: give every "
-                "operation a name of its own, or none"
+                f"an operation named {name!r} is still pending: give each a unique name, or none"
             )
-        handle = self._pending[name] = Handle(request, tensors)
+        self._pending[name] = handle
         return handle
 
-    def finish(self, handle: Handle) -> Any:
-        """Return the result of `handle`, once all ranks have asked for the same."""
+    def wait(self, handle: Handle) -> Any:
         while not handle.done:
-            self._round()
+            self._negotiate()
         if handle.finish is not None:
             handle.result, handle.finish = handle.finish(handle.result), None
         return handle.result
 
-    def look(self, handle: Handle) -> bool:
-        """Say whether `handle` is done, after one more round if it was not."""
+    def poll(self, handle: Handle) -> bool:
         if not handle.done:
-            self._round()
+            self._negotiate()
         return handle.done
 
     def join(self) -> int:
-        """Take part with zeros until all have joined; return who did so last."""
         while self._pending:
-            self._round()
-        while self._round(joined=True):
+            self._negotiate()
+        while self._negotiate(joined=True):
             pass
-        last, self._joined = max(self._last), set()
-        self._counts.clear()  # ranks that joined early have asked less often
-        return last
+        self._joined = set()
+        self._unnamed.clear()  # ranks that joined early have made fewer requests
+        return max(self._last_joined)
 
-    def _round(self, joined: bool = False) -> bool:
-        """Do what all have asked for; return whether some rank has not joined yet."""
-        wants = sorted((name, handle.request) for name, handle in self._pending.items())
-        digest = zlib.crc32(repr(wants).encode())
-        word = torch.tensor([JOINED, JOINED, 1] if joined else [digest, -digest, 0])
-        self.group.allreduce([word], self._most).wait()
-        most, least, anyone = word.tolist()
-        ready = wants if most == -least and not anyone else self._common(joined, dict(wants))
+    def _negotiate(self, joined: bool = False) -> bool:
+        """Run what all ranks have requested; return whether some rank has not joined yet."""
+        requests = sorted((name, handle.request) for name, handle in self._pending.items())
+        digest = zlib.crc32(repr(requests).encode())
+        summary = torch.tensor([JOINED, JOINED, 1] if joined else [digest, -digest, 0])
+        self.group.allreduce([summary], self._max).wait()
+        largest, negated_smallest, any_joined = summary.tolist()
+        all_equal = largest == -negated_smallest and not any_joined
+        ready = requests if all_equal else self._intersect(None if joined else dict(requests))
         for name, request in ready or ():
             handle = self._pending.pop(name, None) or Handle(
                 request, [torch.zeros(shape, dtype=request.dtype) for shape in request.shapes]
@@ -114,12 +113,12 @@ class Rounds:
         return ready is not None
 
     @translate_errors()
-    def _common(self, joined: bool, wants: dict[str, Request]) -> list[tuple[str, Request]] | None:
-        """Return what all ranks that have not joined ask for, in one order; None if all have."""
-        told = self.group.rank_set.comm.all_gather_object(None if joined else wants)
-        active = {rank: wants for rank, wants in enumerate(told) if wants is not None}
-        now = set(range(len(told))) - set(active)
-        self._last, self._joined = now - self._joined or now, now
+    def _intersect(self, requests: dict[str, Request] | None) -> list[tuple[str, Request]] | None:
+        """Return the requests common to the ranks that have not joined; None if all have."""
+        gathered = self.group.rank_set.comm.all_gather_object(requests)
+        active = {rank: queue for rank, queue in enumerate(gathered) if queue is not None}
+        joined = set(range(len(gathered))) - set(active)
+        self._last_joined, self._joined = joined - self._joined or joined, joined
         if not active:
             return None
         first, *others = active
@@ -132,8 +131,6 @@ class Rounds:
                         f"{active[rank][name]} on rank {rank}"
                     )
         if not names:
-            waits = "; ".join(
-                f"rank {rank} for {sorted(wants)[:3]}" for rank, wants in list(active.items())[:8]
-            )
-            raise Disagreement(f"every rank waits for what another one has not asked for: {waits}")
+            waits = "; ".join(f"rank {r} for {sorted(active[r])[:3]}" for r in list(active)[:8])
+            raise Disagreement(f"deadlock: the ranks wait for different operations: {waits}")
         return [(name, active[first][name]) for name in names]

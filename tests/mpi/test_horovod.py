@@ -76,13 +76,13 @@ def test_ranks_may_wait_in_any_order(rank, size):
 def test_different_tensors_under_one_name_are_told(rank):
     with pytest.raises(errors.Disagreement, match=r"'w' is allreduce.*\(2,\).* on rank 1"):
         hvd.allreduce(torch.ones(1 + (rank > 0)), name="w")
-    hvd.global_process_set.rounds._pending.clear()
+    hvd.global_process_set.negotiator._pending.clear()
 
 
 def test_waiting_for_what_nobody_else_asks_for_is_told(rank):
     with pytest.raises(errors.Disagreement, match="rank 1 for"):
         hvd.allreduce(torch.ones(1), name=f"of {rank}")
-    hvd.global_process_set.rounds._pending.clear()
+    hvd.global_process_set.negotiator._pending.clear()
 
 
 def test_adasum_adds_what_is_orthogonal_and_averages_what_is_parallel(rank, size):
@@ -277,7 +277,7 @@ def test_parameters_of_two_models_may_share_names(rank):
 def test_a_failed_collective_is_a_horovod_internal_error(rank):
     with pytest.raises(hvd.HorovodInternalError):
         hvd.allreduce(torch.ones(1 + rank))
-    hvd.global_process_set.rounds._pending.clear()
+    hvd.global_process_set.negotiator._pending.clear()
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
