@@ -171,10 +171,11 @@ MOVED = {
     "methods": "optim.strategy",
     "optimizer": "optim.optimizer",
     "updates": "optim.updates",
-    "updates.clocks": "optim.updates.step_counters",
+    "updates.clocks": "optim.updates.shardability",
     "updates.meetings": "optim.updates.op_tracer",
     "updates.proof": "optim.updates.shardability",
     "updates.proven": "optim.updates.checked",
+    "updates.structure": "optim.updates.shardability",
     "worth": "optim.compression_tuner",
     # runtime
     "ending": "runtime.preemption.ending",
@@ -312,6 +313,7 @@ RENAMED = {
     "horovod.state": "tensors_of=horovod.optimizer:trainable_params",
     # optim
     "hyperparameters": "warn=utils.user_code:warn",
+    "updates.clocks": "ahead=advance_counters",
     # runtime
     "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",

@@ -12,9 +12,15 @@ from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.optim.updates.shardability import Traits, Unproven, prove
-from mpitrain.optim.updates.step_counters import switches
-from mpitrain.optim.updates.structure import meet, objection, places_of
+from mpitrain.optim.updates.shardability import (
+    Traits,
+    Unproven,
+    meet,
+    objection,
+    places_of,
+    prove,
+    switches,
+)
 from mpitrain.optim.updates.twin import options_of
 from mpitrain.optim.updates.whole import Whole
 

@@ -11,17 +11,17 @@ is missing. Counters of steps are set ahead, past warm-ups and what is done ever
 """
 
 import copy
+import inspect
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
-from mpitrain.optim.updates import step_counters
 from mpitrain.optim.updates.op_tracer import Meetings, RandomNumbers
-from mpitrain.optim.updates.structure import own_attributes
 from mpitrain.optim.updates.twin import Options, clone, fresh, options_of, step
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
@@ -82,7 +82,7 @@ def choose(optimizer: Optimizer) -> list[tuple[int, int]]:
     Groups that differ in sizes of hyper-parameters only, as in a decay by layers, are of one kind.
     """
     kinds: dict[Any, list[tuple[int, int, int]]] = {}
-    ways = step_counters.switches(options_of(optimizer), exact=(str, int))
+    ways = switches(options_of(optimizer), exact=(str, int))
     for number, (group, way) in enumerate(zip(optimizer.param_groups, ways, strict=True)):
         for place, param in enumerate(group["params"]):
             if param.numel() and (param.is_floating_point() or param.is_complex()):
@@ -149,7 +149,7 @@ def _prove(
             first = copy.deepcopy((options, whole.held()))
         if number >= steps and (number - steps) % LOOK == 0:
             to = ahead[(number - steps) // LOOK]
-            options = step_counters.ahead(first[0], options, to)
+            options = advance_counters(first[0], options, to)
             for way in filter(None, (whole, apart, cut)):
                 way.set_ahead(first[1], to)
         grads = [_gradient(one.value, i, number, generator) for i, one in enumerate(examples)]
@@ -262,7 +262,7 @@ class _Way:
         for pieces, state in zip(self._parts, self.states, strict=True):
             for i, _, piece in pieces:
                 if piece in state:
-                    state[piece] = step_counters.ahead(first[i], state[piece], to)
+                    state[piece] = advance_counters(first[i], state[piece], to)
 
     def check_attributes(self, optimizer: Optimizer) -> None:
         """Raise Unproven if a step has changed an attribute."""
@@ -311,3 +311,133 @@ def _same(left: Any, right: Any) -> bool:
     if isinstance(left, (list, tuple)):
         return len(left) == len(right) and all(map(_same, left, right))
     return left == right or (left != left and right != right)
+
+
+_PLAIN = (bool, float, complex, str, bytes, type(None), type, torch.dtype, torch.device)
+_TORCH = {"param_groups", "state", "defaults"}
+
+
+def objection(optimizer: Optimizer) -> str | None:
+    """Return why `optimizer` cannot be taken apart, None if nothing speaks against it. Local."""
+    params = [p for group in optimizer.param_groups for p in group["params"]]
+    ids = set(map(id, params))
+    for name, value in own_attributes(optimizer).items():
+        if not _plain(value, ids):
+            return f"holds more than numbers in its attribute {name!r}"
+    for number, group in enumerate(optimizer.param_groups):
+        for key, value in group.items():
+            if key != "params" and not _plain(value, ids):
+                return f"holds more than numbers in {key!r} of parameter group {number}"
+    if type(optimizer).state_dict is not Optimizer.state_dict:
+        return "has a state_dict() of its own"
+    called = sorted(_for_programs(type(optimizer)))
+    if called:
+        return f"has methods that may change all parameters: {', '.join(called)}"
+    if meet(places_of(params)):
+        return "has parameters that share memory"
+    return None
+
+
+def places_of(params: Iterable[torch.Tensor]) -> list[int]:
+    """Return where in memory each parameter begins; 0 where it has no elements. Local."""
+    return [param.data_ptr() for param in params]
+
+
+def meet(places: list[int]) -> bool:
+    """Say whether two parameters begin at the same place, and share memory. Pure."""
+    return len(set(filter(None, places))) < len(list(filter(None, places)))
+
+
+def own_attributes(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the attributes that are not every torch optimizer's."""
+    return {
+        name: value
+        for name, value in vars(optimizer).items()
+        if name not in _TORCH
+        and not name.startswith("_optimizer_")
+        and not getattr(value, "_wrapped_by_lr_sched", False)
+    }
+
+
+def _plain(value: Any, ids: set[int]) -> bool:
+    """Say whether `value` is data that can be copied, and no parameter or the id of one."""
+    if isinstance(value, _PLAIN):
+        return True
+    if isinstance(value, int):
+        return value not in ids
+    if isinstance(value, dict):
+        return all(_plain(key, ids) and _plain(item, ids) for key, item in value.items())
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return all(_plain(item, ids) for item in value)
+    if isinstance(value, FunctionType):
+        return all(_plain(cell.cell_contents, ids) for cell in value.__closure__ or ())
+    return type(value) is torch.Tensor and id(value) not in ids
+
+
+def _for_programs(kind: type) -> set[str]:
+    """Return the public methods of `kind` that reach its state and that its own do not call."""
+    uses: dict[str, set[str]] = {}
+    for part in kind.__mro__[: kind.__mro__.index(Optimizer)]:
+        if part.__module__.startswith("torch.optim."):
+            continue  # what these have is known: Adagrad can share its state with other processes
+        for name, value in vars(part).items():
+            if isinstance(value, FunctionType):
+                uses.setdefault(name, set()).update(_names(inspect.unwrap(value).__code__))
+    reach = {"state", "param_groups"}
+    for _ in uses:  # what calls something that reaches them does, too
+        reach |= {name for name, names in uses.items() if names & reach}
+    return {
+        name
+        for name in uses
+        if name in reach
+        and not name.startswith("_")
+        and not hasattr(Optimizer, name)
+        and not any(name in names for names in uses.values())
+    }
+
+
+def _names(code: CodeType) -> set[str]:
+    inner = [_names(const) for const in code.co_consts if isinstance(const, CodeType)]
+    return set(code.co_names).union(*inner)
+
+
+def advance_counters(first: Any, now: Any, to: int) -> Any:
+    """Return `now` with counters at `to`: whole numbers that have grown since `first`. Pure."""
+    if isinstance(now, dict) and isinstance(first, dict):
+        return {key: advance_counters(first.get(key), value, to) for key, value in now.items()}
+    if isinstance(now, list) and isinstance(first, list) and len(now) == len(first):
+        return [advance_counters(one, value, to) for one, value in zip(first, now, strict=True)]
+    before, after = _count(first), _count(now)
+    if before is None or after is None or not before < after < to:
+        return now
+    return torch.full_like(now, to) if torch.is_tensor(now) else type(now)(to)
+
+
+def _count(value: Any) -> float | None:
+    """Return `value` as a whole number, None if it is none."""
+    if torch.is_tensor(value) and value.numel() == 1 and not value.is_complex():
+        value = value.item()
+    if isinstance(value, (int, float)) and not isinstance(value, bool) and value == value // 1:
+        return value
+    return None
+
+
+def switches(options: list[dict[str, Any]], exact: tuple[type, ...] = (str,)) -> list[Any]:
+    """Return which hyper-parameters are on: a clipping that was 0 changes how an update is made.
+
+    exact: types whose values say how it is made, and not only whether they are there.
+    """
+    return [
+        tuple(
+            (
+                key,
+                value
+                if isinstance(value, exact)
+                else bool(value)
+                if isinstance(value, (int, float))
+                else value is not None,
+            )
+            for key, value in group.items()
+        )
+        for group in options
+    ]
