@@ -314,6 +314,12 @@ RENAMED = {
     # optim
     "hyperparameters": "warn=utils.user_code:warn",
     "updates.clocks": "ahead=advance_counters",
+    "updates.meetings": "Meetings=OpTracer RandomNumbers=RandomOp",
+    "updates.proof": "AHEAD=COUNTER_TARGETS CUT=SPLIT_AT HUGE=MAX_NUMEL LARGE=TRIAL_BUDGET "
+    "LOOK=STEPS_PER_TARGET SMALL=PREFERRED_NUMEL Unproven=NotShardable choose=choose_params "
+    "example=make_example prove=run_trial",
+    "updates.proven": "Proven=CheckedUpdate REHEARSAL=FIRST_TRIAL_STEPS REPEAT=LATER_TRIAL_STEPS",
+    "updates.structure": "meet=any_aliased objection=static_objection places_of=addresses",
     # runtime
     "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",

@@ -42,22 +42,22 @@ def prove_once(request, proofs):
 
     Not where the trial is what is tested.
     """
-    proven = sys.modules.get("mpitrain.optim.updates.checked")
-    if proven is None or "proven" in request.node.nodeid:
+    checked = sys.modules.get("mpitrain.optim.updates.checked")
+    if checked is None or "test_shardability" in request.node.nodeid:
         yield
         return
-    prove = proven.prove
+    run_trial = checked.run_trial
 
     def remembered(optimizer, examples, steps, ahead=False):
         if not type(optimizer).__module__.startswith("torch.optim."):
-            return prove(optimizer, examples, steps, ahead)
+            return run_trial(optimizer, examples, steps, ahead)
         groups = [{name: value for name, value in group.items() if name != "params"}
                   for group in optimizer.param_groups]
         key = type(optimizer), repr(groups), ahead, *(
             (one.value.shape, one.value.dtype, one.value.device, one.group) for one in examples)
         if key not in proofs:
-            proofs[key] = prove(optimizer, examples, steps, ahead)
+            proofs[key] = run_trial(optimizer, examples, steps, ahead)
         return proofs[key]
-    proven.prove = remembered
+    checked.run_trial = remembered
     yield
-    proven.prove = prove
+    checked.run_trial = run_trial

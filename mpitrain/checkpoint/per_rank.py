@@ -1,13 +1,12 @@
-"""State that may differ between ranks: `data` and the objects in `state`.
+"""Saves and loads the state that may differ between ranks: `data` and the objects in `state`.
 
-Rank 0's state is always in the documents. Where another rank's differs, /per_rank has a row for
-each rank; `layout` describes it.
+Rank 0's state is always in the documents. If another rank's differs, /per_rank has one row per
+rank, in the format that `layout` describes.
 """
-
-from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,31 +26,27 @@ LENGTH_BYTES = 8
 
 
 def path_of(name: str) -> str:
-    """Return the path of the rows of `state[name]`."""
     return f"{FOLDER}state/{quoted(name)}"
 
 
-def check_objects(objects: Any) -> None:
-    """Raise UsageError unless `objects` can be the argument `state`."""
+def check_objects(objects: object) -> None:
+    """Validate the `state` argument."""
     if objects is None:
         return
     if not isinstance(objects, Mapping) or not all(isinstance(name, str) for name in objects):
-        raise UsageError(
-            f"state={objects!r:.60}: give a dict of objects by name, such as {{'meter': meter}}"
-        )
+        hint = "give a dict of objects by name, such as {'meter': meter}"
+        raise UsageError(f"state={objects!r:.60}: {hint}")
     for name, item in objects.items():
-        if not isinstance(item, dict) and not (
-            hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
-        ):
+        stateful = hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
+        if not stateful and not isinstance(item, dict):
             raise UsageError(
-                f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded "
-                "in place: put it into a dict, or give it state_dict() and "
-                "load_state_dict()"
+                f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded in place: "
+                "put it into a dict, or give it state_dict() and load_state_dict()"
             )
 
 
 def get_state(item: Any) -> Any:
-    """Return the state of an object, or a copy of a dict. Collective for an optimizer of ours."""
+    """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
     if hasattr(item, "full_state_dict"):
         settle(item)
         return item.full_state_dict()
@@ -67,7 +62,7 @@ def set_state(item: Any, state: Any) -> None:
 
 
 def _assign(old: Any, new: Any, seen: set[int]) -> Any:
-    """Return `old` with the contents of `new` where it can hold them, so that aliases follow."""
+    """Copy `new` into `old` where possible, so that aliases see it. Return the one to keep."""
     if id(old) in seen or old is new:
         return new
     seen.add(id(old))
@@ -77,9 +72,7 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
         for key, value in items.items():  # update() of a Counter would add
             old[key] = value
     elif isinstance(old, list) and isinstance(new, list):
-        old[:] = [
-            _assign(old[i], value, seen) if i < len(old) else value for i, value in enumerate(new)
-        ]
+        old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
     elif (
         torch.is_tensor(old)
         and torch.is_tensor(new)
@@ -94,7 +87,7 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
 
 
 class Row:
-    """One rank's `state` as bytes. place: names it in errors."""
+    """One rank's `state` as bytes. Errors refer to it as `place`."""
 
     def __init__(self, state: Any, place: str) -> None:
         tensors = Tensors()
@@ -112,7 +105,6 @@ class Row:
         self.digest, self.nbytes = digest.digest(), sum(map(len, self._buffers))
 
     def padded(self, nbytes: int) -> bytes:
-        """Return it, filled up with zeros to `nbytes`."""
         return b"".join(self._buffers).ljust(nbytes, b"\0")
 
 
@@ -122,9 +114,7 @@ def read(reader: Reader, path: str, rank: int) -> Any:
     start = LENGTH_BYTES + int.from_bytes(row[:LENGTH_BYTES], "little")
     header, tensors = json.loads(bytes(row[LENGTH_BYTES:start])), {}
     for name, dtype, shape in header["tensors"]:
-        nbytes = DTYPES[dtype][0]
-        for extent in shape:
-            nbytes *= extent
+        nbytes = DTYPES[dtype][0] * math.prod(shape)
         if min(shape, default=0) < 0 or start + nbytes > len(row):
             raise ValueError(f"{name} does not fit into row {rank} of {path}")
         tensors[name] = empty(dtype, shape)

@@ -1,4 +1,4 @@
-"""Tell a damaged checkpoint from one that cannot be read in this environment.
+"""Distinguishes a damaged checkpoint from one that cannot be read in this environment.
 
 Only damage lets a run resume from an older checkpoint.
 """
@@ -33,9 +33,8 @@ def error_number(error: Exception) -> int | None:
 
 
 def unreadable(name: str, cause: str, remedy: str) -> Unreadable:
-    """Return the error for a checkpoint that the environment keeps from being read."""
     return Unreadable(
-        f"{name} cannot be read, but may be sound: {cause}; {remedy}, or move it "
+        f"{name} cannot be read, but may be intact: {cause}; {remedy}, or move it "
         "away to resume from an older checkpoint"
     )
 
@@ -44,9 +43,7 @@ def unreadable(name: str, cause: str, remedy: str) -> Unreadable:
 def reading(name: str, listed: bool = True) -> Iterator[None]:
     """Turn system errors into Damaged or Unreadable.
 
-    Args:
-        name: of the checkpoint.
-        listed: rank 0 has found all its files, so a missing one is a fault of this node.
+    `listed` means that rank 0 has found all files, so a missing one is a fault of this node.
     """
     try:
         yield
@@ -58,6 +55,5 @@ def reading(name: str, listed: bool = True) -> Iterator[None]:
             raise
         if number in DAMAGE and not listed:
             raise Damaged(f"{name}: {os.strerror(number)}") from error
-        raise unreadable(
-            name, os.strerror(number).lower(), REMEDIES.get(number, "check the file system")
-        ) from error
+        remedy = REMEDIES.get(number, "check the file system")
+        raise unreadable(name, os.strerror(number).lower(), remedy) from error

@@ -1,6 +1,4 @@
-"""The objects given to `Checkpoints.load`, as a training loop needs them to resume mid-epoch."""
-
-from __future__ import annotations
+"""Snapshots the objects given to `Checkpoints.load`, so that a loop can resume mid-epoch."""
 
 import copy
 from collections.abc import Callable, Mapping
@@ -13,42 +11,25 @@ from mpitrain.checkpoint import per_rank, rng
 
 
 class TrainingState:
-    """See `resume.TrainingState`. parts: the arguments of `load`; streams: generators."""
+    """Implements `data.resume.TrainingState` for the arguments (`parts`) of `load`."""
 
     def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
-        self._streams = streams
+        optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
         named = list((parts["state"] or {}).values())
-        self._optimizers = [
-            parts["optimizer"],
-            *(item for item in named if isinstance(item, Optimizer)),
-        ]
-        self._schedulers = [
-            parts["scheduler"],
-            *(item for item in named if isinstance(item, LRScheduler)),
-        ]
-        self._objects = [
-            item
-            for item in (parts["scheduler"], parts["scaler"], parts["extra"], *named)
-            if item is not None and not isinstance(item, Optimizer)
-        ]
+        schedulers = [item for item in named if isinstance(item, LRScheduler)]
+        objects = scheduler, scaler, parts["extra"], *named
+        self._streams = streams
+        self._optimizers = [optimizer, *(item for item in named if isinstance(item, Optimizer))]
+        self._schedulers = [scheduler, *schedulers]
+        self._objects = [x for x in objects if x is not None and not isinstance(x, Optimizer)]
         self._restore_loaded: Callable[[], None] | None = None
-        self._companions = getattr(parts["optimizer"], "companions", None)
+        self._companions = getattr(optimizer, "companions", None)
         if self._companions is not None:
-            groups = parts["optimizer"].param_groups
-            self._companions.add(
-                [
-                    parts["scheduler"],
-                    parts["scaler"],
-                    *(
-                        item
-                        for item in self._schedulers[1:]
-                        if item.optimizer.param_groups is groups
-                    ),
-                ]
-            )
+            attached = [s for s in schedulers if s.optimizer.param_groups is optimizer.param_groups]
+            self._companions.add([scheduler, scaler, *attached])
 
     def loaded(self) -> None:
-        """Note that a checkpoint has just set the random generators."""
+        """Remember the random state that a checkpoint has just restored."""
         self._restore_loaded = self._snapshot_generators()
 
     def start(self) -> None:
@@ -61,31 +42,19 @@ class TrainingState:
 
     def snapshot(self) -> Callable[[], None]:
         """Return a function that restores all but the model and the optimizer's tensors."""
-        options, states = copy.deepcopy(
-            (
-                [
-                    {
-                        key: value
-                        for key, value in group.items()
-                        if key != "params" and not callable(value)
-                    }
-                    for group in self._groups()
-                ],
-                [per_rank.get_state(item) for item in self._objects],
-            )
-        )
+        options = [
+            {key: value for key, value in group.items() if key != "params" and not callable(value)}
+            for group in self._groups()
+        ]
+        options, states = copy.deepcopy((options, list(map(per_rank.get_state, self._objects))))
         restore_generators = self._snapshot_generators()
 
         def restore() -> None:
             for group, saved in zip(self._groups(), options, strict=False):
                 group.update(saved)
             for item, state in zip(self._objects, states, strict=True):
-                # a load would end the loop over a second Sampler, or that of another loader
-                if (
-                    isinstance(item, dict)
-                    or per_rank.Row(item.state_dict(), "state").digest
-                    != per_rank.Row(state, "state").digest
-                ):
+                # A needless load would end the loop over a second Sampler or another loader.
+                if isinstance(item, dict) or _digest(item.state_dict()) != _digest(state):
                     per_rank.set_state(item, state)
             restore_generators()
 
@@ -93,17 +62,11 @@ class TrainingState:
 
     def schedule(self) -> list[Any]:
         """Return a value that changes when a scheduler steps."""
-        return [
-            *(getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers),
-            *(repr(group.get("lr")) for group in self._groups()),
-        ]
+        epochs = [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
+        return epochs + [repr(group.get("lr")) for group in self._groups()]
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [
-            group
-            for optimizer in self._optimizers
-            for group in getattr(optimizer, "param_groups", ())
-        ]
+        return [group for opt in self._optimizers for group in getattr(opt, "param_groups", ())]
 
     def _snapshot_generators(self) -> Callable[[], None]:
         shared = rng.capture()
@@ -115,3 +78,7 @@ class TrainingState:
                 stream.restore(state)
 
         return restore
+
+
+def _digest(state: Any) -> bytes:
+    return per_rank.Row(state, "state").digest

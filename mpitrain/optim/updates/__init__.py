@@ -4,11 +4,11 @@
     Sharded    every rank updates its part; parameters are gathered meanwhile             dear
     Deferred   every rank updates everything, bucket by bucket as the means arrive    priority
 
-The last two only for optimizers that have shown that it leaves what plain torch does: `proven`.
+The last two only for optimizers that have shown that it leaves what plain torch does: `checked`.
 """
 
 from mpitrain.gradients.schedule import priority_order
-from mpitrain.optim.updates.checked import Proven
+from mpitrain.optim.updates.checked import CheckedUpdate
 from mpitrain.optim.updates.deferred import Deferred
 from mpitrain.optim.updates.sharded import Sharded
 from mpitrain.optim.updates.whole import Whole
@@ -24,7 +24,7 @@ def make(schedule, optimizer, gradients, model, comm, shard_state):
         parts = Sharded(optimizer, gradients, model, comm)
     else:
         parts = Deferred(optimizer, gradients, model, comm, scatter=schedule == "dear")
-    return Proven(parts, schedule, comm)
+    return CheckedUpdate(parts, schedule, comm)
 
 
 def layout(schedule, size, on_device):

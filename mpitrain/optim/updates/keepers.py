@@ -21,8 +21,8 @@ _ADD = torch.ops.aten.add_.Tensor
 _ZERO = (torch.ops.aten.zero_.default, torch.ops.aten._foreach_zero_.default)
 
 
-GONE = ("this gradient is of an earlier step, of which no rank has it as a whole any more: in "
-        "schedule='dear' call opt.synchronize() on every rank before keeping gradients")
+GONE = ("this gradient is from an earlier step, and no rank holds all of it any more: with "
+        "schedule='dear', call opt.synchronize() on every rank before keeping gradients")
 
 
 class Pieces:
@@ -110,7 +110,7 @@ class Pieces:
                 pending.slot.lend()
             args, _, _ = _bring_into((args, kwargs), self._bring)
             return func(*args)
-        raise UsageError("this reads p.grad, of which in schedule='dear' each rank holds a piece: "
+        raise UsageError("p.grad cannot be read: with schedule='dear' each rank holds a shard; "
                          "call opt.clip_grad_norm_() to clip; call opt.synchronize() on every rank "
                          "before anything else that reads gradients, model.float() too")
 

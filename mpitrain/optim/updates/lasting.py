@@ -8,13 +8,13 @@ from abc import ABC, abstractmethod
 from mpitrain.gradients.awaited import Watch
 from mpitrain.optim.updates import heap
 from mpitrain.optim.updates.clipping import clip
-from mpitrain.optim.updates.shardability import HUGE, choose, example
+from mpitrain.optim.updates.shardability import MAX_NUMEL, choose_params, make_example
 from mpitrain.optim.updates.touched import Touched
 from mpitrain.optim.updates.twin import hooked
 
 
 class Lasting(ABC):
-    """The main line of an update in parts; see the module. `proven` says whether it may run."""
+    """The main line of an update in parts; see the module. `checked` says whether it may run."""
 
     _in_pieces = False  # whether ranks hold a part of the optimizer's state each
 
@@ -63,14 +63,14 @@ class Lasting(ABC):
         return self._layout is not self.gradients.arena
 
     def examples(self):
-        """Return Examples of the parameters as they are, for `prove`. Collective."""
+        """Return Examples of the parameters as they are, for `run_trial`. Collective."""
         groups = [group["params"] for group in self.inner.param_groups]
         number = {id(param): i for i, param in enumerate(self.gradients.params)}
-        chosen = [(group, groups[group][place]) for group, place in choose(self.inner)]
+        chosen = [(group, groups[group][place]) for group, place in choose_params(self.inner)]
         if self._in_pieces:  # what is huge was tried before: its state is not gathered for this
-            chosen = [(group, param) for group, param in chosen if param.numel() <= HUGE]
+            chosen = [(group, param) for group, param in chosen if param.numel() <= MAX_NUMEL]
         states = self._states([number[id(param)] for _, param in chosen])
-        return [example(param, group, states.get(number[id(param)], {}))
+        return [make_example(param, group, states.get(number[id(param)], {}))
                 for group, param in chosen]
 
     def accept(self, traits):

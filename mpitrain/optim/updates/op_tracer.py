@@ -1,9 +1,8 @@
-"""Meetings: which data an optimizer brings together in a step, seen operator by operator.
+"""Traces the data flow of an optimizer step, operator by operator.
 
-What an operator writes belongs to every parameter whose value, gradient or state it has read. So it
-shows, whatever the numbers are, that a norm is taken over all parameters, though it is clipped at a
-bound that no gradient reaches yet. A number that leaves the tensors (`item()`) is lost sight of:
-that is why `proof` compares results, too.
+An output depends on every parameter whose value, gradient or state the operator read. This reveals
+a global norm even if no gradient reaches the clipping threshold yet. Values taken out by `item()`
+are not traced, so `shardability` also compares results.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,91 +10,72 @@ from functools import cache
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from mpitrain.utils.torch_compat import TorchDispatchMode
 
-_AS_IT_IS = {"copy", "fill", "zero", "detach", "alias", "lift_fresh", "_to_copy", "clone"}
-_REDUCE = ("aten::_foreach_norm", "aten::_foreach_max.", "aten::_foreach_powsum")
+_COPIES = {"copy", "fill", "zero", "detach", "alias", "lift_fresh", "_to_copy", "clone"}
+_LIST_OPS = ("aten::_foreach_", "aten::_fused_")
+_LIST_REDUCTIONS = ("aten::_foreach_norm", "aten::_foreach_max.", "aten::_foreach_powsum")
 
 
-class RandomNumbers(Exception):
+class RandomOp(Exception):
     """An operator was about to draw random numbers."""
 
 
-class Meetings(TorchDispatchMode):
-    """Follows the data of parameters through operators, where `follow` has told of them.
-
-    across: data of two parameters have met. Raises RandomNumbers before any are drawn.
-    within: an operator has seen more than one element of a parameter at a time.
-    """
-
+class OpTracer(TorchDispatchMode):
     def __init__(self) -> None:
         super().__init__()
-        self.across = self.within = False
-        self._owners: dict[int, frozenset[int]] = {}  # by where a tensor's memory is
+        self.mixes_params = False  # an operator combined the data of two parameters
+        self.mixes_elements = False  # an operator on a parameter's data was not element-wise
+        self._owners: dict[int, set[int]] = {}  # parameter indices by storage
 
-    def follow(self, owned: Iterable[tuple[torch.Tensor, int]]) -> None:
-        """Follow these from here on: pairs of a tensor and the number of its parameter."""
-        self._owners = {_place(tensor): frozenset((number,)) for tensor, number in owned}
+    def follow(self, owned: Iterable[tuple[Tensor, int]]) -> None:
+        """Restart the trace from pairs of a tensor and its parameter's index."""
+        self._owners = {_storage(tensor): {index} for tensor, index in owned}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.Tag.nondeterministic_seeded in func.tags:
-            raise RandomNumbers
+            raise RandomOp
         result = func(*args, **(kwargs or {}))
-        for read, written in _rows(func, (args, kwargs), result):
-            owners = frozenset[int]().union(
-                *(self._owners.get(_place(tensor), ()) for tensor in read)
-            )
+        for read, written in _flows(func, [*args, *(kwargs or {}).values()], result):
+            owners = {owner for tensor in read for owner in self._owners.get(_storage(tensor), ())}
             if func.overloadpacket is torch.ops.aten.lift_fresh:
-                owners = frozenset()  # a new tensor, perhaps where another has been
-            self.across = self.across or len(owners) > 1
-            self.within = self.within or bool(owners) and not _element_by_element(func)
-            for tensor in written:
-                self._owners[_place(tensor)] = owners
+                owners = set()  # a new tensor, which may reuse a freed address
+            self.mixes_params |= len(owners) > 1
+            self.mixes_elements |= bool(owners) and not _is_elementwise(func)
+            self._owners |= dict.fromkeys(map(_storage, written), owners)
         return result
 
 
-def _rows(func: Any, given: Any, result: Any) -> Iterator[tuple[list[Any], list[Any]]]:
-    """Yield (tensors read, tensors written) that belong together: by place, where lists go in."""
-    if func._schema.name.startswith(("aten::_foreach_", "aten::_fused_")):
-        lists = [
-            value
-            for value in (*given[0], *(given[1] or {}).values(), result)
-            if isinstance(value, (list, tuple)) and value and torch.is_tensor(value[0])
-        ]
-        for row in zip(*lists, strict=False):
-            yield list(row), list(row)
+def _flows(func: Any, inputs: list[Any], result: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield (tensors read, tensors written); for an operator on lists, once per list position."""
+    if func._schema.name.startswith(_LIST_OPS):
+        lists = [x for x in (*inputs, result) if isinstance(x, (list, tuple)) and x]
+        for row in zip(*(x for x in lists if torch.is_tensor(x[0])), strict=False):
+            yield row, row
     else:
-        yield _tensors(given), _tensors(result)
+        yield _tensors(inputs), _tensors(result)
 
 
-def _tensors(values: Any) -> list[torch.Tensor]:
-    if isinstance(values, torch.Tensor):
-        return [values]
-    if isinstance(values, dict):
-        values = values.values()
-    elif not isinstance(values, (list, tuple)):
-        return []
-    return [tensor for value in values for tensor in _tensors(value)]
+def _tensors(value: Any) -> list[Tensor]:
+    if isinstance(value, (list, tuple)):
+        return [tensor for item in value for tensor in _tensors(item)]
+    return [value] if isinstance(value, Tensor) else []
 
 
-def _place(tensor: torch.Tensor) -> int:
+def _storage(tensor: Tensor) -> int:
     return tensor.untyped_storage()._cdata
 
 
 @cache
-def _element_by_element(func: Any) -> bool:
-    """Say whether each element of the result depends on one element of each tensor read."""
+def _is_elementwise(func: Any) -> bool:
     name = func._schema.name
-    if name.startswith(("aten::_foreach_", "aten::_fused_")):
-        return not f"{name}.".startswith(_REDUCE)
+    if name.startswith(_LIST_OPS):
+        return not f"{name}.".startswith(_LIST_REDUCTIONS)
     name = name.partition("::")[2]
-    if name.rstrip("_") in _AS_IT_IS or name in _AS_IT_IS or name.endswith("_like"):
+    if name.rstrip("_") in _COPIES or name.endswith("_like"):
         return True
-    packets = func.overloadpacket, getattr(torch.ops.aten, name.rstrip("_"), None)
-    return any(
-        torch.Tag.pointwise in getattr(packet, overload).tags
-        for packet in packets
-        if packet is not None
-        for overload in packet.overloads()
-    )
+    packets = filter(None, (func.overloadpacket, getattr(torch.ops.aten, name.rstrip("_"), None)))
+    overloads = (getattr(packet, overload) for packet in packets for overload in packet.overloads())
+    return any(torch.Tag.pointwise in overload.tags for overload in overloads)

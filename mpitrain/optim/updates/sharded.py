@@ -54,9 +54,9 @@ class Sharded(Lasting):
     def accept(self, traits):
         """Take what was proven, or return why it is not enough."""
         if not traits.flat:
-            return "keeps state in containers, which is not cut between ranks"
+            return "keeps state in nested containers, which cannot be sharded"
         if self.traits is not None and self.traits.elementwise and not traits.elementwise:
-            return "updates pieces of a tensor differently than the whole"
+            return "computes different updates when a tensor is sharded"
         self.traits = self.traits or traits
         return None
 
@@ -197,7 +197,7 @@ class Sharded(Lasting):
 
     def _refuse(self, optimizer):
         if not self._asked:
-            raise UsageError("opt.state_dict(): the optimizer's state is spread over the ranks; "
+            raise UsageError("opt.state_dict(): the optimizer's state is sharded across ranks; "
                              "call opt.full_state_dict() on every rank, or save with "
                              "mpitrain.Checkpoints")
 

@@ -1,7 +1,6 @@
-"""State: an optimizer's state by parameter, which waits for the updates that still change it.
+"""Replaces `optimizer.state` by a dict that waits for pending updates before every access.
 
-It takes the place of the wrapped optimizer's own dict, so whoever reads, drops or replaces state
-between steps, through either optimizer, finds what one process would. `raw` is for the updates.
+Code that reads or changes the state between steps then sees what a single process would.
 """
 
 import functools
@@ -9,26 +8,28 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
+from torch import Tensor
+
+_OPERATORS = "getitem setitem delitem contains iter len eq repr or ior"
+_METHODS = "get pop popitem clear update setdefault keys values items copy"
+
 
 class State(defaultdict[Any, Any]):
-    """A defaultdict of dicts; finish() is called before anything is looked up or changed."""
+    """Calls `finish` before each access. The updates use `raw`, `put` and `count`, which do not."""
 
     def __init__(self, finish: Callable[[], None], state: dict[Any, Any]) -> None:
         self._finish = finish
         super().__init__(dict)
         defaultdict.update(self, state)
 
-    def raw(self, param: Any) -> dict[Any, Any] | None:
-        """Return what is held for `param` by now, None if there is nothing."""
+    def raw(self, param: Tensor) -> dict[Any, Any] | None:
         return dict.get(self, param)
 
-    def put(self, param: Any, held: dict[Any, Any]) -> None:
-        """Hold `held` for `param`."""
-        dict.__setitem__(self, param, held)
+    def put(self, param: Tensor, state: dict[Any, Any]) -> None:
+        dict.__setitem__(self, param, state)
 
     @property
     def count(self) -> int:
-        """How many parameters have some state by now."""
         return dict.__len__(self)
 
     def __reduce__(self) -> Any:
@@ -36,37 +37,14 @@ class State(defaultdict[Any, Any]):
         return defaultdict, (dict, dict(dict.items(self)))
 
 
-def _waiting(name: str) -> Any:
-    plain = getattr(defaultdict, name)
-
-    @functools.wraps(plain)
-    def method(self: State, *args: Any, **kwargs: Any) -> Any:
+def _after_finish(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def wrapper(self: State, *args: Any, **kwargs: Any) -> Any:
         self._finish()
-        return plain(self, *args, **kwargs)
+        return method(self, *args, **kwargs)
 
-    return method
+    return wrapper
 
 
-for _name in (
-    "__getitem__",
-    "__setitem__",
-    "__delitem__",
-    "__contains__",
-    "__iter__",
-    "__len__",
-    "__eq__",
-    "__repr__",
-    "__or__",
-    "__ior__",
-    "get",
-    "pop",
-    "popitem",
-    "clear",
-    "update",
-    "setdefault",
-    "keys",
-    "values",
-    "items",
-    "copy",
-):
-    setattr(State, _name, _waiting(_name))
+for _name in [f"__{name}__" for name in _OPERATORS.split()] + _METHODS.split():
+    setattr(State, _name, _after_finish(getattr(defaultdict, _name)))

@@ -67,9 +67,9 @@ class Touched:
             name = self._names[id(param)]
             if (what, name) not in self._told:
                 self._told.add((what, name))
-                warnings.warn(f"{what} touched parameter {name!r}, which was under way, and waited "
-                              "for it: right, but it hides no communication; call "
-                              "optimizer.synchronize() before it if that is meant", stacklevel=4)
+                warnings.warn(f"{what} touched parameter {name!r}, whose update was in flight, and "
+                              "waited for it: the result is correct, but nothing overlaps; call "
+                              "optimizer.synchronize() first if that is intended", stacklevel=4)
 
 
 class _Functions(TorchFunctionMode):

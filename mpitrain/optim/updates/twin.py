@@ -2,7 +2,7 @@
 
 The wrapped optimizer holds all there is: hyper-parameters, attributes, state by parameter. A twin
 takes them as they are at step() and keeps nothing, so what a program changes between steps counts.
-What a twin may be used for is found by `structure` and `proof`.
+What a twin may be used for is found by `shardability`.
 """
 
 import copy

@@ -171,7 +171,7 @@ def test_state_in_pieces_is_broadcast_on_no_rank():
     def one_step(model, opt, step, x):
         usual(model, opt, step, x)
         if step == 4:
-            with pytest.raises(UsageError, match="spread over the ranks"):
+            with pytest.raises(UsageError, match="sharded across ranks"):
                 broadcast_optimizer_state(opt, opt.comm)
     trained("dear", one_step)
 

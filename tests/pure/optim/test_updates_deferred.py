@@ -108,7 +108,7 @@ def test_debug_mode_names_the_function_that_reads_a_weight_directly(mode):
     models, alive = [Net() for _ in range(SIZE)], []
     with pytest.warns(UserWarning) as caught:
         run(SIZE, program, lazy=True)
-    told = {str(warning.message).partition(", which")[0] for warning in caught}
+    told = {str(warning.message).partition(", whose")[0] for warning in caught}
     # in the forward each layer waits for its own; the tied weight is read after that
     assert told == {"torch.Tensor.norm touched parameter 'layers.2.weight'"}
 

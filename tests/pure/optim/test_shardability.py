@@ -16,7 +16,7 @@ from optimizer_kinds import (
     Plain,
 )
 
-from mpitrain.optim.updates.shardability import Example, Unproven, example, prove
+from mpitrain.optim.updates.shardability import Example, NotShardable, make_example, run_trial
 
 
 class Shapes(torch.nn.Module):
@@ -123,8 +123,8 @@ class ClippingLate(Clipping):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_what_an_optimizer_does_many_steps_later_shows_before_the_first(mode):
-    with pytest.warns(UserWarning, match="ClippingLate .* schedule='[a-z]*' updates as 'wait_free' "
-                                         "does, all parameters"):
+    with pytest.warns(UserWarning, match="ClippingLate .* schedule='[a-z]*' falls back to "
+                                         "'wait_free', which updates all parameters"):
         trained(mode, usual, make=ClippingLate, build=Shapes)
 
 
@@ -137,13 +137,13 @@ def test_a_clipping_that_is_switched_on_later_is_that_of_one_process(mode):
         check(mode, one_step, make=Clipping, build=Shapes)
 
 
-def test_a_proof_leaves_the_optimizer_and_the_random_numbers_alone():
+def test_a_trial_leaves_the_optimizer_and_the_random_numbers_alone():
     param = torch.nn.Parameter(torch.ones(100))
     param.grad = torch.ones(100)
     opt = torch.optim.AdamW([param])
     opt.step()
     before = str((opt.state_dict(), param)), torch.get_rng_state()
-    prove(opt, [Example(param.detach(), 0, opt.state[param])] * 2, 5)
+    run_trial(opt, [Example(param.detach(), 0, opt.state[param])] * 2, 5)
     assert before[0] == str((opt.state_dict(), param))
     assert torch.equal(before[1], torch.get_rng_state())
 
@@ -153,10 +153,10 @@ def test_of_a_huge_parameter_some_rows_are_tried_with_their_state():
     param.grad = torch.ones_like(param)
     opt = torch.optim.Adafactor([param])
     opt.step()
-    tried = example(param, 0, opt.state[param])
+    tried = make_example(param, 0, opt.state[param])
     assert tried.value.shape == (65, 1000)
     assert tried.state["row_var"].shape == (65, 1) and tried.state["col_var"].shape == (1, 1000)
-    assert not prove(opt, [tried], 2).elementwise
+    assert not run_trial(opt, [tried], 2).elementwise
 
 
 def test_random_numbers_in_a_step_are_no_update_in_parts():
@@ -164,5 +164,5 @@ def test_random_numbers_in_a_step_are_no_update_in_parts():
         def _one(self, p, grad, group):
             p.add_(torch.randn_like(p))
     param = torch.nn.Parameter(torch.ones(100))
-    with pytest.raises(Unproven, match="random numbers"):
-        prove(Noisy([param]), [Example(param.detach(), 0, {})], 5)
+    with pytest.raises(NotShardable, match="random numbers"):
+        run_trial(Noisy([param]), [Example(param.detach(), 0, {})], 5)
