@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
 
 Tensors = Sequence[Tensor]
+Fn = Callable[..., Any]
 REMEDY = {
     "broadcast": "comm.all_gather(x)[root] gives the same and is differentiable",
     "reduce": "comm.all_reduce(x) gives the same on every rank and is differentiable",
@@ -106,7 +107,7 @@ def _contiguous_copy(grad: Tensor) -> Tensor:
     return grad.clone(memory_format=torch.contiguous_format)
 
 
-def _in_place(run: Callable, backward: Callable, x: Any, save: bool = False) -> Any:
+def _in_place(run: Fn, backward: Fn, x: Any, save: bool = False) -> Any:
     """Record `run()`, which modifies `x`. With `save`, `backward` gets the inputs and outputs."""
     parts = x if isinstance(x, (list, tuple)) else [x]
     result: list[Any] = []
@@ -114,7 +115,7 @@ def _in_place(run: Callable, backward: Callable, x: Any, save: bool = False) -> 
     return result[0]
 
 
-def _out_of_place(run: Callable, backward: Callable, x: Tensor, async_op: bool) -> Any:
+def _out_of_place(run: Fn, backward: Fn, x: Tensor, async_op: bool) -> Any:
     result: list[Any] = []
     tensor = _OutOfPlace.apply(run, backward, async_op, result, x)
     return _with_value(result[0], tensor, async_op)
@@ -128,9 +129,7 @@ def _with_value(work: Any, tensor: Tensor, async_op: bool) -> Any:
 
 class _InPlace(Function):
     @staticmethod
-    def forward(
-        ctx: Any, run: Callable, backward: Callable, save: bool, result: list, *parts: Any
-    ) -> Any:
+    def forward(ctx: Any, run: Fn, backward: Fn, save: bool, result: Any, *parts: Any) -> Any:
         inputs = [part.clone() for part in parts] if save else []
         result.append(run())  # grad mode is off here, so this does not recurse
         ctx.compute_grads = backward
@@ -147,9 +146,7 @@ class _InPlace(Function):
 
 class _OutOfPlace(Function):
     @staticmethod
-    def forward(
-        ctx: Any, run: Callable, backward: Callable, async_op: bool, result: list, x: Any
-    ) -> Any:
+    def forward(ctx: Any, run: Fn, backward: Fn, async_op: bool, result: Any, x: Any) -> Any:
         result.append(run())
         ctx.compute_grad = backward
         return result[0].value if async_op else result[0]

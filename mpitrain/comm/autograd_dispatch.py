@@ -1,12 +1,13 @@
 """Decides whether autograd must record a collective, without importing torch until it must."""
 
 from types import ModuleType
+from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.spans import Span, is_tensor
 
 
-def autograd_for(x: object, in_place: bool = True) -> ModuleType | None:
+def autograd_for(x: Any, in_place: bool = True) -> ModuleType | None:
     """Return the module of differentiable collectives if `x` needs it, else None."""
     parts = x if isinstance(x, (list, tuple)) else [x]
     if not any(is_tensor(part) and part.requires_grad for part in parts):

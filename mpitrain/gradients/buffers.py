@@ -48,7 +48,7 @@ class Buffers:
             work.wait()
             pairs = flatten.split(flat, [buffer.data for buffer in buffers])
             for buffer, (data, value) in zip(buffers, pairs, strict=True):
-                if buffer._use_count() == 1:
+                if buffer._use_count() == 1:  # type: ignore[attr-defined]
                     data.copy_(value)
                 elif not torch.equal(data, value):
                     self._deferred.append((data, data.clone(), value))

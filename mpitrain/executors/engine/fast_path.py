@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mpitrain.executors.engine.engine import Engine
 
 
-def enqueue(engine: Engine, lane: Lane, operation: Operation, blocking: int, started: bool) -> None:
+def enqueue(engine: Engine, lane: Lane, operation: Any, blocking: int, started: bool) -> None:
     """Start an operation, or queue it until it can start.
 
     A blocking caller becomes the driver. A non-blocking operation also starts on this thread if
@@ -86,7 +86,7 @@ def fail_submit(
     raise error
 
 
-def run_inline(engine: Engine, lane: Lane, operation: Operation, blocking: bool) -> None:
+def run_inline(engine: Engine, lane: Lane, operation: Any, blocking: bool) -> None:
     """Advance the only operation, for up to a SLICE if `blocking`. C and MPI run unlocked."""
     seat, prepared = engine.seat, operation.prepared
     seat.driver = get_ident()
@@ -149,7 +149,7 @@ def activate(engine: Engine, operation: Operation) -> None:
     _track(engine, operation)
 
 
-def _track(engine: Engine, operation: Operation) -> None:
+def _track(engine: Engine, operation: Any) -> None:
     """Enter a started operation into the table that the driver advances."""
     if operation.run is None:
         operation.run = operation.prepared.run()

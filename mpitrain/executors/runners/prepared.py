@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from ctypes import Structure, c_double, c_int64, c_void_p
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from mpitrain.executors.runners.native import NativeRun, NativeRunner
@@ -31,7 +31,7 @@ class NativeCall(Structure):
 class Prepared:
     """A reusable native call, for the driver thread only. `keep` owns what `call` points to."""
 
-    def __init__(self, runner: NativeRunner, plan: Plan, keep: tuple, call: NativeCall) -> None:
+    def __init__(self, runner: NativeRunner, plan: Plan, keep: Any, call: NativeCall) -> None:
         self._runner, self._plan, self._keep, self._call = runner, plan, keep, call
         self._buffer = self._tag = 0  # comparing these is faster than writing to the struct
         self._pointer = ctypes.byref(call)
