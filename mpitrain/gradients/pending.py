@@ -42,7 +42,7 @@ class Pending(torch.Tensor):
         return self
 
     def __repr__(self):
-        return f"<gradient on its way, {tuple(self.shape)}, {self.dtype}>"
+        return f"<pending gradient, {tuple(self.shape)}, {self.dtype}>"
 
 
 def _of_memory(name):

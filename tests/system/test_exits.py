@@ -59,7 +59,7 @@ def test_an_interrupt_inside_a_blocking_call_breaks_the_communicator_and_ends_th
     assert since(leaving) < SOON
     told = leaving.read_text().splitlines()
     assert len(told) == 2
-    assert all(text.startswith("the Communicator failed earlier: barrier(): left by "
+    assert all(text.startswith("the Communicator failed earlier: barrier(): interrupted by "
                                "KeyboardInterrupt") for text in told), told
 
 

@@ -63,7 +63,8 @@ def test_a_long_wait_is_told_with_the_words_of_its_deadline(monkeypatch):
     monkeypatch.setenv("MPITRAIN_WARN_AFTER", "2")
     code, output, _ = launch("stop", 1000)
     assert code != 0
-    warned = re.findall(r"mpitrain: rank (\d): (.*) \(a warning: it is given up after 10 s", output)
+    warned = re.findall(r"mpitrain: rank (\d): (.*) \(a warning: the call times out after 10 s",
+                        output)
     ended = re.search(r"Timeout: (.*)", last_line(output))[1]
     assert {rank for rank, _ in warned} == {"0", "2"}, output[-3000:]
     own = dict(warned)[re.search(r"rank (\d) of 3 on \S+ failed", last_line(output))[1]]

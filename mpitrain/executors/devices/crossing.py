@@ -61,7 +61,7 @@ class Delivered:
         while not self.arrived():
             if time.monotonic() >= deadline:
                 raise Timeout(f"{self._name[1]}: transferred, but the copy to the device has not "
-                              "ended; what its stream was given before does not end")
+                              "ended; earlier work on its stream is stuck")
             time.sleep(POLL)
 
     def ask(self, function, *arguments):

@@ -132,8 +132,8 @@ class Caller:
         try:
             call = self._calls.get(key)
         except TypeError:  # a list, say, has no hash
-            raise UsageError(f"op={op!r}, algorithm={algorithm!r}, root={root!r}: give two words "
-                             "and a rank") from None
+            raise UsageError(f"op={op!r}, algorithm={algorithm!r}, root={root!r}: op and "
+                             "algorithm must be strings, and root an integer") from None
         if call is None:
             if len(self._calls) >= KEPT:
                 self._calls.clear()

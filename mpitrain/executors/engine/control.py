@@ -179,9 +179,9 @@ class Control:
         if len(calls) > 1 and calls[0][1] > calls[1][1]:
             odd = next(rank for rank, one in enumerate(digests) if one != calls[0][0])
             who = f"rank {odd} of {size}: this rank has not made the same calls as the others"
-        raise Disagreement(f"{who} since the last step: a verb, an operand's size or dtype, or "
-                           "their order differs; mpitrain.init(debug=True) compares before each "
-                           "call and names the first")
+        raise Disagreement(f"{who} since the last step: the collectives, their order, or an "
+                           "operand's size or dtype differ; mpitrain.init(debug=True) checks "
+                           "before each call and names the first mismatch")
 
     def _look(self):
         """See whether somebody asked by a file; at most once in LOOK_EVERY seconds."""

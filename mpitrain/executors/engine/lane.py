@@ -269,12 +269,13 @@ def failure(error, work=None):
     """Return the cause of what is broken by `error`, which is none of ours."""
     if isinstance(error, Exception):
         return PeerFailed(f"the MPI library failed: {type(error).__name__}: {error}")
-    return Broken(f"{work.what}: left by {type(error).__name__}; the other ranks wait for this one")
+    return Broken(f"{work.what}: interrupted by {type(error).__name__}; the other ranks wait for "
+                  "this one")
 
 
 def hidden(run, neighbours):
     """Return the failure that a library's call may have kept to itself, or None."""
     gone = neighbours.gone() if run.plan is None and neighbours is not None else ()
     if gone:
-        return f"rank {gone[0]}'s process is gone, and what the library's call brought is void"
+        return f"rank {gone[0]}'s process is gone, so the MPI library's result is invalid"
     return None

@@ -145,7 +145,7 @@ def open_slots(library, share, rank, team, chunk=CHUNK, where=WHERE):
     nbytes = library.mt_slots_nbytes(size, chunk)
     memory, mine = None, Offer(processes=process_space())
     if size > MOST:
-        mine = Offer(reason=f"{size} ranks on a node; slots serve {MOST}")
+        mine = Offer(reason=f"{size} ranks on a node; shared memory supports {MOST}")
     elif rank == team[0]:
         memory, mine = _make(where, nbytes)
     offers = share(mine)

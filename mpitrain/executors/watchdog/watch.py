@@ -262,15 +262,15 @@ class Watch:
                     self._looked[wait] = math.inf
                     cause = blame.timeout(pages, work, self.rank, self._here(work),
                                           round(now - operation.begun, 1), time.time())
-                    self._say(f"{cause} (a warning: it is given up after {self.engine.timeout:g} "
-                              "s)")
+                    self._say(f"{cause} (a warning: the call times out after "
+                              f"{self.engine.timeout:g} s)")
 
     def _end_if_outside_for_ever(self):
         """End the process if it is in a call of MPI that cannot be left, beyond the deadline."""
         outside = self.engine.unlaned
         if outside and time.monotonic() - outside[1] > self.engine.timeout:
             self._say(f"{outside[0]}: the MPI library has not ended it after "
-                      f"{self.engine.timeout:g} s; this process ends, for nothing else can")
+                      f"{self.engine.timeout:g} s; exiting, as the call cannot be cancelled")
             os._exit(1)
 
     def _say(self, text):

@@ -54,7 +54,7 @@ def test_a_librarys_call_that_ends_well_is_void_once_a_process_of_the_node_is_go
     submit_library(engine, engine.lanes[0], opened()).wait()
     gone.append(2)
     submit(engine, engine.lanes[0], opened()).wait()  # our own algorithms report what has failed
-    with pytest.raises(PeerFailed, match="a lane, test.*rank 2's process is gone.*void"):
+    with pytest.raises(PeerFailed, match="a lane, test.*rank 2's process is gone.*invalid"):
         submit_library(engine, engine.lanes[0], opened()).wait()
     engine.close()
 
@@ -255,7 +255,7 @@ def test_an_interrupt_inside_a_blocking_call_breaks_the_engine_and_keeps_its_buf
         engine.run(engine.lanes[0], operation)
     assert operation in engine._graveyard and engine.seat.driver is None
     for _ in range(2):
-        with pytest.raises(Broken, match=f"sum: left by {interrupt.__name__}"):
+        with pytest.raises(Broken, match=f"sum: interrupted by {interrupt.__name__}"):
             submit(engine, engine.lanes[0], opened())
     engine.close()
 

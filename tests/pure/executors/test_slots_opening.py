@@ -54,7 +54,8 @@ def test_ranks_that_do_not_see_each_others_processes_are_refused(tmp_path, monke
 
 
 @pytest.mark.parametrize("staged, words", [
-    (lambda patch, path: patch.setattr(node, "MOST", 1), "2 ranks on a node; slots serve 1"),
+    (lambda patch, path: patch.setattr(node, "MOST", 1),
+     "2 ranks on a node; shared memory supports 1"),
     (lambda patch, path: path.rmdir(), "free or enlarge /dev/shm"),
 ])
 def test_what_one_rank_cannot_no_rank_does(tmp_path, monkeypatch, capfd, staged, words):
