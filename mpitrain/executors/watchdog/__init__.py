@@ -8,4 +8,5 @@ def __getattr__(name: str) -> Any:
     """Forward to `watch.py`, which released programs import under this name."""
     if name.startswith("_"):
         raise AttributeError(name)
+    name = "MAX_PEERS" if name == "ASKED" else name
     return getattr(importlib.import_module(f"{__name__}.watch"), name)
