@@ -93,6 +93,7 @@ class Comm:
         self.nodes = tuple(nodes or [0] * self.size)
         self.node, self.node_count = self.nodes[rank], len(set(self.nodes))
         self.local_size = self.nodes.count(self.node)
+        self.local_rank = self.nodes[:rank].count(self.node)
         self.timeout = rendezvous.seconds
         self.sent: list[tuple[Label, int]] = []  # (label, bytes) of the calls on all channels
         self.control = UntimedControl(ControlChannel(self, "control"), [])
@@ -116,9 +117,13 @@ class Comm:
     def retire(self, lane: object, finish: Callable[[], None]) -> None:
         finish()
 
-    def split(self, color: int) -> Comm:
-        members = [rank for rank, its in enumerate(self.all_gather_object(color)) if its == color]
-        rendezvous = self.rendezvous.subgroup((len(self._subgroups), color), len(members))
+    def split(self, color: int | None, key: int = 0) -> Any:
+        pairs = self.all_gather_object((color, key))
+        members = [rank for rank, pair in enumerate(pairs) if pair[0] == color]
+        members.sort(key=lambda rank: pairs[rank][1])
+        if color is None:
+            return None
+        rendezvous = self.rendezvous.subgroup((self._default.place, color), len(members))
         nodes = [self.nodes[rank] for rank in members]
         self._subgroups.append(Comm(rendezvous, members.index(self.rank), nodes))
         return self._subgroups[-1]
@@ -135,6 +140,12 @@ class Comm:
 
     def broadcast(self, x: Tensor, root: int = 0) -> Tensor:
         return self._default.broadcast(x, root, what="collective").result()
+
+    def barrier(self) -> None:
+        self.all_gather_object(None)
+
+    def all_gather(self, x: Tensor) -> Tensor:
+        return torch.stack(self.all_gather_object(x))
 
     def all_gather_v(self, x: Tensor) -> Tensor:
         return torch.cat([part.to(x.dtype) for part in self.all_gather_object(x)])

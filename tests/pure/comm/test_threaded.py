@@ -91,3 +91,12 @@ def test_time_in_which_the_process_is_stopped_does_not_count() -> None:
         time.sleep(12)
         process.send_signal(signal.SIGCONT)
         assert process.communicate(timeout=PATIENCE)[0].splitlines()[-1] == "[2.0, 2.0]"
+
+
+def test_split_orders_by_key_and_leaves_out_ranks_without_a_color() -> None:
+    def program(comm: Any) -> Any:
+        comm.barrier()
+        group = comm.split(None if comm.rank == 1 else 0, key=-comm.rank)
+        return group and (group.local_rank, group.all_gather(torch.tensor(comm.rank)).tolist())
+
+    assert run(3, program) == [(1, [2, 0]), None, (0, [2, 0])]
