@@ -169,7 +169,7 @@ def test_a_rank_without_any_batch_cannot_follow_sync_batch_norm_and_says_so():
 
 
 def test_ranks_whose_programs_differ_are_told(monkeypatch):
-    monkeypatch.setattr(threaded, "SECONDS", 3.0)  # the first rank waits for calls in vain
+    monkeypatch.setattr(threaded, "TIMEOUT", 3.0)  # the first rank waits for calls in vain
 
     def one_step(net, opt, step, loss):
         opt.zero_grad()
