@@ -325,12 +325,46 @@ RENAMED = {
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
     "leftovers": "note=record",
     # synchronizers
-    "synchronizers.apart": "Apart=LocalRounds",
-    "synchronizers.coded": "Coded=CompressedTransport",
-    "synchronizers.graphs": "turns=matchings",
-    "synchronizers.moments": "level_state=average_optimizer_state",
+    "synchronizers.apart": "Apart=LocalRounds Way=LocalMethod LONG=LONG_ROUND "
+    "NOTICE=NOTICE_SECONDS",
+    "synchronizers.asp": "Served=AsyncUpdates SOON=SEND_AFTER correct=compensate_delay "
+    "share=update_weight",
+    "synchronizers.averaging": "Plain=OuterUpdate Rule=OuterUpdate Share=Fragment",
+    "synchronizers.backup": "BEHIND=MAX_LAG Mean=PendingStep Partial=PartialAllReduce "
+    "SLOW=LATE_LIMIT",
+    "synchronizers.checks": "between=in_range number=integer one_place=single_replica "
+    "takes_one_gradient=dense_optimizer",
+    "synchronizers.clerk": "Clerk=BackgroundThread FIRST=PAUSE_FRACTION LATEST=MAX_POLL "
+    "LONGEST=MAX_PAUSE MEETS=WAITING NEXT=POLL_FRACTION ROUND=ROUND_STEPS SOONEST=MIN_POLL "
+    "Said=Report TRAINS=TRAINING training=training_ranks",
+    "synchronizers.cocod": "Added=OverlapUpdate",
+    "synchronizers.coded": "Coded=CompressedTransport ENOUGH=WARN_SCORE EVERY=EARLY_CHECK_STEPS "
+    "FIRST=CHECK_STEPS PROBED=PROBE_STEP tensors_of=tensor_bounds",
+    "synchronizers.diloco": "Outer=OuterSGD",
+    "synchronizers.easgd": "Spring=ElasticUpdate",
+    "synchronizers.flights": "Flight=ReduceBuffer Flights=ReduceQueue ROUND=ROUND_STEPS "
+    "check_one_at_a_time=check_no_feedback evaluated=run_closure finish=synchronize_devices "
+    "load=fill_gradients",
+    "synchronizers.graphs": "TURNS=RANDOM_SAMPLES Turn=Matching balances=imbalances "
+    "given=from_links matrix=mixing_matrix shrinking=mixing_rate turns=matchings",
+    "synchronizers.halves": "Halves=ChunkGather UNEVEN=MAX_IMBALANCE code_of=chunk_compressor",
+    "synchronizers.letters": "Letter=Message code_of=useful_compressor lost=relative_error "
+    "read=add_decoded written=encode_difference",
+    "synchronizers.mixing": "APART=ASYNC_ROUND_STEPS FEW=LOSSY_CONSENSUS GROWN=UNFREEZE "
+    "LOSES=LOSSY_ERROR Mixing=GossipMixing ROUND=ROUND_EXCHANGES WORD=BARRIER",
+    "synchronizers.moments": "level=average_tensors level_state=average_optimizer_state",
     "synchronizers.own_model": "OwnModel=UnsyncedWarning",
-    "synchronizers.pace": "by_time=period_from_timing",
+    "synchronizers.pace": "PROBES=TIMING_ROUNDS Pace=Period by_loss=period_from_loss "
+    "by_time=period_from_timing",
+    "synchronizers.rates": "Asked=UserOptions stepping=override_hyperparameters "
+    "take_over=sync_schedulers told=get_hyperparameters",
+    "synchronizers.register": "NOTHING=IDLE OTHER=EXCHANGE ROUND=END_ROUND Register=StatusExchange "
+    "Row=RankStatus event_of=next_event parted=partly_finished",
+    "synchronizers.replica": "PIECE=NORM_CHUNK dealt=partition trained=trainable",
+    "synchronizers.scaled": "Scales=LossScale",
+    "synchronizers.servers": "Servers=ParameterServers chosen=choose_servers cuts=shard_bounds",
+    "synchronizers.ssp": "Bounded=BoundedStaleness",
+    "synchronizers.stale": "Delayed=DelayedGradients",
     # utils
     "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",
     "fused": "parts=buckets",

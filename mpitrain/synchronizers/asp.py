@@ -1,48 +1,48 @@
-"""ASP: asynchronous parallel; every rank trains at its own speed, and waits for nobody."""
+"""Asynchronous parallel SGD: every rank trains at its own speed."""
 
-from __future__ import annotations
-
-import time
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
 
-from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import checks, optimizer_state
-from mpitrain.synchronizers.background import DONE, Clerk, Said, training
-from mpitrain.synchronizers.delayed_reduce import Flight, Flights, fill, finish
-from mpitrain.synchronizers.local_base import LocalRounds
-from mpitrain.synchronizers.parameter_server import Servers
-from mpitrain.synchronizers.rank_status import Row
+from mpitrain.synchronizers import checks
+from mpitrain.synchronizers.background import DONE, AsyncMethod, Report, training_ranks
+from mpitrain.synchronizers.delayed_reduce import ReduceBuffer, fill, synchronize_devices
+from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.parameter_server import ParameterServers
+from mpitrain.synchronizers.protocol import CompressorOption
+from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.replica import clone
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
-SOON = 2  # updates of one rank that are sent even if others have none
+SEND_AFTER = 2  # this many updates of a rank are sent even if other ranks have none
 
 
 @dataclass(frozen=True)
 class ASP:
-    """Let each rank train at its own speed, with the newest model that there is.
+    """Let each rank train at its own speed on the newest available model.
 
-    A thread of each rank serves a part of the model: it adds up the updates that the optimizers of
-    all ranks have made to it, and hands out the result. No program waits for that.
+    A background thread on each rank serves a shard of the model: it sums the updates of all ranks
+    and distributes the result. With n ranks an update has the weight 1/n, so learning rates carry
+    over; it has less if it is more than n - 1 updates stale. `optimizer.steps` counts every n
+    updates as a step: end your loop by it. Results depend on timing. Memory: up to 6 times the
+    parameters. Sources: Dean et al., Large scale distributed deep networks (NIPS 2012); Zhang et
+    al., Staleness-aware async-SGD (IJCAI 2016); Zheng et al., DC-ASGD (ICML 2017).
 
-    age: a rank whose updates of so many steps have not left waits until they do.
-    compensation: by how much gradients are corrected for what the model has moved since they were
-    computed: g + compensation g g (x_now - x_then). The authors take 0.04 and more.
-    start: so many first steps average gradients.
-    servers: so many ranks serve, spread over the nodes; 0: all do, which is the fastest where their
-    links are alike.
+    Args:
+        age: A rank waits when this many of its updates are unsent.
+        compensation: Corrects a stale gradient to `g + compensation * g * g * (x_now - x_then)`.
+            The DC-ASGD paper uses 0.04 and more.
+        start: Initial steps that average gradients.
+        servers: The number of ranks that serve, spread over the nodes. 0 means all, which is
+            fastest if their links are equal.
 
-    An update moves the common model by 1/n of it, for n ranks, so that learning rates stay as they
-    are; by less if more than n - 1 updates of others have come since its rank last had the model.
-    `optimizer.steps` counts one for every n updates: let your loops end by that. Two runs differ.
-    Memory: the parameters up to 6 times.
+    Raises:
+        UsageError: If an option is invalid.
 
-    Source: Dean et al., Large scale distributed deep networks (NIPS 2012); Zhang et al.,
-    Staleness-aware async-SGD (IJCAI 2016); Zheng et al., DC-ASGD (ICML 2017).
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.ASP(age=8))`
     """
 
     age: int = 16
@@ -53,226 +53,158 @@ class ASP:
 
     def __post_init__(self) -> None:
         checks.steps(self, age=1, start=0)
-        checks.number(self, "ranks", servers=0)
-        checks.between(self, compensation=(0.0, 1e9))
+        checks.integer(self, "ranks", servers=0)
+        checks.in_range(self, compensation=(0.0, 1e9))
 
-    def check(self, size: int, compressor: Any) -> None:
-        """Raise UsageError if there are not so many ranks, or updates are to be compressed."""
+    def check(self, size: int, compressor: CompressorOption) -> None:
         if self.servers > size:
             raise UsageError(f"{self!r} on {size} ranks: servers are ranks; choose at most {size}")
         if self.servers and compressor is not None:
             raise UsageError(
-                f"{self!r} with compressor={compressor!r}: some servers take updates "
-                "as they are; leave out servers, then all ranks serve"
+                f"{self!r} with compressor={compressor!r}: compression needs all ranks to serve; "
+                "leave out servers"
             )
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return LocalRounds(tools, Served(tools, self), self.start)
+        return LocalRounds(tools, AsyncUpdates(tools, self), self.start)
 
 
-def share(ranks: int, missed: int) -> float:
-    """Return how much of an update counts that has missed so many of others. Pure.
+class AsyncUpdates(AsyncMethod):
+    """The anchors hold the model: all exchanged updates, plus own unsent updates, weighted."""
 
-    >>> share(4, 0), share(4, 3), share(4, 9)
-    (0.25, 0.25, 0.1)
-    """
-    return 1 / max(ranks, missed + 1)
+    def __init__(self, tools: Tools, options: ASP) -> None:
+        super().__init__(tools)
+        self._options = options
+        self._servers = ParameterServers(tools, options.servers) if options.servers else None
+        self._staleness = 0  # updates of other ranks since the gradients were computed
+        # Under the lock:
+        self._outgoing: ReduceBuffer | None = None  # the sum of this rank's unsent updates
+        self._incoming: ReduceBuffer | None = None  # the sum of the others' unapplied updates
+        self._outgoing_count = self._incoming_count = 0
+        self._active_ranks = tools.comm.size  # that have batches
+        self._remainder = 0  # updates that do not add up to a step yet
 
+    def snapshot(self) -> None:
+        self._queue.snapshot()
 
-class Served:
-    """The Way of it, see `apart`.
-
-        model of a rank  =  all updates that have gone round
-                          + the shares that count of its own that have not
-
-    It is kept in the wide numbers of the anchors of a Replica; those of several ranks come to the
-    same but for rounding, which ends where they meet.
-    """
-
-    alike = loose = False
-    drift = 0.0
-
-    def __init__(self, tools: Tools, option: ASP) -> None:
-        self.level, self.over = True, False
-        self.exchange = 0.0
-        self.clerk = Clerk(tools, self._say, self._act, _nothing)
-        self._tools, self._age, self._compensation = tools, option.age, option.compensation
-        self._flights = Flights(tools)
-        self._servers = Servers(tools, option.servers) if option.servers else None
-        self._moved = False  # whether this rank has made an update in this step
-        self._missed = 0  # updates of others since its gradients were computed
-        self._calls = 0  # of step(), on this rank
-        # shared with the clerk, under its `news`:
-        self._out: Flight | None = None  # updates that have not left
-        self._count = 0  # how many they are
-        self._in: Flight | None = None  # how far others have moved the model
-        self._theirs = 0  # by how many updates
-        self._ranks = tools.comm.size  # that have batches
-        self._rest = 0  # updates that do not make up a step yet
-
-    # -- the rank --------------------------------------------------------------------------------
-
-    def hold(self) -> None:
-        """Note where all ranks are."""
-        self._flights.lay_out()
-        self._flights.replica.hold()
-
-    def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
-        """Take a step of this rank's own, from the newest model."""
-        if self._flights.grown(self.level):
-            self.hold()
-        self._take_in(closure is None)
-        self._moved = True
+    def update(self, step: Step, closure: Closure) -> Any:
+        if self._queue.has_new_params(allowed=self.in_sync):
+            self.snapshot()
+        self._apply_incoming(self._options.compensation if closure is None else 0.0)
+        self._trained = True
         return step(closure)
 
-    def step(self) -> Iterator[int]:
-        """Hand in how far this rank has moved."""
-        begun = time.perf_counter()
-        self.level = False
-        self.clerk.begin()
-        self._hand_in()
-        self.clerk.wait(lambda: self._count < self._age)
-        self.over = self.clerk.due
-        self.exchange = time.perf_counter() - begun
-        yield from ()
+    def finish(self, statuses: list[RankStatus]) -> None:
+        self._apply_incoming(0.0)
+        self._queue.broadcast_model()
+        super().finish(statuses)
 
-    def asks(self, event: int) -> bool:
-        """There is no event but the control word."""
-        return True
-
-    def act(self, event: int, rows: list[Row] | None) -> None:
-        """Nothing is due between two control words."""
-
-    def finish(self, rows: list[Row]) -> None:
-        """All updates have gone round: ranks differ by rounding, and take rank 0's model."""
-        self._take_in(False)
-        broadcast_parameters(dict(enumerate(self._tools.params)), self._tools.comm)
-        self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
-        self._flights.replica.hold()
-        optimizer_state.take_over(self._tools, [row.steps for row in rows])
-        self._calls, self.level = int(max(row.steps for row in rows)), True
-
-    @property
-    def resumable(self) -> bool:
-        """Whether no update is in flight."""
-        return self.level
-
-    def state(self) -> dict[str, Any]:
-        """There is nothing to return."""
-        return {}
-
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on from another model; updates under way are of another run."""
-        if not self.level:
-            self.clerk.gather(done=False)
-            self._in, self._theirs = None, 0
-        self.level = True
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        discard = not self.in_sync
+        super().load_state_dict(state)
+        if discard:
+            self._incoming, self._incoming_count = None, 0
 
     @torch.no_grad()
-    def _take_in(self, corrects: bool) -> None:
-        """Follow the common model. corrects: the gradients, if that is asked for."""
-        with self.clerk.news:
-            news, self._in = self._in, None
-            self._missed, self._theirs = self._theirs, 0
-        if news is None:
+    def _apply_incoming(self, compensation: float) -> None:
+        with self._lock:
+            incoming, self._incoming = self._incoming, None
+            self._staleness, self._incoming_count = self._incoming_count, 0
+        if incoming is None:
             return
-        replica, params = self._flights.replica, self._tools.params
+        replica = self._queue.replica
         for kind, anchor in replica.anchors.items():
-            anchor.add_(news.flats[kind])
-        replica.back()
-        if corrects and self._compensation:
-            for slot, way in zip(replica.arena.slots, news.views, strict=True):
-                grad = params[slot.index].grad
-                if grad is not None and grad.layout is torch.strided:
-                    correct(grad, way, self._compensation)
-        self._put(news)
+            anchor.add_(incoming.flats[kind])
+        replica.reset_to_anchors()
+        if compensation:
+            for param, delta in zip(replica.params, incoming.views, strict=True):
+                if param.grad is not None and param.grad.layout is torch.strided:
+                    compensate_delay(param.grad, delta, compensation)
+        synchronize_devices(incoming.replica)
+        with self._lock:
+            self._queue.release(incoming)
 
     @torch.no_grad()
-    def _hand_in(self) -> None:
-        """Give the clerk this rank's update, and keep the share of it that counts."""
-        replica = self._flights.replica
-        with self.clerk.news:
-            flight = self._flights.blank()
-        fill(flight, [self._tools.params[slot.index].detach() for slot in replica.arena.slots])
-        part = share(self._ranks, self._missed)
+    def _submit(self) -> None:
+        self.in_sync, replica = False, self._queue.replica
+        self.background.start()
+        with self._lock:
+            buffer = self._queue.acquire()
+        fill(buffer, replica.params)
+        weight = update_weight(self._active_ranks, self._staleness)
         for kind, anchor in replica.anchors.items():
-            flight.flats[kind].sub_(anchor).mul_(part)
-            anchor.add_(flight.flats[kind])
-        replica.back()
-        finish(replica)
-        with self.clerk.news:
+            buffer.flats[kind].sub_(anchor).mul_(weight)
+            anchor.add_(buffer.flats[kind])
+        replica.reset_to_anchors()
+        synchronize_devices(replica)
+        with self._lock:
             self._calls += 1
-            self._count += self._moved
-            self._out = self._joined(self._out, flight)
-        self._moved = False
+            self._outgoing_count += self._trained
+            self._outgoing = self._accumulate(self._outgoing, buffer)
+        self.background.wait(lambda: self._outgoing_count < self._options.age)
 
-    def _joined(self, one: Flight | None, other: Flight) -> Flight:
-        """Return the sum of two flights. With `news`."""
-        if one is None:
-            return other
-        for kind, flat in one.flats.items():
-            flat.add_(other.flats[kind])
-        finish(one.replica)
-        self._flights.put(other)
-        return one
+    def _accumulate(self, total: ReduceBuffer | None, buffer: ReduceBuffer) -> ReduceBuffer:
+        """Add `buffer` to `total`, and release it. The caller holds the lock."""
+        if total is None:
+            return buffer
+        for kind, flat in total.flats.items():
+            flat.add_(buffer.flats[kind])
+        synchronize_devices(total.replica)
+        self._queue.release(buffer)
+        return total
 
-    def _put(self, flight: Flight) -> None:
-        finish(flight.replica)
-        with self.clerk.news:
-            self._flights.put(flight)
-
-    # -- its clerk -------------------------------------------------------------------------------
-
-    def _say(self, place: int) -> Said:
-        control = self._tools.comm.control
-        return Said(place, self._count, self._calls, control.stop or control.save, 0.0, ())
+    def _report(self, phase: int) -> Report:
+        return Report(phase, self._outgoing_count, self._calls, self._end_requested(), 0.0, ())
 
     @torch.no_grad()
-    def _act(self, table: list[Said]) -> bool:
-        """Add up the updates of all ranks if there are enough."""
-        given = [int(row.given) for row in table]
-        if not any(given) or max(given) < SOON and not all(given[rank] for rank in training(table)):
+    def _serve(self, reports: list[Report]) -> bool:
+        pending, size = [report.pending for report in reports], self._tools.comm.size
+        all_ready = all(pending[rank] for rank in training_ranks(reports))
+        if not any(pending) or max(pending) < SEND_AFTER and not all_ready:
             return False
-        with self.clerk.news:
-            self._ranks = max(1, sum(row.place != DONE for row in table))
-            flight, count = self._out or self._flights.blank(), self._count
-            if self._out is None:
-                fill(flight, [None] * len(flight.views))
-            self._out, self._count = None, 0
-            self.clerk.bring()
-        mine = {kind: flat.clone() for kind, flat in flight.flats.items()}
-        flight.told.zero_()
-        flight.told[0] = count
+        with self._lock:
+            self._active_ranks = max(1, sum(report.phase != DONE for report in reports))
+            buffer, count = self._outgoing or self._queue.acquire(), self._outgoing_count
+            if self._outgoing is None:
+                fill(buffer, [None] * len(buffer.views))
+            self._outgoing, self._outgoing_count = None, 0
+            self.background.wake_rank()
+        own = clone(buffer.flats)
+        buffer.set_count(count)
         if self._servers is None:
-            self._flights.send(flight)
-            self._flights.receive()
+            self._queue.send(buffer)
+            self._queue.receive()
         else:
-            self._servers.mean(flight)
-        for kind, flat in flight.flats.items():
-            flat.mul_(self._tools.comm.size).sub_(mine[kind])
-        finish(flight.replica)
-        with self.clerk.news:
-            total = int(flight.told[0])
-            self._theirs += total - count
-            self._in = self._joined(self._in, flight)
-            made, self._rest = divmod(self._rest + total, self._tools.comm.size)
-            self.clerk.made += made
+            self._servers.all_reduce(buffer)
+        for kind, flat in buffer.flats.items():
+            flat.mul_(size).sub_(own[kind])
+        synchronize_devices(buffer.replica)
+        with self._lock:
+            total = int(buffer.counts[0])
+            self._incoming_count += total - count
+            self._incoming = self._accumulate(self._incoming, buffer)
+            steps, self._remainder = divmod(self._remainder + total, size)
+            self.background.steps += steps
         return True
 
 
-def correct(grad: torch.Tensor, moved: torch.Tensor, compensation: float) -> None:
-    """Change a gradient to what it may be where the model is now; `moved` so far since.
+def update_weight(ranks: int, staleness: int) -> float:
+    """Return the weight of an update that has missed `staleness` updates of other ranks.
+
+    >>> update_weight(4, 0), update_weight(4, 3), update_weight(4, 9)
+    (0.25, 0.25, 0.1)
+    """
+    return 1 / max(ranks, staleness + 1)
+
+
+def compensate_delay(grad: torch.Tensor, delta: torch.Tensor, compensation: float) -> None:
+    """Estimate in place the gradient at the model that has since moved by `delta`.
 
     >>> grad = torch.tensor([2.0])
-    >>> correct(grad, torch.tensor([0.5]), 0.1)
+    >>> compensate_delay(grad, torch.tensor([0.5]), 0.1)
     >>> grad
     tensor([2.2000])
     """
-    grad.addcmul_(grad * grad, moved.to(grad.dtype), value=compensation)
-
-
-def _nothing() -> None:
-    """News wait until the next step."""
+    grad.addcmul_(grad * grad, delta.to(grad.dtype), value=compensation)

@@ -1,290 +1,41 @@
-"""Averaging: rounds of several steps, after which ranks learn the mean of how far all have moved.
+"""Periodic averaging of parameter deltas, the basis of LocalSGD, DiLoCo, CoCoD and EASGD.
 
-    steps      1  2  3  4 | 5  6  7  8 | ...    every=4: they meet after step 4, 8, ...
-    delay=1                *                    the mean of step 4 arrives after step 5
-    parts=2       a     b      a     b          each half of the parameters has its own rounds
+    steps      1  2  3  4 | 5  6  7  8 | ...    every=4: deltas are sent after steps 4, 8, ...
+    delay=1                 *                   the mean of step 4 is applied after step 5
+    parts=2       a     b      a     b          each fragment of the parameters has its own rounds
 
-What the mean does to the common point, and to the parameters of each rank, is the method's: a Rule.
-The plain one takes the mean for the new common point, and all go on from there.
-
-Pace: how many steps a round has, and how many the next one will have.
-
-Fixed; growing by so many from round to round; less as the loss falls (AdaComm); or as many as it
-takes for the exchange to cost only so much of the time, which the first rounds tell. What it goes
-by comes from the register, so all ranks conclude the same.
+The methods differ in their `OuterUpdate`.
 """
-
-from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
 from math import ceil, isfinite, sqrt
-from typing import Any, Protocol
+from typing import Any
+
+import torch
 
 from mpitrain.comm.replicas import broadcast_parameters
-from mpitrain.synchronizers.optimizer_state import average_optimizer_state, level
-from mpitrain.synchronizers.rank_status import OTHER, Row
-from mpitrain.synchronizers.replica import Flats, Replica, dealt, trained
+from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.local_base import LocalMethod
+from mpitrain.synchronizers.optimizer_state import average_optimizer_state, average_tensors
+from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.replica import (
+    Flats,
+    Replica,
+    clone,
+    launch,
+    multiply,
+    partition,
+    trainable,
+    wait,
+)
 from mpitrain.synchronizers.rounds import Tools
 
-
-class Rule(Protocol):
-    """What becomes of the mean move, which the arena of a Replica holds."""
-
-    levels: bool  # whether all ranks have the same parameters after `land`
-    keeps: bool  # whether `land` needs what this rank has sent
-
-    def land(self, replica: Replica, mine: Flats | None) -> None:
-        """Set the parameters after a round."""
-
-    def finish(self, replica: Replica) -> None:
-        """Set those of all ranks to the same."""
+TIMING_ROUNDS = 3  # the first exchange includes setup, and the third round reports the second
 
 
-class Plain:
-    """All go on from the mean."""
-
-    levels = True
-    keeps = False
-
-    def land(self, replica: Replica, mine: Flats | None) -> None:
-        """Take the mean for the common point, and go there."""
-        replica.settle()
-
-    def finish(self, replica: Replica) -> None:
-        """Do the same."""
-        replica.settle()
-
-
-class Share:
-    """Some of the parameters, whose moves travel together."""
-
-    def __init__(self, replica: Replica, transport: Any, rule: Rule) -> None:
-        self.replica, self.rule = replica, rule
-        self.left = 0  # steps until the mean is used; 0: nothing is under way
-        self.drift = 0.0
-        self._transport = transport
-        self._mine: Flats | None = None
-        self._length = 0.0  # of this rank's move
-
-    def send(self, factor: float, keeps: bool) -> None:
-        """Submit how far this rank has moved. factor: see `Averaging._factor`."""
-        replica, transport = self.replica, self._transport
-        replica.measure()
-        self._length = replica.length()
-        self._mine = replica.copied() if keeps else None
-        if factor != 1:
-            for flat in replica.arena.flats.values():
-                flat.mul_(factor)
-        transport.begin(replica.arena, False)
-        for part in replica.arena.parts:
-            part.work = transport.start(part)
-        transport.residuals.commit()
-
-    def go_on(self, delay: int) -> None:
-        """A step has been made meanwhile: half-way messages that come in two phases go on."""
-        self.left -= 1
-        if self.left == delay // 2 > 0:
-            self._transport.turn()
-
-    def receive(self) -> Flats | None:
-        """Wait until the arena holds the mean; return what this rank has sent, if it was kept."""
-        for part in self.replica.arena.parts:
-            part.work.wait(block=True)
-            part.work = None
-        common = self.replica.length()
-        self.drift = max(self._length**2 - common**2, 0.0) ** 0.5 / common if common else 0.0
-        mine, self._mine, self.left = self._mine, None, 0
-        return mine
-
-
-class Averaging:
-    """The Way of local SGD and its kin, see `apart`.
-
-    rule(): a new Rule; each share has its own. parts: into how many shares the parameters are
-    dealt. delay: steps between sending and using. moments: after so many rounds the state of the
-    optimizers is averaged, too; 0: never.
-    """
-
-    alike = loose = False
-    clerk = None
-
-    def __init__(
-        self,
-        tools: Tools,
-        pace: Pace,
-        rule: Callable[[], Rule] = Plain,
-        parts: int = 1,
-        delay: int = 0,
-        moments: int = 0,
-    ) -> None:
-        self.level, self.over = True, False
-        self.exchange = 0.0
-        self._tools, self._pace, self._rule = tools, pace, rule
-        self._parts, self._delay, self._moments = parts, delay, moments
-        self._shares: list[Share] = []
-        self._age = 0  # steps of the round under way
-        self._rounds = 0
-        self._common = False  # whether the ranks are known to have the same common point
-        self._loaded: dict[int, Any] = {}  # the common point of a state saved within a round
-
-    @property
-    def resumable(self) -> bool:
-        """Whether no all-reduce is in flight."""
-        return not any(share.left for share in self._shares)
-
-    @property
-    def drift(self) -> float:
-        """How far this rank went beside the mean, of the share for which that was farthest."""
-        return max((share.drift for share in self._shares), default=0.0)
-
-    def hold(self) -> None:
-        """Note where all ranks are."""
-        if not self._shares:
-            params = self._tools.params
-            for order in dealt(params, trained(params), self._parts):
-                self._shares.append(
-                    Share(
-                        Replica(params, self._tools.codes, order), self._tools.carry(), self._rule()
-                    )
-                )
-        for share in self._shares:
-            share.replica.hold_at(self._loaded)
-        self._common, self._loaded = False, {}
-
-    def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
-        """Take a step of this rank's own."""
-        return step(closure)
-
-    def step(self) -> Iterator[int]:
-        """Yield 2 i to send share i, 2 i + 1 to use what has come of it; from OTHER on."""
-        self._age += 1
-        self.level, every = False, self._pace.every
-        ends = self._age >= every
-        for number, share in enumerate(self._shares):
-            if share.left:
-                share.go_on(self._delay)
-                if share.left == 0:
-                    yield OTHER + 2 * number + 1
-        for number in range(self._parts):
-            if self._age == (number + 1) * every // self._parts:
-                yield OTHER + 2 * number
-        self.over = ends
-
-    def asks(self, event: int) -> bool:
-        """Say whether ranks tell each other before: when they send."""
-        return (event - OTHER) % 2 == 0
-
-    def act(self, event: int, rows: list[Row] | None) -> None:
-        """Send a share, or use it."""
-        number, lands = divmod(event - OTHER, 2)
-        share = self._shares[number]
-        if lands:
-            self._land(share)
-            return
-        self._agree()
-        self._follow_unfrozen()
-        begun = time.perf_counter()
-        share.send(self._factor(rows), share.rule.keeps)
-        if self._delay:
-            share.left = self._delay
-        else:
-            self._land(share)
-            self.exchange = time.perf_counter() - begun
-        if number == self._parts - 1:
-            self._end_round(rows or [])
-
-    def finish(self, rows: list[Row]) -> None:
-        """Use what is under way, then let all ranks meet for everything."""
-        for share in self._shares:
-            if share.left:
-                self._land(share)
-        self._agree()
-        self._follow_unfrozen()
-        factor = self._factor(rows)
-        for share in self._shares:
-            share.send(factor, keeps=False)
-        for share in self._shares:
-            share.receive()
-            share.rule.finish(share.replica)
-        self.level, self._age = True, 0
-
-    def state(self) -> dict[str, Any]:
-        """Return the period; within a round also the position and the common point."""
-        state = {"pace": self._pace.state(), "rounds": self._rounds}
-        if not self.level:
-            state["age"] = self._age
-            state["anchors"] = self._loaded or {
-                index: anchor
-                for share in self._shares
-                for index, anchor in share.replica.anchors_by_index().items()
-            }
-        return state
-
-    def load(self, state: dict[str, Any]) -> None:
-        """Resume from `state`; all-reduces in flight belong to another run and are dropped."""
-        for share in self._shares:
-            if share.left:
-                share.receive()
-        self._pace.load(state.get("pace", {}))
-        self._rounds = state.get("rounds", 0)
-        self._age = min(state.get("age", 0), self._pace.every - 1)  # the period may be shorter now
-        self._loaded, self.level = state.get("anchors", {}), "age" not in state
-
-    def _agree(self) -> None:
-        """Take rank 0's common point: a forward that changes weights has given each its own."""
-        if not self._common:
-            anchors = [flat for share in self._shares for flat in share.replica.anchors.values()]
-            broadcast_parameters(dict(enumerate(anchors)), self._tools.comm)
-        self._common = True
-
-    def _follow_unfrozen(self) -> None:
-        """Take in parameters that were frozen when the shares were made. On all ranks at once."""
-        params, tools = self._tools.params, self._tools
-        known = {slot.index for share in self._shares for slot in share.replica.arena.slots}
-        new = [i for i in trained(params) if i not in known]
-        if not new or any(share.left for share in self._shares):
-            return
-        tools.meter.send(level([params[i] for i in new], tools.comm), 2)
-        last = self._shares[-1]
-        replica = Replica(
-            params, tools.codes, [*(slot.index for slot in last.replica.arena.slots), *new]
-        )
-        replica.hold_at(last.replica.anchors_by_index())
-        last.replica = replica
-
-    def _land(self, share: Share) -> None:
-        share.rule.land(share.replica, share.receive())
-        self.level = share.rule.levels and self._parts == 1 and not self._delay
-
-    def _end_round(self, rows: list[Row]) -> None:
-        self._pace.note(rows)
-        self._age = 0  # on ranks that are done with their batches, too
-        self._rounds += 1
-        if self._moments and self._rounds % self._moments == 0:
-            self._tools.meter.send(
-                average_optimizer_state(self._tools.optimizer, self._tools.comm), 2
-            )
-
-    def _factor(self, rows: list[Row] | None) -> float:
-        """Return by what moves are multiplied so that their mean is that of the ranks that moved.
-
-        Within `join` some may have had no batch in this round.
-        """
-        moved = sum(bool(row.moved) for row in rows or ())
-        plain = self._parts == 1 and not self._delay and moved
-        return len(rows or ()) / moved if plain else 1.0
-
-
-PROBES = 3  # rounds: the first exchange sets up what it needs, the next is timed
-
-
-class Pace:
-    """every: steps of the round under way.
-
-    grow: how many more the next one has. waiting: the share of the time that exchanges may take.
-    loss: a function that returns the last loss.
-    """
+class Period:
+    """The number of steps per round, `every`. The arguments are those of `LocalSGD`."""
 
     def __init__(
         self,
@@ -293,57 +44,222 @@ class Pace:
         waiting: float | None = None,
         loss: Callable[[], float] | None = None,
     ) -> None:
-        self.every = self._first = every
-        self.loss = loss
-        self._grow, self._waiting = grow, waiting
-        self._rounds = 0
-        self._loss = 0.0  # at the end of the first round
+        self.every = self._initial = every
+        self._grow, self._waiting, self._follows_loss = grow, waiting, loss is not None
+        self._rounds, self._first_loss = 0, 0.0
 
-    def note(self, rows: list[Row]) -> None:
-        """A round ends, before which the ranks told this."""
+    def end_round(self, statuses: list[RankStatus]) -> None:
         self._rounds += 1
         self.every += self._grow
-        if self.loss is not None:
-            loss = sum(row.loss for row in rows) / len(rows)
+        if self._follows_loss:
+            loss = sum(status.loss for status in statuses) / len(statuses)
             if self._rounds == 1:
-                self._loss = loss
+                self._first_loss = loss
             if isfinite(loss):
-                self.every = by_loss(self._first, self._loss, loss)
-        if self._waiting is not None and self._rounds == PROBES:
-            # who came last has waited for nobody: its exchange is the shortest
-            self.every = period_from_timing(
-                min(row.exchange for row in rows), max(row.step for row in rows), self._waiting
-            )
+                self.every = period_from_loss(self._initial, self._first_loss, loss)
+        if self._waiting is not None and self._rounds == TIMING_ROUNDS:
+            exchange = min(status.exchange_seconds for status in statuses)  # includes no waiting
+            step = max(status.step_seconds for status in statuses)
+            self.every = period_from_timing(exchange, step, self._waiting)
 
-    def state(self) -> dict[str, Any]:
-        """Return where it stands: plain values."""
-        return {"every": self.every, "rounds": self._rounds, "loss": self._loss}
+    def state_dict(self) -> dict[str, Any]:
+        return {"every": self.every, "rounds": self._rounds, "loss": self._first_loss}
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on from there, if the rounds are not fixed."""
-        if self._grow or self._waiting is not None or self.loss is not None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._grow or self._waiting is not None or self._follows_loss:
             self.every = state.get("every", self.every)
             self._rounds = state.get("rounds", self._rounds)
-            self._loss = state.get("loss", self._loss)
+            self._first_loss = state.get("loss", self._first_loss)
 
 
-def by_loss(first: int, before: float, loss: float) -> int:
-    """Return the steps of a round once the loss has gone from `before` to `loss`. Pure.
-
-    >>> by_loss(16, 4.0, 1.0)
-    8
-    """
-    if before <= 0 or loss <= 0:
-        return first
-    return max(1, min(first, ceil(sqrt(loss / before) * first)))
+def period_from_loss(initial: int, first_loss: float, loss: float) -> int:
+    """Return AdaComm's period: 16 steps become 8 when the loss falls from 4 to 1."""
+    if first_loss <= 0 or loss <= 0:
+        return initial
+    return max(1, min(initial, ceil(sqrt(loss / first_loss) * initial)))
 
 
 def period_from_timing(exchange: float, step: float, waiting: float) -> int:
-    """Return the steps of a round in which exchanges take the share `waiting` of the time. Pure.
-
-    exchange, step: seconds of each.
-
-    >>> period_from_timing(2.0, 1.0, 0.1)
-    18
-    """
+    """Return the period at which exchanges take the fraction `waiting`; times are in seconds."""
     return max(1, ceil(exchange / max(step, 1e-9) * (1 - waiting) / waiting - 1e-9))
+
+
+class OuterUpdate:
+    """Applies the mean delta in `replica.flats`. By default all ranks continue from the mean."""
+
+    synchronizes = True  # all ranks have the same parameters after `apply`
+    needs_own_delta = False  # otherwise `apply` gets an empty dict
+
+    def apply(self, replica: Replica, own_delta: Flats) -> None:
+        replica.apply_delta()
+
+    def finish(self, replica: Replica) -> None:
+        """Apply the mean so that all ranks have the same parameters."""
+        replica.apply_delta()
+
+
+class Fragment:
+    """The parameters whose deltas are sent together."""
+
+    def __init__(
+        self, replica: Replica, transport: CompressedTransport, outer: OuterUpdate
+    ) -> None:
+        self.replica, self.transport, self.outer = replica, transport, outer
+        self.countdown = 0  # steps until the mean is applied; 0 if nothing is in flight
+        self.drift = self._own_norm = 0.0
+        self._own_delta: Flats = {}
+
+    def send(self, factor: float, keep_delta: bool) -> None:
+        replica = self.replica
+        replica.compute_delta()
+        self._own_norm = replica.norm()
+        self._own_delta = clone(replica.flats) if keep_delta else {}
+        multiply(replica.flats, factor)
+        launch(self.transport, replica.arena, replica.arena.parts)
+
+    def receive(self) -> Flats:
+        """Wait until `replica.flats` holds the mean; return this rank's delta if it was kept."""
+        wait(self.replica.arena.parts)
+        norm = self.replica.norm()
+        self.drift = max(self._own_norm**2 - norm**2, 0.0) ** 0.5 / norm if norm else 0.0
+        own_delta, self._own_delta, self.countdown = self._own_delta, {}, 0
+        return own_delta
+
+
+class Averaging(LocalMethod):
+    """Event EXCHANGE + 2i sends fragment i, and the next number applies its mean.
+
+    `outer` creates the update of each fragment. `moments` is as in `LocalSGD`.
+    """
+
+    drift = property(lambda self: max((each.drift for each in self._fragments), default=0.0))
+
+    def __init__(
+        self,
+        tools: Tools,
+        period: Period,
+        outer: Callable[[], OuterUpdate] = OuterUpdate,
+        parts: int = 1,
+        delay: int = 0,
+        moments: int = 0,
+    ) -> None:
+        self._tools, self._period, self._outer = tools, period, outer
+        self._parts, self._delay, self._moments = parts, delay, moments
+        self._blocking = parts == 1 and not delay  # the whole model is averaged at once
+        self._fragments: list[Fragment] = []
+        self._rounds = self._age = 0  # the age is the steps of the current round
+        self._anchors_equal = False
+        self._loaded_anchors: dict[int, torch.Tensor] = {}  # of a state saved within a round
+
+    @property
+    def resumable(self) -> bool:
+        return not self._in_flight()
+
+    def snapshot(self) -> None:
+        tools, params = self._tools, self._tools.params
+        if not self._fragments:
+            self._fragments = [
+                Fragment(Replica(params, tools.codes, order), tools.carry(), self._outer())
+                for order in partition(params, trainable(params), self._parts)
+            ]
+        for fragment in self._fragments:
+            fragment.replica.load_anchors(self._loaded_anchors)
+        self._anchors_equal, self._loaded_anchors = False, {}
+
+    def events(self) -> Iterator[int]:
+        self._age += 1
+        self.in_sync, every = False, self._period.every
+        last_step = self._age >= every
+        for i, fragment in enumerate(self._fragments):
+            if fragment.countdown:
+                fragment.countdown -= 1
+                if fragment.countdown == 0:
+                    yield EXCHANGE + 2 * i + 1
+                elif fragment.countdown == self._delay // 2:
+                    fragment.transport.next_phase()
+        for i in range(self._parts):
+            if self._age == (i + 1) * every // self._parts:
+                yield EXCHANGE + 2 * i
+        self.round_ended = last_step
+
+    def needs_status(self, event: int) -> bool:
+        return (event - EXCHANGE) % 2 == 0
+
+    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+        i, applies = divmod(event - EXCHANGE, 2)
+        fragment = self._fragments[i]
+        if applies:
+            self._apply(fragment)
+            return
+        self._prepare_anchors()
+        start = time.perf_counter()
+        fragment.send(self._factor(statuses or []), fragment.outer.needs_own_delta)
+        if self._delay:
+            fragment.countdown = self._delay
+        else:
+            self._apply(fragment)
+            self.exchange_seconds = time.perf_counter() - start
+        if i == self._parts - 1:
+            self._end_round(statuses or [])
+
+    def finish(self, statuses: list[RankStatus]) -> None:
+        for fragment in self._in_flight():
+            self._apply(fragment)
+        self._prepare_anchors()
+        for fragment in self._fragments:
+            fragment.send(self._factor(statuses), keep_delta=False)
+        for fragment in self._fragments:
+            fragment.receive()
+            fragment.outer.finish(fragment.replica)
+        self.in_sync, self._age = True, 0
+
+    def state_dict(self) -> dict[str, Any]:
+        state = {"pace": self._period.state_dict(), "rounds": self._rounds}
+        if not self.in_sync:
+            state["age"] = self._age
+            state["anchors"] = self._loaded_anchors or dict(
+                item for each in self._fragments for item in each.replica.anchors_by_index().items()
+            )
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for fragment in self._in_flight():
+            fragment.receive()
+        self._period.load_state_dict(state.get("pace", {}))
+        self._rounds = state.get("rounds", 0)
+        self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
+        self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
+
+    def _in_flight(self) -> list[Fragment]:
+        return [fragment for fragment in self._fragments if fragment.countdown]
+
+    def _prepare_anchors(self) -> None:
+        """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
+        tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
+        if not self._anchors_equal:  # a forward pass may have changed weights on each rank
+            anchors = [flat for replica in replicas for flat in replica.anchors.values()]
+            broadcast_parameters(dict(enumerate(anchors)), tools.comm)
+            self._anchors_equal = True
+        new = trainable(tools.params, (i for replica in replicas for i in replica.indices))
+        if new and not self._in_flight():
+            tools.meter.send(average_tensors([tools.params[i] for i in new], tools.comm), 2)
+            replica = Replica(tools.params, tools.codes, replicas[-1].indices + new)
+            replica.load_anchors(replicas[-1].anchors_by_index())
+            self._fragments[-1].replica = replica
+
+    def _apply(self, fragment: Fragment) -> None:
+        fragment.outer.apply(fragment.replica, fragment.receive())
+        self.in_sync = fragment.outer.synchronizes and self._blocking
+
+    def _end_round(self, statuses: list[RankStatus]) -> None:
+        tools = self._tools
+        self._period.end_round(statuses)
+        self._age = 0  # also on ranks that are out of batches
+        self._rounds += 1
+        if self._moments and self._rounds % self._moments == 0:
+            tools.meter.send(average_optimizer_state(tools.optimizer, tools.comm), 2)
+
+    def _factor(self, statuses: list[RankStatus]) -> float:
+        """Return the factor that leaves ranks without a batch in this round out of the mean."""
+        updated = sum(bool(status.updated) for status in statuses)
+        return len(statuses) / updated if self._blocking and updated else 1.0

@@ -1,178 +1,203 @@
-"""Clerk: a thread that stands in for its rank while that computes, so that the others go on.
+"""A thread that communicates for its rank while the rank computes, so that others need not wait.
 
-    rank    computes ....... hands in   computes ......... hands in
-    clerk   tell  tell  tell  tell ACT  tell  tell  tell  tell ACT
+    rank      compute .......... submit   compute .......... submit
+    thread    poll  poll  poll  poll SERVE  poll  poll  poll  poll SERVE
 
-All clerks tell each other a short row, again and again, in step. Each reads the same table, so all
-know at the same moment what is to be done together, and do it, whether their rank has come or not.
-Before the ranks themselves meet, each lets its clerk know; when all have, the clerks end.
+In each poll the threads of all ranks gather a short report. They read the same table, so they agree
+on when to serve, whether or not their own rank is ready. They stop before the ranks synchronize.
 """
-
-from __future__ import annotations
 
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from mpitrain.runtime.exit_hooks import on_shutdown
+from mpitrain.synchronizers.delayed_reduce import ReduceQueue
+from mpitrain.synchronizers.local_base import LocalMethod
+from mpitrain.synchronizers.optimizer_state import sync_schedulers
+from mpitrain.synchronizers.rank_status import RankStatus, StatusExchange
 from mpitrain.synchronizers.rounds import Tools
 
-ROUND = 64  # steps of the fastest rank between two control words
-TRAINS, MEETS, DONE = range(3)  # where a rank is; done: it has no batch left
-SOONEST, LATEST = 0.0005, 0.02  # seconds between two tables
-FIRST, NEXT = 0.5, 0.02  # of the time between the last two acts, until the next may be due
-LONGEST = 0.2  # seconds until the first table after an act
+ROUND_STEPS = 64  # of the fastest rank between two control all-reduces
+TRAINING, WAITING, DONE = range(3)  # phases of a rank; DONE: out of batches
+MIN_POLL, MAX_POLL, MAX_PAUSE = 0.0005, 0.02, 0.2  # seconds between polls, and after serving
+POLL_FRACTION, PAUSE_FRACTION = 0.02, 0.5  # the same, of the time between the last two serves
 
 
-class Said(NamedTuple):
-    """What one rank's clerk tells."""
-
-    place: float  # TRAINS, MEETS or DONE
-    given: float  # how many times the rank has handed in something that has not left
-    steps: float  # how many steps it has made
-    wish: float  # whether all are to meet soon
-    late: float  # whether the time of grace is over, by this clerk's clock
-    more: tuple[float, ...]  # what the way adds
+class Report(NamedTuple):
+    phase: float
+    pending: float  # submissions of the rank that are not sent yet
+    steps: float
+    end_round: float  # whether a save or a stop is requested
+    grace_over: float  # by this rank's clock
+    hyperparameters: tuple[float, ...]
 
 
-class Clerk:
-    """The clerk of one rank.
-
-    say(place): what this rank tells, with `news` held. act(table): do what is due, and return
-    whether anything was; collective, in the clerk's thread. use(): what the rank does with news
-    while it waits.
-    """
+class BackgroundThread:
+    """The thread of a rank. The callbacks are the methods of `AsyncMethod` with the same names."""
 
     def __init__(
         self,
         tools: Tools,
-        say: Callable[[int], Said],
-        act: Callable[[list[Said]], bool],
-        use: Callable[[], None],
+        report: Callable[[int], Report],
+        serve: Callable[[list[Report]], bool],
+        consume: Callable[[], None],
     ) -> None:
-        self.news = threading.Condition()  # guards what the rank and its clerk share
-        self.due = False  # whether the ranks are to meet for the control word
-        self.made = 0  # steps that the model has made, see `taken`
-        self.late = 0  # what this rank has handed in too late
-        self._lane, self._arrivals = tools.lane("clerks"), tools.lane("arrivals")
-        self._rank, self._size = tools.comm.rank, tools.comm.size
-        self._say, self._act, self._use = say, act, use
-        self._place = TRAINS
-        self._called = threading.Event()  # the rank has news for it
-        self._brought = False  # it has news for the rank, under `news`
+        self.lock = threading.Condition()  # guards what the rank and the thread share
+        self.round_due = False
+        self.steps = 0  # of the model since `pop_steps`
+        self.late = 0  # submissions that came too late
+        self._status = StatusExchange(tools.lane("clerks"), tools.comm.rank, tools.comm.size)
+        self._arrivals = tools.lane("arrivals")
+        self._report, self._serve, self._consume = report, serve, consume
+        self._phase = TRAINING
+        self._poll_now = threading.Event()
+        self._notified = False  # under `lock`
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
-        self._apart = 0.0  # seconds between two acts, as far as is known
-        on_shutdown(weakref.WeakMethod(self.end))
+        self._interval = 0.0  # estimated seconds between two serves
+        on_shutdown(weakref.WeakMethod(self._shutdown))
 
     def pop_steps(self) -> int:
-        """Return how many steps the model has made since this was last called."""
-        with self.news:
-            made, self.made = self.made, 0
-        return made
+        """Return the steps that the model has made since the last call."""
+        with self.lock:
+            steps, self.steps = self.steps, 0
+        return steps
 
-    def begin(self) -> None:
-        """Let it work, if it does not. Local, on all ranks."""
-        if self._thread is None:
-            self._place, self.due = TRAINS, False
-            self._thread = threading.Thread(target=self._work, name="mpitrain clerk", daemon=True)
-            self._thread.start()
+    def start(self) -> threading.Thread:
+        """Start the thread unless it is running. All ranks must call it."""
+        if (thread := self._thread) is None:
+            self._phase, self.round_due = TRAINING, False
+            thread = threading.Thread(target=self._run, name="mpitrain synchronizer", daemon=True)
+            self._thread = thread
+            thread.start()
+        return thread
 
-    def tell_soon(self) -> None:
-        """The rank has handed in what others may wait for."""
-        self._called.set()
+    def wake_thread(self) -> None:
+        self._poll_now.set()
 
-    def bring(self) -> None:
-        """Let the rank look again, if it waits. In the clerk's thread, with `news` held."""
-        self._brought = True
-        self.news.notify_all()
+    def wake_rank(self) -> None:
+        """Make `wait` check again. The caller holds `lock`."""
+        self._notified = True
+        self.lock.notify_all()
 
-    def wait(self, ended: Callable[[], bool]) -> None:
-        """Return once ended(), which is called with `news` held. Raises what the clerk has met."""
+    def wait(self, predicate: Callable[[], bool]) -> None:
+        """Consume results until `predicate()` holds under `lock`; raise the thread's error."""
         while True:
-            with self.news:
-                self._brought = False
-            self._use()
-            with self.news:
+            with self.lock:
+                self._notified = False
+            self._consume()
+            with self.lock:
                 if self._error is not None:
                     raise self._error
-                if ended():
+                if predicate():
                     return
-                self.news.wait_for(lambda: self._brought)  # perhaps since it was used
+                self.lock.wait_for(lambda: self._notified)  # may have been set during `_consume`
 
-    def gather(self, done: bool) -> None:
-        """Return when all ranks have called it, and all clerks have ended. Collective.
-
-        done: this rank has no batch left.
-        """
-        self.begin()
-        thread = self._thread
-        assert thread is not None
-        # under way until the last rank comes: so the engine notices if one never does
+    def stop(self, done: bool) -> None:
+        """Wait until the threads of all ranks end. `done`: this rank is out of batches."""
+        thread = self.start()
+        # In flight until the last rank calls this, so that the watchdog notices a missing rank.
         arrived = self._arrivals.all_reduce(torch.zeros(1, device="cpu"), what="who comes to meet")
-        with self.news:
-            self._place = DONE if done else MEETS
-        self._called.set()
+        with self.lock:
+            self._phase = DONE if done else WAITING
+        self.wake_thread()
         self.wait(lambda: self._thread is None)
         arrived.wait()
         thread.join()
-        self._use()
+        self._consume()
 
-    def end(self) -> None:
-        """The program ends: wait for the others, whose clerks need this one. Collective."""
-        if self._thread is not None and self._error is None:
-            self.gather(done=True)
+    def _shutdown(self) -> None:
+        if self._thread is not None and self._error is None:  # the other ranks still need it
+            self.stop(done=True)
 
-    def _work(self) -> None:
+    def _run(self) -> None:
         try:
-            acted, first = time.monotonic(), -1.0
-            while True:
-                self._called.clear()
-                with self.news:
-                    said = self._say(self._place)
-                table = self._tell(said)
-                if all(row.place != TRAINS for row in table) and not any(
-                    row.given for row in table
-                ):
-                    break
-                most = max(row.steps for row in table)
-                first = most if first < 0 else first
-                self.due = self.due or most - first >= ROUND or any(row.wish for row in table)
-                if self._act(table):
-                    now = time.monotonic()
-                    # one that comes late is not to delay the next
-                    self._apart = min(now - acted, 1.2 * self._apart or now - acted)
-                    acted = now
-                    if self._place == TRAINS:
-                        self._called.wait(min(FIRST * self._apart, LONGEST))
-                else:
-                    # the last rank to come is known at once if the clerks of others listen by then
-                    self._called.wait(
-                        SOONEST if said.given else min(max(NEXT * self._apart, SOONEST), LATEST)
-                    )
-        except BaseException as error:  # the rank is to raise it
+            self._poll_until_stopped()
+        except BaseException as error:  # raised by `wait`
             self._error = error
-        with self.news:
+        with self.lock:
             if self._error is None:
                 self._thread = None
-            self.bring()
+            self.wake_rank()
 
-    def _tell(self, mine: Said) -> list[Said]:
-        """Return what all clerks tell. Collective."""
-        row = [*mine[:-1], *mine.more]
-        table = torch.zeros(self._size, len(row), dtype=torch.float64, device="cpu")
-        table[self._rank] = torch.tensor(row, dtype=torch.float64)
-        self._lane.all_reduce(table.view(-1), op="sum", what="who is there").wait()
-        return [
-            Said(place, given, steps, wish, late, tuple(more))
-            for place, given, steps, wish, late, *more in table.tolist()
-        ]
+    def _poll_until_stopped(self) -> None:
+        last_served, first_step = time.monotonic(), -1.0
+        while True:
+            self._poll_now.clear()
+            with self.lock:
+                own = self._report(self._phase)
+            rows = self._status.gather_rows([*own[:-1], *own.hyperparameters], "who is there")
+            reports = [Report._make([*row[:5], tuple(row[5:])]) for row in rows]
+            if not any(report.phase == TRAINING or report.pending for report in reports):
+                return
+            step = max(report.steps for report in reports)
+            first_step = step if first_step < 0 else first_step
+            if step - first_step >= ROUND_STEPS or any(report.end_round for report in reports):
+                self.round_due = True
+            if self._serve(reports):
+                now = time.monotonic()
+                elapsed, last_served = now - last_served, now
+                # The estimate grows slowly, so that a late serve does not delay the next.
+                self._interval = min(elapsed, 1.2 * self._interval or elapsed)
+                if self._phase == TRAINING:
+                    self._poll_now.wait(min(PAUSE_FRACTION * self._interval, MAX_PAUSE))
+            else:  # ranks that have submitted poll often, to notice the last rank at once
+                pause = min(max(POLL_FRACTION * self._interval, MIN_POLL), MAX_POLL)
+                self._poll_now.wait(MIN_POLL if own.pending else pause)
 
 
-def training(table: Sequence[Said]) -> list[int]:
-    """Return the ranks that others may wait for."""
-    return [rank for rank, row in enumerate(table) if row.place == TRAINS]
+class AsyncMethod(LocalMethod):
+    """The base of ASP and Backup: ranks step at their own speed, and threads communicate."""
+
+    background: BackgroundThread
+
+    def __init__(self, tools: Tools) -> None:
+        self.background = BackgroundThread(tools, self._report, self._serve, self._consume)
+        self._tools, self._queue, self._lock = tools, ReduceQueue(tools), self.background.lock
+        self._calls = 0  # of step() on this rank
+        self._trained = False  # in this step; not so after an overflow
+
+    def events(self) -> Iterable[int]:
+        start = time.perf_counter()
+        self._submit()
+        self._trained, self.round_ended = False, self.background.round_due
+        self.exchange_seconds = time.perf_counter() - start
+        return ()
+
+    def finish(self, statuses: list[RankStatus]) -> None:
+        steps = [status.steps for status in statuses]
+        sync_schedulers(self._tools, steps)
+        self._calls, self.in_sync = int(max(steps)), True
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if not self.in_sync:
+            self.background.stop(done=False)
+        self.in_sync = True
+
+    def _end_requested(self) -> bool:
+        return self._tools.comm.control.stop or self._tools.comm.control.save
+
+    @abstractmethod
+    def _submit(self) -> None:
+        """Pass the result of this step to the thread, and wait until the rank may continue."""
+
+    @abstractmethod
+    def _report(self, phase: int) -> Report:
+        """Return this rank's report. Runs in the thread, under the lock."""
+
+    @abstractmethod
+    def _serve(self, reports: list[Report]) -> bool:
+        """Run the all-reduce if it is due, and return whether it was. Runs in the thread."""
+
+    def _consume(self) -> None:
+        """Apply the thread's results while the rank waits."""
+
+
+def training_ranks(reports: Sequence[Report]) -> list[int]:
+    return [rank for rank, report in enumerate(reports) if report.phase == TRAINING]

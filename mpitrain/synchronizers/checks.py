@@ -1,66 +1,55 @@
-"""Checks: the numbers that programs give to synchronizers. Each raises UsageError by name."""
+"""Validates the options of synchronizers; errors name the option."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 
-
-def steps(option: Any, **least: int) -> None:
-    """Check that fields of `option` are numbers of steps, at least so many."""
-    number(option, "steps", **least)
-
-
-def number(option: Any, what: str, **least: int) -> None:
-    """Check that fields of `option` are whole numbers of at least so many; what: of what."""
-    for name, lowest in least.items():
-        value = getattr(option, name)
-        if isinstance(value, bool) or not isinstance(value, int) or value < lowest:
-            raise UsageError(
-                f"{type(option).__name__}({name}={value!r}): give a number of {what}, "
-                f"at least {lowest}"
-            )
+if TYPE_CHECKING:
+    from mpitrain.synchronizers import DiLoCo, LocalSGD
+    from mpitrain.utils.protocols import Comm
 
 
-def between(option: Any, **spans: tuple[float, float]) -> None:
-    """Check that fields of `option` are numbers from low to below high."""
-    for name, (low, high) in spans.items():
-        value = getattr(option, name)
-        if (
-            isinstance(value, bool)
-            or not isinstance(value, (int, float))
-            or not (low <= value < high)
-        ):
-            raise UsageError(
-                f"{type(option).__name__}({name}={value!r}): give a number from {low} "
-                f"to below {high}"
-            )
+def steps(options: object, **minimums: int) -> None:
+    integer(options, "steps", **minimums)
 
 
-def between_nodes(option: Any) -> None:
-    """Check the field `between`: who trains by itself between two meetings."""
-    check_choice("between", option.between, ("ranks", "nodes"))
-    if option.between == "nodes" and option.start:
-        raise UsageError(
-            f"{type(option).__name__}(start={option.start}, between='nodes'): the "
-            "first steps are averaged within nodes, too; leave out one of them"
-        )
+def integer(options: object, unit: str, **minimums: int) -> None:
+    for name, minimum in minimums.items():
+        value = getattr(options, name)
+        if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
+            raise option_error(options, name, f"give a number of {unit}, at least {minimum}")
 
 
-def takes_one_gradient(option: Any, optimizer: torch.optim.Optimizer) -> None:
-    """Check that a step of the optimizer can be made from dense gradients that are handed to it."""
+def in_range(options: object, **ranges: tuple[float, float]) -> None:
+    for name, (low, high) in ranges.items():
+        value = getattr(options, name)
+        if isinstance(value, bool) or not (isinstance(value, (int, float)) and low <= value < high):
+            raise option_error(options, name, f"give a number from {low} to below {high}")
+
+
+def between_nodes(options: LocalSGD | DiLoCo) -> None:
+    check_choice("between", options.between, ("ranks", "nodes"))
+    if options.between == "nodes" and options.start:
+        reason = "with between='nodes' the first steps also average only within each node"
+        raise option_error(options, "start", f"{reason}; leave out one of them")
+
+
+def dense_optimizer(options: object, optimizer: torch.optim.Optimizer) -> None:
     if isinstance(optimizer, (torch.optim.LBFGS, torch.optim.SparseAdam)):
         raise UsageError(
-            f"synchronizer={option!r} with {type(optimizer).__name__}: it is handed "
-            "one dense gradient a step, which is not what this optimizer takes; leave "
-            "out synchronizer"
+            f"synchronizer={options!r} supplies one dense gradient per step, which "
+            f"{type(optimizer).__name__} cannot use; leave out synchronizer"
         )
 
 
-def one_place(option: Any, comm: Any) -> bool:
-    """Say whether there is nobody who could train by itself."""
-    return comm.size == 1 or option.between == "nodes" and comm.node_count == 1
+def single_replica(options: LocalSGD, comm: Comm) -> bool:
+    return comm.size == 1 or options.between == "nodes" and comm.node_count == 1
+
+
+def option_error(options: object, name: str, advice: str) -> UsageError:
+    return UsageError(f"{type(options).__name__}({name}={getattr(options, name)!r}): {advice}")

@@ -1,12 +1,9 @@
-"""CoCoD: the mean of a round arrives during the next one, which nobody waits for."""
-
-from __future__ import annotations
+"""CoCoD-SGD: local SGD whose all-reduce overlaps with the next round."""
 
 from dataclasses import dataclass
 
-from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging, Pace
+from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
@@ -14,15 +11,22 @@ from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 @dataclass(frozen=True)
 class CoCoD:
-    """Average the parameters every so many steps, while training goes on (overlap local SGD).
+    """Average the parameters every few steps while training continues (overlap local SGD).
 
-    Each rank's own steps of the meantime are added to the mean when it arrives. every: steps of a
-    round, in which an exchange is hidden if it takes no longer. delay: steps until the mean is
-    used, at most and by default `every`. start: so many first steps average gradients.
-    Memory: the parameters three times.
-
+    Each rank adds the steps that it made meanwhile to the mean. Memory: three times the parameters.
     Source: Shen et al., Faster distributed deep net training: computation and communication
     decoupled SGD (IJCAI 2019).
+
+    Args:
+        every: Steps per round. An all-reduce that takes no longer than a round is hidden.
+        delay: Steps until the mean is applied; at most, and by default, `every`.
+        start: Initial steps that average gradients.
+
+    Raises:
+        UsageError: If an option is invalid.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.CoCoD(every=8))`
     """
 
     every: int = 8
@@ -34,36 +38,23 @@ class CoCoD:
         if self.delay is not None:
             checks.steps(self, delay=1)
             if self.delay > self.every:
-                raise UsageError(
-                    f"CoCoD(delay={self.delay}): a mean must have arrived before the "
-                    f"next leaves, {self.every} steps later"
-                )
+                advice = f"give at most {self.every}, the steps until the next all-reduce"
+                raise checks.option_error(self, "delay", advice)
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return LocalRounds(
-            tools,
-            Averaging(tools, Pace(self.every), Added, delay=self.delay or self.every),
-            self.start,
-        )
+        method = Averaging(tools, Period(self.every), OverlapUpdate, delay=self.delay or self.every)
+        return LocalRounds(tools, method, self.start)
 
 
-class Added:
-    """What a rank has done since it sent its move comes on top of the mean."""
+class OverlapUpdate(OuterUpdate):
+    """Replaces this rank's delta by the mean delta, and keeps its later steps."""
 
-    levels = False
-    keeps = True
+    synchronizes, needs_own_delta = False, True
 
-    def land(self, replica: Replica, mine: Flats | None) -> None:
-        """Put the mean move in the place of this rank's own."""
-        assert mine is not None
-        replica.advance()
-        for kind, flat in replica.arena.flats.items():
-            flat.sub_(mine[kind])
-        replica.shift(replica.arena.flats, 1.0)
-
-    def finish(self, replica: Replica) -> None:
-        """Go on from the mean."""
-        replica.settle()
+    def apply(self, replica: Replica, own_delta: Flats) -> None:
+        replica.advance_anchors()
+        for kind, flat in replica.flats.items():
+            flat.sub_(own_delta[kind])
+        replica.add_to_params(replica.flats, 1.0)

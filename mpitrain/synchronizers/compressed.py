@@ -1,18 +1,7 @@
-"""A transport that sends buckets compressed.
+"""The transport that sends buckets compressed.
 
-It stands before `bsp`, which does what travels dense: small tensors, the flags, gradients that came
-late. What a compressor leaves behind of a bucket is added to the next values of the same
-parameters, see `compressors.kept`. A price probe, whose parts belong to no bucket, leaves all that
-alone.
-
-Halves: how compressed chunks reach all ranks, the second half of `schedule="dear"`.
-
-Gradients are replaced by what travels, on their owner too, so that all ranks have the same. Of
-parameters only the differences travel to what all ranks hold, and their owner remembers by how much
-they were rounded: so errors do not add up, and are small where steps are.
-
-    owner    1.00 --> 1.13 --> 1.26     the optimizer's, with what is owed
-    all      1.0      1.1      1.3      in steps of 0.1
+Small tensors, flags and late gradients are passed to the dense transport. A timing probe, whose
+part belongs to no bucket, changes no compressor state.
 """
 
 from __future__ import annotations
@@ -25,7 +14,14 @@ from typing import Any
 
 import torch
 
-from mpitrain.compressors import ExchangeSteps, Int8, RankContext, ResidualBuffer, Segment
+from mpitrain.compressors import (
+    Compressor,
+    ExchangeSteps,
+    Int8,
+    RankContext,
+    ResidualBuffer,
+    Segment,
+)
 from mpitrain.compressors.cast import is_active
 from mpitrain.compressors.exchange import (
     ACCUMULATION_DTYPES,
@@ -34,207 +30,239 @@ from mpitrain.compressors.exchange import (
     mean_compressor,
     reduce_scatter,
 )
+from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
+from mpitrain.gradients.arena import Arena, Part, Slot
+from mpitrain.synchronizers.bsp import BSP
+from mpitrain.utils.protocols import Work
 
-PROBED = 1 << 30  # the step that a price probe is of: after every warm-up
-EVERY = 8  # steps between two looks at what is left behind, among the first
-FIRST = 64  # steps; then there are so many between two
-ENOUGH = 6  # points after which something is said: 3 for a look at which more was left than
-#                   there had been, 1 where nothing was sent
+PROBE_STEP = 1 << 30  # the step number of a timing probe: after every warm-up
+MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as the longest
+EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
+WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
 
 
 class CompressedTransport:
-    """A Transport; plain: the one of what travels dense. talks: `talking.Talks`.
+    """A `Transport` that uses the compressor of each bucket.
 
-    usual: the compressor whose messages a price probe sends, or None. meter: a `traffic.Meter`.
-    scale(): by what losses are multiplied; what is kept is in units of gradients without it.
+    `scale()` returns the loss scale; residuals are stored unscaled.
     """
 
     def __init__(
         self,
-        plain: Any,
-        talks: Any,
-        seat: RankContext,
-        usual: Any,
-        meter: Any,
+        dense: BSP,
+        pipeline: Pipeline,
+        context: RankContext,
+        probe_compressor: Compressor | None,
+        meter: Meter,
         scale: Callable[[], float] = lambda: 1.0,
     ) -> None:
-        self.algorithm = plain.algorithm
+        self.algorithm = dense.algorithm
         self.residuals = ResidualBuffer(
             lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback
         )
-        self._plain = plain
-        self._talks = talks
-        self._seat = seat
-        self._usual = usual
-        self._meter = meter
-        self._scale = scale
-        self._grown: dict[Any, int] = {}  # points by code, see `_look`
-        self._halves = Halves(seat)
+        self._dense, self._pipeline, self._context = dense, pipeline, context
+        self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
+        self._scores: dict[Compressor, int] = {}
+        self._chunks = ChunkGather(context)
 
-    def begin(self, arena: Any, adds: bool) -> None:
-        """A pass of the parts of `arena` begins. adds: to the values of an earlier one.
-
-        Raises UsageError where a compressor cannot take what is added.
-        """
+    def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
-        for code in (
-            kind[2] for kind in arena.flats if self.residuals.accumulating and kind != "flags"
-        ):
-            if getattr(code, "once", False):
+        for kind in arena.flats if self.residuals.accumulating else ():
+            if kind != "flags" and getattr(kind[2], "once", False):
                 raise UsageError(
-                    f"compressor={code!r} takes all gradients of a step at once, and "
-                    "this backward adds to those of another: put all but the last "
-                    "into `with optimizer.no_sync():`"
+                    f"compressor={kind[2]!r} allows one synchronized backward per step: for "
+                    "gradient accumulation, run all but the last in `with optimizer.no_sync():`"
                 )
 
-    def start(self, part: Any) -> Any:
-        """Submit `part`; return its Work."""
+    def start(self, part: Part) -> Work:
         probe = part.bucket is None
-        code = self._usual if probe else part.bucket.kind and part.bucket.kind[2]
-        if not is_active(code):
+        compressor: Any = self._probe_compressor if probe else bucket_compressor(part)
+        if not is_active(compressor):
             if not probe and part.bucket.slots:
                 self._meter.send(part.span.nbytes, 2)
-            return self._plain.start(part)
-        _arrive(part)
-        talk = self._probe(code, part.span) if probe else self._talk(code, part, code.talk)
-        return self._talks.begin(talk, part.what, metered=not probe)
+            return self._dense.start(part)
+        if part.work is not None:
+            part.work.wait(block=True)
+        if probe:
+            return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
+        return self._pipeline.begin(self._reduce(compressor, part, compressor.talk), part.what)
 
-    def scatter(self, part: Any) -> Any:
-        """Submit the half after which this rank's chunk of `part.bounds` is final."""
+    def scatter(self, part: Part) -> Work:
         if part.bucket is None:
-            return self._probed_half(part, reduce_scatter)
-        code = code_of(part)
-        if code is None:
+            if self._probe_compressor is None:
+                return self._dense.scatter(part)
+            return self._probe_half(reduce_scatter, self._probe_compressor, part)
+        compressor = chunk_compressor(part)
+        if compressor is None:
             self._meter.send(part.span.nbytes, 1)
-            return self._plain.scatter(part)
-        _arrive(part)
-        return self._talks.begin(
-            self._talk(code, part, partial(reduce_scatter, bounds=part.bounds)), part.what
-        )
+            return self._dense.scatter(part)
+        if part.work is not None:
+            part.work.wait(block=True)
+        exchange = partial(reduce_scatter, bounds=part.bounds)
+        return self._pipeline.begin(self._reduce(compressor, part, exchange), part.what)
 
-    def hold(self, parts: Sequence[Any]) -> None:
-        """Remember the parameters in `parts`, whose chunks are about to be updated. Local."""
-        self._halves.hold(parts)
+    def hold(self, parts: Sequence[Part]) -> None:
+        self._chunks.hold(parts)
 
-    def gather(self, part: Any) -> Any:
-        """Submit the half that brings every rank's chunk to all ranks.
-
-        Gradients travel as they are, in 8 bits at least: nothing makes up for what is lost here.
-        Parameters travel as how far they are from what all ranks hold.
-        """
+    def gather(self, part: Part) -> Work:
         if part.bucket is None:
-            return self._probed_half(part, all_gather)
-        code = code_of(part)
-        if code is None:
+            if self._probe_compressor is None:
+                return self._dense.gather(part)
+            return self._probe_half(all_gather, mean_compressor(self._probe_compressor), part)
+        compressor = chunk_compressor(part)
+        if compressor is None:
             self._meter.send(part.span.nbytes, 1)
-            return self._plain.gather(part)
-        code = Int8() if code.feedback and not self._halves.holds(part) else mean_compressor(code)
-        return self._talks.begin(self._halves.gather(code, part, self._turned(part)), part.what)
+            return self._dense.gather(part)
+        # Gradients get at least 8 bits, because this half has no error feedback for them.
+        lossy = compressor.feedback and part not in self._chunks.previous
+        codec: Any = Int8() if lossy else mean_compressor(compressor)
+        steps = self._chunks.gather(codec, part, self._context_of(part))
+        return self._pipeline.begin(steps, part.what)
+
+    def next_phase(self) -> None:
+        """Launch the next phase of the multi-phase exchanges in flight. Collective."""
+        self._pipeline.next_phase()
 
     def clear_rounding_errors(self) -> None:
-        """Forget by how much parameters were rounded: a checkpoint has them as they are."""
-        self._halves.owed.clear()
+        """Forget the rounding errors of gathered parameters, which a checkpoint does not hold."""
+        self._chunks.errors.clear()
 
-    def _turned(self, part: Any) -> RankContext:
-        return self._seat._replace(
-            turn=self.residuals.steps, place=part.span.storage_offset(), scale=self._scale()
-        )
+    def _context_of(self, part: Part) -> RankContext:
+        step, offset = self.residuals.steps, part.span.storage_offset()
+        return self._context._replace(turn=step, place=offset, scale=self._scale())
 
-    def _probed_half(self, part: Any, half: Any) -> Any:
-        """Submit half an exchange for its price."""
-        if self._usual is None:
-            return (self._plain.scatter if half is reduce_scatter else self._plain.gather)(part)
-        span, seat = part.span, self._seat
-        code = self._usual if half is reduce_scatter else mean_compressor(self._usual)
-        bounds = chunk_bounds(span.numel(), seat.size, code.unit)
-        return self._talks.begin(half(code, span, None, [], seat, bounds), part.what, metered=False)
+    def _probe(self, compressor: Compressor, part: Part) -> ExchangeSteps:
+        count, context = part.span.numel(), self._context._replace(turn=PROBE_STEP)
+        rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
+        yield from compressor.talk(compressor, part.span, None, [Segment(0, count, rows)], context)
 
-    def _probe(self, code: Any, span: torch.Tensor) -> ExchangeSteps:
-        rows = max(
-            number
-            for number in range(1, int(span.numel() ** 0.5) + 1)
-            if span.numel() % number == 0
-        )
-        yield from code.talk(
-            code, span, None, [Segment(0, span.numel(), rows)], self._seat._replace(turn=PROBED)
-        )
+    def _probe_half(
+        self, exchange: Callable[..., ExchangeSteps], compressor: Compressor, part: Part
+    ) -> Work:
+        bounds = chunk_bounds(part.span.numel(), self._context.size, compressor.unit)
+        steps = exchange(compressor, part.span, None, [], self._context, bounds)
+        return self._pipeline.begin(steps, part.what, metered=False)
 
-    def turn(self) -> None:
-        """Let what is under way go on, if it comes in several phases. Collective."""
-        self._talks.next_phase()
-
-    def _talk(self, code: Any, part: Any, talk: Any) -> ExchangeSteps:
-        """Make the span of `part` the mean of what the ranks send for it."""
-        span = part.span
-        values = (
-            span.to(ACCUMULATION_DTYPES[span.dtype]) if span.dtype in ACCUMULATION_DTYPES else span
-        )
-        seat = self._turned(part)
-        runs = [
-            Segment(lo, hi, _rows(slot.view), self.residuals.state.for_param(slot.index), slot.used)
+    def _reduce(
+        self, compressor: Compressor, part: Part, exchange: Callable[..., ExchangeSteps]
+    ) -> ExchangeSteps:
+        """Replace `part.span` by the mean of the ranks' compressed values."""
+        span, context, state = part.span, self._context_of(part), self.residuals.state
+        values = span.to(ACCUMULATION_DTYPES.get(span.dtype, span.dtype))
+        segments = [
+            Segment(lo, hi, _rows(slot.view), state.for_param(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
-        if hasattr(code, "prepare"):
-            code.prepare(values, runs, seat)
-        if code.feedback:
-            yield from self._owing(partial(talk, code), part.bucket.kind, span, values, runs, seat)
+        if hasattr(compressor, "prepare"):
+            compressor.prepare(values, segments, context)
+        if compressor.feedback:
+            yield from self._with_feedback(exchange, part, values, segments, context)
         else:
-            yield from talk(code, values, None, runs, seat)
+            yield from exchange(compressor, values, None, segments, context)
         if values is not span:
             span.copy_(values)
 
-    def _owing(
+    def _with_feedback(
         self,
-        talk: Any,
-        kind: Any,
-        span: torch.Tensor,
+        exchange: Callable[..., ExchangeSteps],
+        part: Part,
         values: torch.Tensor,
-        runs: Sequence[Segment],
-        seat: RankContext,
+        segments: Sequence[Segment],
+        context: RankContext,
     ) -> ExchangeSteps:
-        """Add what is owed, and note what is left behind of all."""
-        owed, left = self.residuals.spans(kind, span)
-        idle = [run for run in runs if not run.used]
-        still = [owed[run.begin : run.end].clone() for run in idle]
-        values.add_(owed, alpha=seat.scale)
-        for run in idle:  # where nobody has a gradient there will be no update to pay into
-            values[run.begin : run.end] = 0
-        look = (seat.turn + 1) % (EVERY if seat.turn < FIRST else FIRST) == 0
-        length = torch.linalg.vector_norm(values) if look else None
-        yield from talk(values, left, runs, seat)
-        if length is not None:
-            self._look(kind[2], float(length), float(torch.linalg.vector_norm(left)))
-        if seat.scale != 1:
-            left.div_(seat.scale)
-        for run, rest in zip(idle, still, strict=True):
-            left[run.begin : run.end].add_(rest)
+        """Add the previous residual to `values`, run `exchange`, and store the new residual."""
+        compressor, step = part.bucket.kind[2], context.turn
+        previous, residual = self.residuals.spans(part.bucket.kind, part.span)
+        unused = [slice(each.begin, each.end) for each in segments if not each.used]
+        postponed = [previous[where].clone() for where in unused]
+        values.add_(previous, alpha=context.scale)
+        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
+            values[where] = 0
+        check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
+        norm = torch.linalg.vector_norm(values) if check else None
+        yield from exchange(compressor, values, residual, segments, context)
+        if norm is not None:
+            self._check_growth(compressor, float(norm), float(torch.linalg.vector_norm(residual)))
+        if context.scale != 1:
+            residual.div_(context.scale)
+        for where, rest in zip(unused, postponed, strict=True):
+            residual[where].add_(rest)
 
-    def _look(self, code: Any, length: float, left: float) -> None:
-        """Say so, once, if time and again as much is left behind as there was, or more."""
-        before = self._grown.get(code, 0)
-        self._grown[code] = before + (3 if left > length else 1) if left >= length > 0 else 0
-        if before < ENOUGH <= self._grown[code] and self._seat.rank == 0:
+    def _check_growth(self, compressor: Compressor, norm: float, residual: float) -> None:
+        before = self._scores.get(compressor, 0)
+        score = before + (3 if residual > norm else 1) if residual >= norm > 0 else 0
+        self._scores[compressor] = score
+        if before < WARN_SCORE <= score and self._context.rank == 0:
             warnings.warn(
-                f"compressor={code!r} leaves behind {left / length:.3g} times what it is given, "
-                "which is added to the next gradients and grows without end: let it send more "
-                "(levels, share, a lower threshold), or give one without feedback",
+                f"compressor={compressor!r}: the error-feedback residual is {residual / norm:.3g} "
+                "times the input and grows without end; send more (levels, share, a lower "
+                "threshold), or use a compressor without error feedback",
                 stacklevel=2,
             )
 
 
-def _arrive(part: Any) -> None:
-    if part.work is not None:
-        part.work.wait(block=True)
+class ChunkGather:
+    """The compressed all-gather of schedule="dear".
+
+    The owner of a chunk also takes the decoded values, so that all ranks agree. Parameters are sent
+    as deltas, and the owner adds the rounding error to the next delta, so errors do not accumulate:
+
+        owner    1.00 --> 1.13 --> 1.26     the optimizer's result plus the last error
+        all      1.0      1.1      1.3      quantized in steps of 0.1
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        self.errors: dict[Part, torch.Tensor] = {}  # of this rank's chunk
+        self.previous: dict[Part, torch.Tensor] = {}  # this rank's chunk before the update
+        self._rank = context.rank
+
+    def hold(self, parts: Sequence[Part]) -> None:
+        self.previous = {p: p.span[self._own(p)].clone() for p in parts if chunk_compressor(p)}
+        self.errors = {part: error for part, error in self.errors.items() if part in self.previous}
+
+    def gather(self, compressor: Compressor, part: Part, context: RankContext) -> ExchangeSteps:
+        span, previous, own = part.span, self.previous.pop(part, None), self._own(part)
+        dtype = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
+        if previous is None:  # gradients
+            values = span.to(dtype)
+            yield from all_gather(compressor, values, None, [], context, part.bounds)
+            if values is not span:
+                span.copy_(values)
+            return
+        exact = span[own].to(dtype, copy=True)
+        if part in self.errors:
+            exact.add_(self.errors[part])
+        delta = torch.empty_like(span, dtype=dtype)
+        torch.sub(exact, previous, out=delta[own])
+        yield from all_gather(compressor, delta, None, [], context, part.bounds)
+        with torch.no_grad():
+            span[own] = previous
+            span.copy_(delta.add_(span))
+            self.errors[part] = exact.sub_(span[own])
+
+    def _own(self, part: Part) -> slice:
+        return slice(part.bounds[self._rank], part.bounds[self._rank + 1])
 
 
-def tensors_of(part: Any) -> list[tuple[int, int]]:
+def bucket_compressor(part: Part) -> Compressor | None:
+    return part.bucket.kind and part.bucket.kind[2]
+
+
+def chunk_compressor(part: Part) -> Compressor | None:
+    """Return the compressor for reduce-scatter and all-gather; None if chunks are too uneven."""
+    longest = max(hi - lo for lo, hi in pairwise(part.bounds))
+    balanced = longest * (len(part.bounds) - 1) <= MAX_IMBALANCE * part.span.numel()
+    return bucket_compressor(part) if balanced else None
+
+
+def tensor_bounds(part: Part) -> list[tuple[int, int]]:
     """Return where each tensor of `part` begins and ends in its span."""
     return [(lo, hi) for _, lo, hi in _slots(part)]
 
 
-def _slots(part: Any) -> Iterator[tuple[Any, int, int]]:
-    """Yield the slots of `part`, with where each begins and ends in its span."""
+def _slots(part: Part) -> Iterator[tuple[Slot, int, int]]:
     count, first = part.span.numel(), part.span.storage_offset()
     for slot in part.bucket.slots:
         lo = slot.view.storage_offset() - first
@@ -244,62 +272,5 @@ def _slots(part: Any) -> Iterator[tuple[Any, int, int]]:
 
 
 def _rows(view: torch.Tensor) -> int:
-    """Return the rows of a tensor as a matrix, as it lies in memory: its outermost dimension."""
-    if view.dim() < 2:
-        return 1
-    return max(zip(view.stride(), view.shape, strict=True))[1]
-
-
-UNEVEN = 1.5  # times the equal chunk that the longest may have: messages are all as long
-
-
-def code_of(part: Any) -> Any:
-    """Return the compressor of the halves of `part`, None if they travel dense."""
-    code = part.bucket.kind and part.bucket.kind[2]
-    longest = max(hi - lo for lo, hi in pairwise(part.bounds))
-    return code if longest * (len(part.bounds) - 1) <= UNEVEN * part.span.numel() else None
-
-
-class Halves:
-    """Those of one transport."""
-
-    def __init__(self, seat: RankContext) -> None:
-        self.owed: dict[Any, torch.Tensor] = {}  # by part, of this rank's chunk
-        self._held: dict[Any, torch.Tensor] = {}  # what all ranks have of it, before an update
-        self._seat = seat
-
-    def hold(self, parts: Sequence[Any]) -> None:
-        """Remember this rank's chunks of `parts`."""
-        self._held = {part: self._chunk(part).clone() for part in parts if code_of(part)}
-        self.owed = {part: rest for part, rest in self.owed.items() if part in self._held}
-
-    def holds(self, part: Any) -> bool:
-        """Say whether `part` has parameters that are being updated."""
-        return part in self._held
-
-    def gather(self, code: Any, part: Any, seat: RankContext) -> ExchangeSteps:
-        """Bring the chunks of `part` to all ranks."""
-        span, held = part.span, self._held.pop(part, None)
-        wide = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
-        if held is None:
-            values = span.to(wide)
-            yield from all_gather(code, values, None, [], seat, part.bounds)
-            if values is not span:
-                span.copy_(values)
-            return
-        lo, hi = part.bounds[seat.rank : seat.rank + 2]
-        exact = span[lo:hi].to(wide, copy=True)
-        if part in self.owed:
-            exact.add_(self.owed[part])
-        changes = torch.empty_like(span, dtype=wide)
-        torch.sub(exact, held, out=changes[lo:hi])
-        yield from all_gather(code, changes, None, [], seat, part.bounds)
-        with torch.no_grad():
-            span[lo:hi] = held
-            span.copy_(changes.add_(span))
-            self.owed[part] = exact.sub_(span[lo:hi])
-
-    def _chunk(self, part: Any) -> torch.Tensor:
-        lo, hi = part.bounds[self._seat.rank : self._seat.rank + 2]
-        chunk: torch.Tensor = part.span[lo:hi]
-        return chunk
+    """Return the rows of `view` as a matrix: the size of its outermost dimension in memory."""
+    return max(zip(view.stride(), view.shape, strict=True))[1] if view.dim() > 1 else 1

@@ -1,236 +1,226 @@
-"""Flights: means of all ranks that are used some steps after they have left.
+"""A queue of all-reduces whose results are used some steps later, in launch order.
 
-Each step sends numbers of the shape of the parameters; what has left first arrives first. For one
-mean that all wait for, or that is used before the next leaves, see `averaging`.
+Each has the shape of the parameters. For a single all-reduce in flight, see `averaging`.
 """
 
-from __future__ import annotations
-
+from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
+from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.compressors import list_compressors
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
-from mpitrain.synchronizers.replica import Flats, Replica, trained
+from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.local_base import Closure, LocalMethod
+from mpitrain.synchronizers.protocol import CompressorOption
+from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.replica import Flats, Replica, launch, multiply, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.protocols import Channel, Work
 
-ROUND = 16  # steps between two control words, for which all ranks wait
+ROUND_STEPS = 16  # between two control all-reduces, for which all ranks wait
 
 
-class Flight:
-    """What travels of one step, in memory of its own that is laid out like `replica`."""
+class ReduceBuffer:
+    """The gradients or the update of a step, in `flats`, which are laid out like `replica`."""
 
-    def __init__(self, replica: Replica, flats: Flats, count: int) -> None:
-        self.replica, self.flats = replica, flats
-        self.views = replica.views_of(flats)
-        self.parts = [
-            Part(part.index, part.bucket, _same(flats, part), part.what)
-            for part in replica.arena.parts
-        ]
-        self.told = torch.zeros(count + 1, device="cpu")  # who trained; who had what parameter
-        self.used = [True] * len(self.views)  # whether this rank has something for each of them
-        self.work: Any = None  # of `told`
-        self._size = 0
+    _work: Work  # the all-reduce of `counts`
 
-    @property
-    def factor(self) -> float:
-        """What makes the mean over all ranks one over those that trained; 0: none did. Local."""
-        trains = float(self.told[0])
-        return self._size / trains if trains else 0.0
+    def __init__(self, replica: Replica, flats: Flats, param_count: int) -> None:
+        self.replica, self.flats, self.views = replica, flats, replica.views_of(flats)
+        self.parts = [Part(p.index, p.bucket, self._span(p), p.what) for p in replica.arena.parts]
+        # Summed over the ranks: whether a rank trained, then whether it had each gradient.
+        self.counts = torch.zeros(param_count + 1, device="cpu")
+        self.used = [True] * len(self.views)  # whether this rank has a value for each view
 
-    def send(self, transport: Any, lane: Any, size: int) -> None:
-        """Submit it."""
-        self._size = size
+    def set_count(self, updates: int) -> None:
+        self.counts.zero_()
+        self.counts[0] = updates
+
+    def correction(self, size: int) -> float:
+        """Return the factor that leaves idle ranks out of the mean; 0 if no rank trained."""
+        trained = float(self.counts[0])
+        return size / trained if trained else 0.0
+
+    def launch(self, transport: CompressedTransport, channel: Channel) -> None:
         for slot, used in zip(self.replica.arena.slots, self.used, strict=True):
-            slot.used = used  # what is owed waits where there may be no update to pay into
-        transport.begin(self.replica.arena, False)
-        for part in self.parts:
-            part.work = transport.start(part)
-        transport.residuals.commit()
-        self.work = lane.all_reduce(self.told, op="sum", what="who has trained")
+            slot.used = used  # an unused parameter keeps its residual, since it may get no update
+        launch(transport, self.replica.arena, self.parts)
+        self._work = channel.all_reduce(self.counts, op="sum", what="who has trained")
 
     def done(self) -> bool:
-        """Say whether the mean is there."""
-        return self.work.done() and all(part.work.done() for part in self.parts)
+        return self._work.done() and all(part.work.done() for part in self.parts)
 
     def wait(self) -> None:
-        """Return when it is."""
-        for part in self.parts:
-            part.work.wait(block=True)
-            part.work = None
-        self.work.wait(block=True)
+        wait(self.parts)
+        self._work.wait(block=True)
+
+    def _span(self, part: Part) -> torch.Tensor:
+        lo = part.span.storage_offset()
+        return self.flats[part.bucket.kind or "flags"][lo : lo + part.span.numel()]
 
 
-class Flights:
-    """Those under way, and the memory of those that have landed."""
+class ReduceQueue:
+    """The buffers in flight, and a pool of free buffers."""
+
+    replica: Replica  # of all parameters that were ever trainable; set by `allocate`
+    transport: CompressedTransport  # likewise
 
     def __init__(self, tools: Tools) -> None:
-        self._tools = tools
-        self._lane = tools.lane("who trains")
-        self._transport: Any = None
-        self._replica: Replica | None = None
-        self._under_way: deque[Flight] = deque()
-        self._free: list[Flight] = []
+        self._tools, self._channel = tools, tools.lane("who trains")
+        self._indices: list[int] | None = None
+        self._in_flight: deque[ReduceBuffer] = deque()
+        self._free: list[ReduceBuffer] = []
 
     def __len__(self) -> int:
-        return len(self._under_way)
+        return len(self._in_flight)
 
-    @property
-    def replica(self) -> Replica:
-        """The layout of the next flight: of all parameters that were ever trained."""
-        assert self._replica is not None, "lay_out() comes first"
-        return self._replica
-
-    @property
-    def outgrown(self) -> bool:
-        """Whether parameters are trained that were not before. The same on all ranks."""
-        return self._replica is None or bool(self._unplaced())
-
-    def grown(self, level: bool) -> bool:
-        """Say whether it is to be laid out anew. Local, for ranks that are at different steps.
-
-        level: they have just met. Raises UsageError if they have not.
-        """
-        if self.outgrown and not level:
+    def has_new_params(self, allowed: bool = True) -> bool:
+        """Return whether `allocate` is due. Ranks that are at different steps cannot allow it."""
+        new = self._indices is None or bool(trainable(self._tools.params, self._indices))
+        if new and not allowed:
             raise UsageError(
-                "parameters are trained that were frozen, while other ranks are at "
-                "another step: call opt.synchronize() on all ranks before that"
+                "parameters were unfrozen while other ranks are at another step: call "
+                "opt.synchronize() on all ranks before unfreezing them"
             )
-        return self.outgrown
+        return new
 
-    def lay_out(self) -> None:
-        """Make room for all that is trained now."""
-        if not self.outgrown:
+    def allocate(self) -> None:
+        """Extend the layout to all parameters that are trainable."""
+        if not self.has_new_params():
             return
-        known = [slot.index for slot in self._replica.arena.slots] if self._replica else []
-        self._transport = self._transport or self._tools.carry()
-        self._replica = Replica(
-            self._tools.params, self._tools.codes, sorted([*known, *self._unplaced()])
-        )
-        self._free = [self._flight(self._replica.arena.flats)]
+        if self._indices is None:
+            self.transport, self._indices = self._tools.carry(), []
+        params = self._tools.params
+        self._indices = sorted(self._indices + trainable(params, self._indices))
+        self.replica = Replica(params, self._tools.codes, self._indices)
+        self._free = [ReduceBuffer(self.replica, self.replica.flats, len(params))]
 
-    def blank(self) -> Flight:
-        """Return a flight to be filled, wholly."""
+    def snapshot(self) -> None:
+        self.allocate()
+        self.replica.set_anchors()
+
+    def broadcast_model(self) -> None:
+        """Take rank 0's model, to remove the rounding differences between ranks. Collective."""
+        broadcast_parameters(dict(enumerate(self._tools.params)), self._tools.comm)
+        self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
+        self.replica.set_anchors()
+
+    def acquire(self) -> ReduceBuffer:
+        """Return a buffer with arbitrary contents."""
         if self._free:
             return self._free.pop()
-        return self._flight(
-            {kind: torch.zeros_like(flat) for kind, flat in self.replica.arena.flats.items()}
-        )
+        return ReduceBuffer(self.replica, self.replica.zeros(), len(self._tools.params))
 
-    def _flight(self, flats: Flats) -> Flight:
-        return Flight(self.replica, flats, len(self._tools.params))
+    def release(self, buffer: ReduceBuffer) -> None:
+        if buffer.replica is self.replica:
+            self._free.append(buffer)
 
-    def send(self, flight: Flight) -> None:
-        """Let it leave. Collective."""
-        flight.send(self._transport, self._lane, self._tools.comm.size)
-        self._under_way.append(flight)
+    def send(self, buffer: ReduceBuffer) -> None:
+        buffer.launch(self.transport, self._channel)
+        self._in_flight.append(buffer)
 
-    def here(self) -> bool:
-        """Say whether the next one has landed by itself."""
-        return bool(self._under_way) and self._under_way[0].done()
+    def ready(self) -> bool:
+        return bool(self._in_flight) and self._in_flight[0].done()
 
-    def receive(self) -> Flight:
-        """Wait for the next one; return it."""
-        flight = self._under_way.popleft()
-        flight.wait()
-        return flight
-
-    def go_on(self) -> None:
-        """Let messages that come in two phases begin the second. Collective."""
-        if self._under_way:
-            self._transport.turn()
-
-    def put(self, flight: Flight) -> None:
-        """Take back its memory."""
-        if flight.replica is self._replica:
-            self._free.append(flight)
-
-    def _unplaced(self) -> list[int]:
-        known = {slot.index for slot in self._replica.arena.slots} if self._replica else set()
-        return [i for i in trained(self._tools.params) if i not in known]
+    def receive(self) -> ReduceBuffer:
+        buffer = self._in_flight.popleft()
+        buffer.wait()
+        return buffer
 
 
-def check_one_at_a_time(option: Any, compressor: Any) -> None:
-    """Raise UsageError if several messages under way are too many for the compressor."""
-    for code in list_compressors(compressor):
-        if code.feedback:
+class PipelinedMethod(LocalMethod):
+    """The base of Stale and SSP: each step launches an all-reduce, with `depth` in flight."""
+
+    def __init__(self, tools: Tools, depth: int) -> None:
+        self._tools, self._depth, self._queue = tools, depth, ReduceQueue(tools)
+        self._steps = 0
+        self._trained = False  # in this step; not so after an overflow or without a batch
+
+    def events(self) -> Iterator[int]:
+        self.in_sync = False
+        yield EXCHANGE
+        self.round_ended = self._steps % ROUND_STEPS == 0
+
+    def needs_status(self, event: int) -> bool:
+        return (self._steps + 1) % ROUND_STEPS == 0
+
+    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+        self._steps += 1
+        self._exchange(statuses)
+        self._trained = False
+
+    @abstractmethod
+    def _exchange(self, statuses: list[RankStatus] | None) -> None:
+        """Launch this step's all-reduce, and apply the results that are due."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"steps": self._steps}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        while self._queue:
+            self._queue.release(self._queue.receive())
+        self._steps, self.in_sync = state.get("steps", 0), True
+
+
+def check_no_feedback(options: object, compressor: CompressorOption) -> None:
+    for each in list_compressors(compressor):
+        if each.feedback:
             raise UsageError(
-                f"synchronizer={option!r} with compressor={code!r}: what it leaves "
-                "behind is known when a message has arrived, and the next has left by "
-                "then; choose compressor='int8', or synchronizer=Stale(steps=1)"
+                f"synchronizer={options!r} with compressor={each!r}: error feedback needs each "
+                "all-reduce to complete before the next is launched; choose compressor='int8', or "
+                "synchronizer=Stale(steps=1)"
             )
 
 
-def _same(flats: Flats, part: Any) -> torch.Tensor:
-    """Return the place of `part` in `flats`."""
-    kind = "flags" if part.bucket.kind is None else part.bucket.kind
-    lo = part.span.storage_offset()
-    return flats[kind][lo : lo + part.span.numel()]
-
-
-def fill(flight: Flight, tensors: Sequence[torch.Tensor | None]) -> None:
-    """Write one of `tensors` into each place of the flight, zeros where there is none."""
-    found = [
-        (view, tensor)
-        for view, tensor in zip(flight.views, tensors, strict=True)
-        if tensor is not None
-    ]
-    for view, tensor in zip(flight.views, tensors, strict=True):
+@torch.no_grad()
+def fill(buffer: ReduceBuffer, tensors: Sequence[torch.Tensor | None]) -> None:
+    """Copy a tensor into each view of `buffer`; zeros for None."""
+    targets, sources = [], []
+    for view, tensor in zip(buffer.views, tensors, strict=True):
         if tensor is None:
             view.zero_()
-    if found:
-        with torch.no_grad():
-            torch._foreach_copy_([view for view, _ in found], [tensor for _, tensor in found])
+        else:
+            targets.append(view)
+            sources.append(tensor)
+    if targets:
+        torch._foreach_copy_(targets, sources)
 
 
-def load(flight: Flight, params: Sequence[torch.Tensor], fresh: bool) -> None:
-    """Fill the flight with this rank's gradients; with zeros unless they are `fresh`."""
-    slots = flight.replica.arena.slots
-    grads = [params[slot.index].grad if fresh else None for slot in slots]
-    fill(
-        flight,
-        [
-            grad.to_dense() if grad is not None and grad.layout is not torch.strided else grad
-            for grad in grads
-        ],
-    )
-    flight.used = [grad is not None for grad in grads]
-    told = [float(fresh)] + [0.0] * len(params)
-    for slot, grad in zip(slots, grads, strict=True):
-        told[1 + slot.index] = float(grad is not None)
-    flight.told.copy_(torch.tensor(told))
+def fill_gradients(buffer: ReduceBuffer, params: Sequence[torch.Tensor], trained: bool) -> None:
+    """Copy this rank's gradients into `buffer`; zeros unless it has `trained` in this step."""
+    grads = [params[i].grad if trained else None for i in buffer.replica.indices]
+    fill(buffer, [g if g is None or g.layout is torch.strided else g.to_dense() for g in grads])
+    buffer.used = [grad is not None for grad in grads]
+    counts = [float(trained)] + [0.0] * len(params)
+    for i, used in zip(buffer.replica.indices, buffer.used, strict=True):
+        counts[1 + i] = float(used)
+    buffer.counts.copy_(torch.tensor(counts))
 
 
-def evaluated(closure: Callable[[], Any] | None) -> Any:
-    """Return the loss of step(closure), where the update is for later."""
-    if closure is None:
-        return None
+def run_closure(closure: Closure) -> Any:
+    """Return the loss that step(closure) would return, without an update."""
     with torch.enable_grad():
-        return closure()
+        return None if closure is None else closure()
 
 
 def step_with(
-    flight: Flight, factor: float, optimizer: torch.optim.Optimizer, params: Sequence[torch.Tensor]
+    buffer: ReduceBuffer, factor: float, optimizer: Optimizer, params: Sequence[torch.Tensor]
 ) -> None:
-    """Update the parameters with `factor` times the gradients that have arrived.
-
-    p.grad is this rank's own before and after.
-    """
+    """Step with `factor` times the gradients in `buffer`, then restore this rank's `.grad`."""
     own = [param.grad for param in params]
-    if factor != 1:
-        for flat in flight.flats.values():
-            flat.mul_(factor)
+    multiply(buffer.flats, factor)
     for param in params:
         param.grad = None
-    used = (flight.told[1:] > 0).tolist()
-    for slot, view in zip(flight.replica.arena.slots, flight.views, strict=True):
-        if used[slot.index]:
-            param = params[slot.index]
-            param.grad = view.to(param.dtype)
+    used = (buffer.counts[1:] > 0).tolist()
+    for i, view in zip(buffer.replica.indices, buffer.views, strict=True):
+        if used[i]:
+            params[i].grad = view.to(params[i].dtype)
     try:
         optimizer.step()
     finally:
@@ -238,8 +228,8 @@ def step_with(
             param.grad = grad
 
 
-def finish(replica: Replica) -> None:
-    """Return when devices have done what this thread has given them: another one goes on."""
-    for flat in replica.arena.flats.values():
+def synchronize_devices(replica: Replica) -> None:
+    """Wait for this thread's device work, before another thread uses the tensors."""
+    for flat in replica.flats.values():
         if flat.device.type != "cpu":
             torch.get_device_module(flat.device).synchronize(flat.device)

@@ -1,29 +1,34 @@
-"""EASGD: each rank explores by itself, held by a spring to a centre that follows all of them."""
-
-from __future__ import annotations
+"""Elastic averaging SGD: replicas and a shared centre are pulled towards each other."""
 
 from dataclasses import dataclass
+from functools import partial
 
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging, Pace
+from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_base import LocalRounds
-from mpitrain.synchronizers.replica import Flats, Replica
+from mpitrain.synchronizers.replica import Flats, Replica, multiply
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
 @dataclass(frozen=True)
 class EASGD:
-    """Pull each rank's parameters towards a common centre, and the centre towards their mean.
+    """Pull each rank's parameters towards a shared centre, and the centre towards their mean.
 
-    every: steps between two pulls. pull: how much of the way to the mean the centre goes, 0.9 as
-    the authors have it; a rank goes pull/ranks of its way to the centre. start: so many first steps
-    average gradients.
+    The replicas differ until `synchronize()`, which takes the mean of them and the centre. Every
+    rank stores the centre, so there is no server. Memory: three times the parameters. Source: the
+    synchronous form in Zhang et al., Deep learning with elastic averaging SGD (NeurIPS 2015).
 
-    The ranks stay apart; where one model is asked for, it is the mean of all and of the centre.
-    Every rank has the centre, so there is no server. Memory: the parameters three times.
+    Args:
+        every: Steps between two pulls.
+        pull: The fraction of its distance to the mean that the centre moves; 0.9 in the paper. A
+            rank moves `pull / ranks` of its distance to the centre.
+        start: Initial steps that average gradients.
 
-    Source: Zhang, Choromanska and LeCun, Deep learning with elastic averaging SGD (NeurIPS 2015),
-    synchronous form.
+    Raises:
+        UsageError: If an option is invalid.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.EASGD(every=10))`
     """
 
     every: int = 10
@@ -32,38 +37,28 @@ class EASGD:
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0)
-        checks.between(self, pull=(0.001, 1.001))
+        checks.in_range(self, pull=(0.001, 1.001))
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return LocalRounds(
-            tools,
-            Averaging(tools, Pace(self.every), lambda: Spring(self.pull, tools.comm.size)),
-            self.start,
-        )
+        outer = partial(ElasticUpdate, self.pull, tools.comm.size)
+        return LocalRounds(tools, Averaging(tools, Period(self.every), outer), self.start)
 
 
-class Spring:
-    """What is taken from the ranks is given to the centre: the sum of all stays."""
+class ElasticUpdate(OuterUpdate):
+    """The anchors are the centre. The sum of the centre and all replicas is preserved."""
 
-    levels = False
-    keeps = True
+    synchronizes, needs_own_delta = False, True
 
     def __init__(self, pull: float, size: int) -> None:
         self._pull, self._size = pull, size
 
-    def land(self, replica: Replica, mine: Flats | None) -> None:
-        """Pull the centre to the mean, and this rank to where the centre was."""
-        assert mine is not None
-        for flat in replica.arena.flats.values():
-            flat.mul_(self._pull)
-        replica.advance()
-        replica.shift(mine, -self._pull / self._size)
+    def apply(self, replica: Replica, own_delta: Flats) -> None:
+        multiply(replica.flats, self._pull)
+        replica.advance_anchors()
+        replica.add_to_params(own_delta, -self._pull / self._size)
 
     def finish(self, replica: Replica) -> None:
-        """Go on from the mean of all and of the centre."""
-        for flat in replica.arena.flats.values():
-            flat.mul_(self._size / (self._size + 1))
-        replica.settle()
+        multiply(replica.flats, self._size / (self._size + 1))
+        replica.apply_delta()

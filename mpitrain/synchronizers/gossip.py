@@ -1,6 +1,4 @@
-"""Gossip: each rank mixes its model with those of a few others, and nobody waits for all."""
-
-from __future__ import annotations
+"""Gossip: each rank averages its model with a few peers, without a global all-reduce."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,31 +10,39 @@ from mpitrain.compressors import list_compressors
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, topology
-from mpitrain.synchronizers.gossip_mixing import Mixing, lost
+from mpitrain.synchronizers.gossip_mixing import GossipMixing, relative_error
 from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
 @dataclass(frozen=True)
 class Gossip:
-    """Average parameters with few other ranks, by messages from one to one.
+    """Average parameters with a few peers through point-to-point messages.
 
-    graph: with whom. "one_peer": with one rank in each exchange, at distances 1, 2, 4, ... in turn;
-    "exponential": with all of these at once; "ring", "grid": with the neighbours; "pairs": with one
-    that `seed` draws; or a list of (sender, receiver), in which links may go one way (push-sum).
-    every: steps between two exchanges. overlap: messages travel during the next steps, and what a
-    rank does meanwhile is added (D-PSGD); False: wait for them, which parts the models less.
-    consensus: with a compressor, how much of the way to the others is made; by default all, and
-    0.04 with those that lose much.
-    waits: False: a rank whose peer is late goes on training, and mixes once it has come (AD-PSGD).
-    All ranks then meet every 64 steps. Not within `join`.
-    start: so many first steps average gradients.
+    The replicas differ, by `traffic.drift`, until `synchronize()` takes their mean. Memory: three
+    times the parameters, and with a compressor two more copies per peer. Sources: Lian et al.,
+    D-PSGD (NeurIPS 2017) and AD-PSGD (ICML 2018); Assran et al., Stochastic gradient push (ICML
+    2019); for compression, Koloskova et al., CHOCO-SGD (ICML 2019).
 
-    The ranks' models stay apart; `traffic.drift` tells how far. Where one is asked for, it is their
-    mean. Memory: the parameters three times, and two more for each peer with a compressor.
+    Args:
+        graph: "one_peer" is one peer per exchange, at the distances 1, 2, 4, ... in turn;
+            "exponential" is all of those at once; "ring" and "grid" are the neighbours; "pairs" is
+            a random peer. A list of (sender, receiver) may have one-way links (push-sum).
+        every: Steps between two exchanges.
+        overlap: Keep training while messages are in flight (D-PSGD). False waits, for less drift.
+        consensus: With a compressor, the step size towards the peers. The default is 1, or 0.04 for
+            very lossy compressors.
+        waits: False keeps training when a peer is late, and mixes later (AD-PSGD). All ranks then
+            wait for each other every 64 steps, and `join` is not supported.
+        seed: Seeds "pairs".
+        start: Initial steps that average gradients.
 
-    Source: Lian et al., D-PSGD (NeurIPS 2017) and AD-PSGD (ICML 2018); Assran et al., Stochastic
-    gradient push (ICML 2019); Koloskova et al., CHOCO-SGD (ICML 2019), for compressors.
+    Raises:
+        UsageError: If an option is invalid.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.Gossip("ring"))`
     """
 
     graph: str | Sequence[tuple[int, int]] = "one_peer"
@@ -51,96 +57,70 @@ class Gossip:
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0)
         if self.consensus is not None:
-            checks.between(self, consensus=(0.0001, 1.0001))
+            checks.in_range(self, consensus=(0.0001, 1.0001))
         if not (self.waits or self.overlap):
-            raise UsageError(
-                "Gossip(waits=False, overlap=False): without overlap it waits for "
-                "each message; leave out one of them"
-            )
+            advice = "overlap=False waits for each message; leave out one of them"
+            raise checks.option_error(self, "waits", advice)
         if isinstance(self.graph, str):
             check_choice("graph", self.graph, topology.TABLE)
             return
         try:
             links = [(int(a), int(b)) for a, b in self.graph]
         except (TypeError, ValueError):
-            raise UsageError(
-                f"Gossip(graph={self.graph!r}): give one of "
-                f"{', '.join(topology.TABLE)},"
-                " or a list of (sender, receiver)"
-            ) from None
+            advice = f"give one of {', '.join(topology.TABLE)}, or a list of (sender, receiver)"
+            raise checks.option_error(self, "graph", advice) from None
         if len(set(links)) < len(links) or any(a == b or min(a, b) < 0 for a, b in links):
-            raise UsageError(
-                f"Gossip(graph={self.graph!r}): a link is there once, and goes from a "
-                "rank to another, from 0 on"
-            )
+            advice = "each link must be unique and join two different ranks, numbered from 0"
+            raise checks.option_error(self, "graph", advice)
         object.__setattr__(self, "graph", tuple(links))
 
     def edges(self, size: int, turn: int) -> list[topology.Edge]:
         """Return the edges of exchange number `turn` between `size` ranks."""
         if isinstance(self.graph, str):
             return topology.TABLE[self.graph](size, turn, self.seed)
-        return topology.given(self.graph)
+        return topology.from_links(self.graph)
 
     def period(self, size: int) -> int:
-        """Return after how many exchanges the edges repeat; 0: never."""
+        """Return the number of exchanges after which the edges repeat, or 0 if they never do."""
         if self.graph == "one_peer":
             return max(1, (size - 1).bit_length())
         return 0 if self.graph == "pairs" else 1
 
     def gap(self, size: int) -> float:
-        """Return the spectral gap: the share of their distance that ranks lose in an exchange."""
-        return 1 - topology.shrinking(partial(self.edges, size), size, self.period(size))
+        """Return the spectral gap: the fraction by which an exchange shrinks the drift."""
+        return 1 - topology.mixing_rate(partial(self.edges, size), size, self.period(size))
 
-    def check(self, size: int, compressor: Any) -> None:
-        """Raise UsageError if it cannot work between `size` ranks, or with the compressor."""
+    def check(self, size: int, compressor: CompressorOption) -> None:
         if not isinstance(self.graph, str) and size > 1:
             if max(map(max, self.graph), default=inf) >= size:
-                raise UsageError(
-                    f"Gossip(graph={self.graph!r}): of {size} ranks the last is {size - 1}"
-                )
+                raise checks.option_error(self, "graph", f"of {size} ranks the last is {size - 1}")
             if self.gap(size) < 1e-9:
+                advice = f"add links until there is a path from each of the {size} ranks to each"
+                raise checks.option_error(self, "graph", advice)
+        prefix = f"Gossip(graph={self.graph!r}) with compressor="
+        each: Any
+        for each in list_compressors(compressor):
+            if not all(hasattr(each, name) for name in ("length", "encode", "sum")):
                 raise UsageError(
-                    f"Gossip(graph={self.graph!r}): not all of {size} ranks hear of "
-                    "each other; add links until there is a way from each to each"
+                    f"{prefix}{each!r}: it needs all ranks at once; choose 'int8' or 'top_k'"
                 )
-        codes: list[Any] = list(list_compressors(compressor))
-        for code in codes:
-            if not all(hasattr(code, name) for name in ("length", "encode", "sum")):
+            if relative_error(each) >= 1:
                 raise UsageError(
-                    f"Gossip(graph={self.graph!r}) with compressor={code!r}: it takes "
-                    "all ranks at once, and here a few talk; choose 'int8' or 'top_k'"
+                    f"{prefix}{each!r}: its error is larger than its input, so the replicas would "
+                    "not converge; choose compressor='int8' or 'ef_sign'"
                 )
-            if lost(code) >= 1:
-                raise UsageError(
-                    f"Gossip(graph={self.graph!r}) with compressor={code!r}: its "
-                    "messages have more noise than news, which would never settle; "
-                    "choose compressor='int8' or 'ef_sign'"
-                )
-        if compressor is None:
-            return
-        if self.graph == "pairs" or any(topology.balances(self.edges(size, 0), size)):
+        if compressor is not None and (
+            self.graph == "pairs" or any(topology.imbalances(self.edges(size, 0), size))
+        ):
             raise UsageError(
-                f"Gossip(graph={self.graph!r}) with compressor={compressor!r}: what "
-                "travels are changes since the last message to the same rank, which "
-                "needs the same peers again and links in both directions; choose "
-                "graph='one_peer'"
+                f"{prefix}{compressor!r}: compressed messages are differences to the previous "
+                "message, which needs recurring peers and two-way links; choose graph='one_peer'"
             )
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         size = tools.comm.size
         if size == 1:
             return EveryStep()
-        return LocalRounds(
-            tools,
-            Mixing(
-                tools,
-                partial(self.edges, size),
-                self.period(size),
-                self.every,
-                self.overlap,
-                self.consensus,
-                self.waits,
-            ),
-            self.start,
-        )
+        options = self.every, self.overlap, self.consensus, self.waits
+        method = GossipMixing(tools, partial(self.edges, size), self.period(size), *options)
+        return LocalRounds(tools, method, self.start)

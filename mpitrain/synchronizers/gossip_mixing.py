@@ -1,57 +1,51 @@
-"""Mixing: the Way of gossip, see `apart`; who mixes with whom is in `graphs`.
+"""The exchanges of `Gossip`: x_i += sum over the senders j of weight * (x_j - x_i).
 
-    x_i  <-  x_i + sum over what arrives of weight (x_j - x_i)
+With overlap, x_i and x_j are the values as sent, and later steps stay on top (D-PSGD). Variants:
 
-Overlapped, x_i and x_j are as they were sent, and what a rank has done since stays on top: that is
-D-PSGD's rule. Three forms of it:
-
-plain       the parameters travel.
-push-sum    where ranks get more or less than they give, each has a weight, too, that is mixed like
-            its parameters; the model is their quotient. All ranks know the graph, so that no weight
-            travels. The optimizer changes the model, and the sum by as much.
-compressed  each pair remembers what they know of each other, and sends the compressed difference to
-            it (CHOCO): what is lost once is in the next difference, so nothing else is kept. They
-            begin at the point that all ranks share.
-
-Ranks that do not wait (AD-PSGD) go through the same exchanges, each at its own pace: both ends of a
-message change by as much, whenever they use it, so the mean of all stays. Before all meet, who is
-behind makes the exchanges that it lacks.
-
-Letters: messages from one rank to another, and what the two know of each other, for `mixing`.
+push-sum    If ranks receive more or less than they give, each also mixes a scalar weight, and its
+            model is sum / weight. All ranks know the graph, so the weights are not sent. An
+            optimizer step changes the model and the sum by the same amount.
+compressed  Both ends of a link keep an estimate of the sender's parameters, and the difference to
+            it is sent (CHOCO). What is lost is part of the next difference: no residual is needed.
+no waiting  Ranks run the same exchanges, each at its own pace (AD-PSGD). Both ends change by the
+            same amount, so the mean is preserved. Slow ranks catch up before a synchronization.
 """
 
-from __future__ import annotations
-
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 
-from mpitrain.compressors import RankContext
+from mpitrain.compressors import Compressor, RankContext
+from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers import topology
-from mpitrain.synchronizers.compressed import tensors_of
-from mpitrain.synchronizers.rank_status import OTHER, Row
-from mpitrain.synchronizers.replica import Flats, Replica, trained
+from mpitrain.synchronizers.compressed import bucket_compressor, tensor_bounds
+from mpitrain.synchronizers.local_base import LocalMethod
+from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.replica import Flats, Replica, clone, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.protocols import Work
 
-ROUND = 16  # exchanges between two control words, for which all ranks wait
-APART = 64  # steps between two, where ranks do not wait for their peers
-WORD, GROWN = OTHER + 1, OTHER + 2  # events: all meet for it; parameters are trained that were not
-LOSES = 0.1  # of what it is given, squared: a compressor that loses more sends only the outlines,
-FEW = 0.04  # and ranks go so much of the way to the others: with one number in a hundred, twice as
-# much already parts 8 ranks on an exponential graph
+ROUND_EXCHANGES = 16  # between two control all-reduces, for which all ranks wait
+ASYNC_ROUND_STEPS = 64  # the same with waits=False
+BARRIER, UNFREEZE = EXCHANGE + 1, EXCHANGE + 2  # events with waits=False
+LOSSY_ERROR = 0.1  # a compressor with a larger `relative_error` gets LOSSY_CONSENSUS
+LOSSY_CONSENSUS = 0.04  # with 1 % of the values sent, 0.08 diverges on 8 ranks ("exponential")
 
 
-class Mixing:
-    """Exchange number k goes along edges(k), which repeat after `period`; the rest as `Gossip`.
+class Message(NamedTuple):
+    part: Part
+    pair: torch.Tensor  # (2n,) values or encoded bytes: this rank's, then the peer's
+    work: Work
+    in_weight: float  # of the received values, which are added; 0 if there are none
+    out_weight: float  # of the sent values, which are subtracted
+    estimates: tuple[torch.Tensor, torch.Tensor] | None  # of this rank, and of the peer
 
-    loose: exchanges are at different steps on each rank.
-    """
 
-    alike = False
-    clerk = None
+class GossipMixing(LocalMethod):
+    """Exchange k uses `edges(k)`, which repeat after `period`. The rest is as in `Gossip`."""
 
     def __init__(
         self,
@@ -63,333 +57,257 @@ class Mixing:
         consensus: float | None,
         waits: bool,
     ) -> None:
-        self.level, self.over = True, False
-        self.drift = self.exchange = 0.0
-        self._tools, self._edges, self._period = tools, edges, period
-        self._every, self._overlap, self._consensus = every, overlap, consensus
+        self._tools, self._edges, self._period, self._every = tools, edges, period, every
+        self._overlap, self._consensus, self.lockstep = overlap, consensus, waits
         self._rank, self._size = tools.comm.rank, tools.comm.size
-        self.loose = not waits
-        self._lane = tools.lane("gossip")
-        self._counts = tools.lane("exchanges") if self.loose else None
-        self._steps = 0
-        self._replica: Replica | None = None
-        self._age = self._count = 0  # steps since the last exchange; exchanges
-        self._letters: list[Letter] = []  # under way
-        self._room: dict[tuple[int, int], torch.Tensor] = {}  # of dense ones, by turn and part
-        self._known: dict[tuple[str, int, int], torch.Tensor] = {}  # by way, peer and part
-        balances = topology.balances(edges(0), self._size)
-        self._balances = balances if any(balances) else []
-        self._weights = torch.ones(self._size, dtype=torch.float64)  # of push-sum
-        self._owed: Flats = {}  # the sum less the model, likewise
-
-    def hold(self) -> None:
-        """Note where all ranks are: what pairs know of each other begins there."""
-        self._replica = self._replica or Replica(
-            self._tools.params, self._tools.codes, trained(self._tools.params)
-        )
-        self._begin(self._replica)
-
-    def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
-        """Take a step of this rank's own."""
-        return step(closure)
-
-    def step(self) -> Iterator[int]:
-        """Yield OTHER when an exchange is due."""
-        self._age += 1
-        self._steps += 1
-        self.level = self.over = False
-        if self.loose and self._unplaced():
-            yield GROWN
-        if self._age >= self._every and (not self.loose or self._arrived()):
-            self._age = 0
-            yield OTHER
-            self.over = self._count % ROUND == 0 and not self.loose
-        if self.loose and self._steps % APART == 0:
-            yield WORD
-            self.over = True
-
-    def asks(self, event: int) -> bool:
-        """Say whether ranks tell each other before: when the control word is next."""
-        return event == WORD or not self.loose and (self._count + 1) % ROUND == 0
-
-    def act(self, event: int, rows: list[Row] | None) -> None:
-        """Use what has arrived, and send anew."""
-        if event == GROWN:
-            self.finish([])
-        if event != OTHER:
-            return
-        begun = time.perf_counter()
-        self._land()
-        if self._follows_unfrozen():
-            self.finish([])
-        self._send()
-        if not self._overlap:
-            self._land()
-        self.exchange = time.perf_counter() - begun
-
-    def finish(self, rows: list[Row]) -> None:
-        """Give all ranks the mean."""
-        self._catch_up(self._land)
-        self._follows_unfrozen()
-        replica = self._held()
-        replica.read()
-        for kind, owed in self._owed.items():
-            replica.arena.flats[kind].add_(owed)
-        for part in replica.arena.parts:
-            part.work = self._lane.all_reduce(part.span, what=part.what)
-            self._tools.meter.send(part.span.nbytes, 2)
-        for part in replica.arena.parts:
-            part.work.wait(block=True)
-            part.work = None
-        replica.write()
-        self._begin(replica)
-        self.level, self._age = True, 0
-
-    def state(self) -> dict[str, Any]:
-        """Return how many exchanges and steps there were, and the steps since the last."""
-        state = {"exchanges": self._count, "steps": self._steps}
-        if self.level:
-            return state
-        # without waiting, ranks are at different exchanges, and would not find their peers
-        return {"age": 0} if self.loose else {**state, "age": self._age}
+        self._channel = tools.lane("gossip")
+        self._count_channel = None if waits else tools.lane("exchanges")
+        self._steps = self._exchanges = self._age = 0  # the age is the steps since an exchange
+        self._in_flight: list[Message] = []
+        self._buffers: dict[tuple[int, int], torch.Tensor] = {}  # by matching and part
+        self._estimates: dict[tuple[str, int, int], torch.Tensor] = {}  # by direction, peer, part
+        self._imbalances = topology.imbalances(edges(0), self._size)
+        self._push_sum = any(self._imbalances)
+        self._weights = torch.ones(self._size, dtype=torch.float64)  # push-sum: of each rank
+        self._excess: Flats = {}  # push-sum: the sum minus the model
 
     @property
     def resumable(self) -> bool:
-        """Whether nothing is in flight, and there are no push-sum weights or peer estimates."""
-        return self.level or not (self.loose or self._letters or self._balances or self._known)
+        unsaved = self._in_flight or self._push_sum or self._estimates
+        return self.in_sync or self.lockstep and not unsaved
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on with the next; what is under way is of another run."""
-        if not self.level:
-            self._catch_up(self._drop)
-        self._count, self._steps = state.get("exchanges", 0), state.get("steps", 0)
-        self._age, self.level = state.get("age", 0), "age" not in state
-
-    # -- an exchange -----------------------------------------------------------------------------
-
-    def _held(self) -> Replica:
-        assert self._replica is not None, "hold() comes first"
-        return self._replica
-
-    def _arrived(self) -> bool:
-        """Say whether the last exchange is through."""
-        return all(letter.work.done() for letter in self._letters)
-
-    def _catch_up(self, use: Callable[[], None]) -> None:
-        """Make the exchanges that other ranks have made; use() what arrives. Collective."""
-        most = torch.tensor([float(self._count)], dtype=torch.float64, device="cpu")
-        if self._counts is not None:
-            self._counts.all_reduce(most, op="max", what="exchanges").wait()
-        while self._count < int(most):
-            use()
-            self._send()
-        use()
-
-    def _drop(self) -> None:
-        """Let what arrives go."""
-        for letter in self._letters:
-            letter.work.wait(block=True)
-        self._letters.clear()
-
-    def _unplaced(self) -> set[int]:
-        """Return the parameters that are trained and were frozen before."""
-        return set(trained(self._tools.params)) - {slot.index for slot in self._held().arena.slots}
-
-    def _follows_unfrozen(self) -> bool:
-        """Take in parameters that were frozen before; return whether there are. On all ranks."""
-        old, params, new = self._held(), self._tools.params, self._unplaced()
-        if new:
-            self._replica = Replica(
-                params, self._tools.codes, sorted({slot.index for slot in old.arena.slots} | new)
-            )
-            if self._owed:
-                owed = dict(
-                    zip(
-                        [slot.index for slot in old.arena.slots],
-                        old.views_of(self._owed),
-                        strict=True,
-                    )
-                )
-                self._owed = {
-                    kind: torch.zeros_like(flat) for kind, flat in self._replica.arena.flats.items()
-                }
-                for slot, view in zip(
-                    self._replica.arena.slots, self._replica.views_of(self._owed), strict=True
-                ):
-                    if slot.index in owed:
-                        view.copy_(owed[slot.index])
-        return bool(new)
-
-    def _begin(self, replica: Replica) -> None:
-        """All ranks have the same parameters."""
+    def snapshot(self) -> None:
+        if not hasattr(self, "_replica"):
+            params = self._tools.params
+            self._replica = Replica(params, self._tools.codes, trainable(params))
+        replica = self._replica
         self._weights.fill_(1.0)
-        if self._balances:
-            self._owed = {
-                kind: torch.zeros_like(flat) for kind, flat in replica.arena.flats.items()
-            }
-        self._known.clear()
+        self._excess = replica.zeros() if self._push_sum else {}
+        self._estimates.clear()
         if not self._tools.codes:
             return
-        replica.read()
-        for number in range(self._period):
-            for turn in topology.matchings(self._edges(number), self._size):
+        replica.read_params()
+        for exchange in range(self._period):
+            for to, source, _ in topology.matchings(self._edges(exchange), self._size):
                 for part in replica.arena.parts:
-                    if code_of(part) is not None:
-                        for way, peer in (("to", turn.to), ("from", turn.source)):
-                            self._known[way, peer[self._rank], part.index] = part.span.clone()
+                    if useful_compressor(part) is not None:
+                        self._estimates["to", to[self._rank], part.index] = part.span.clone()
+                        self._estimates["from", source[self._rank], part.index] = part.span.clone()
+
+    def events(self) -> Iterator[int]:
+        self._age += 1
+        self._steps += 1
+        self.in_sync = self.round_ended = False
+        if not self.lockstep and trainable(self._tools.params, self._replica.indices):
+            yield UNFREEZE
+        if self._age >= self._every and (
+            self.lockstep or all(message.work.done() for message in self._in_flight)
+        ):
+            self._age = 0
+            yield EXCHANGE
+            self.round_ended = self.lockstep and self._exchanges % ROUND_EXCHANGES == 0
+        if not self.lockstep and self._steps % ASYNC_ROUND_STEPS == 0:
+            yield BARRIER
+            self.round_ended = True
+
+    def needs_status(self, event: int) -> bool:
+        return event == BARRIER or self.lockstep and (self._exchanges + 1) % ROUND_EXCHANGES == 0
+
+    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+        if event == UNFREEZE:
+            self.finish([])
+        elif event == EXCHANGE:
+            start = time.perf_counter()
+            self._mix()
+            if self._add_new_params():
+                self.finish([])
+            self._send()
+            if not self._overlap:
+                self._mix()
+            self.exchange_seconds = time.perf_counter() - start
+
+    def finish(self, statuses: list[RankStatus]) -> None:
+        self._catch_up(self._mix)
+        self._add_new_params()
+        parts = self._read_sum()
+        for part in parts:
+            part.work = self._channel.all_reduce(part.span, what=part.what)
+            self._tools.meter.send(part.span.nbytes, 2)
+        wait(parts)
+        self._replica.write_params()
+        self.snapshot()
+        self.in_sync, self._age = True, 0
+
+    def state_dict(self) -> dict[str, Any]:
+        state = {"exchanges": self._exchanges, "steps": self._steps}
+        if self.in_sync:
+            return state
+        # Ranks that resumed at different exchanges would not find their peers.
+        return {**state, "age": self._age} if self.lockstep else {"age": 0}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if not self.in_sync:
+            self._catch_up(self._discard)
+        self._exchanges, self._steps = state.get("exchanges", 0), state.get("steps", 0)
+        self._age, self.in_sync = state.get("age", 0), "age" not in state
+
+    def _catch_up(self, receive: Callable[[], None]) -> None:
+        """Run the exchanges that other ranks have already run. Collective."""
+        most = torch.tensor([float(self._exchanges)], dtype=torch.float64, device="cpu")
+        if self._count_channel is not None:
+            self._count_channel.all_reduce(most, op="max", what="exchanges").wait()
+        while self._exchanges < int(most):
+            receive()
+            self._send()
+        receive()
+
+    def _discard(self) -> None:
+        for message in self._in_flight:
+            message.work.wait(block=True)
+        self._in_flight.clear()
+
+    def _add_new_params(self) -> bool:
+        """Extend the replica to unfrozen parameters; return whether there were any."""
+        old, params = self._replica, self._tools.params
+        if not (new := trainable(params, old.indices)):
+            return False
+        self._replica = replica = Replica(params, self._tools.codes, sorted(old.indices + new))
+        if self._excess:
+            excess = dict(zip(old.indices, old.views_of(self._excess), strict=True))
+            self._excess = replica.zeros()
+            for i, view in zip(replica.indices, replica.views_of(self._excess), strict=True):
+                if i in excess:
+                    view.copy_(excess[i])
+        return True
+
+    def _read_sum(self) -> list[Part]:
+        """Write the values that are mixed to the replica's buffer, and return its parts."""
+        self._replica.read_params()
+        for kind, excess in self._excess.items():
+            self._replica.flats[kind].add_(excess)
+        return self._replica.arena.parts
 
     def _send(self) -> None:
-        replica = self._held()
-        replica.read()
-        for kind, owed in self._owed.items():
-            replica.arena.flats[kind].add_(owed)
-        edges = self._edges(self._count)
-        for number, turn in enumerate(topology.matchings(edges, self._size)):
-            to, source = turn.to[self._rank], turn.source[self._rank]
-            for part in replica.arena.parts:
-                code = code_of(part)
-                if code is None:
-                    both, known = self._twice(number, part), None
+        rank, parts = self._rank, self._read_sum()
+        for i, matching in enumerate(topology.matchings(self._edges(self._exchanges), self._size)):
+            to, source, weight = matching.to[rank], matching.source[rank], matching.weight[rank]
+            for part in parts:
+                if (compressor := useful_compressor(part)) is None:
+                    pair, out_weight, estimates = self._dense_pair(i, part), weight, None
                 else:
-                    known = (
-                        self._known["to", to, part.index],
-                        self._known["from", source, part.index],
-                    )
-                    both = written(
-                        code, part, known[0], RankContext(self._rank, self._size, self._count)
-                    )
-                work = self._lane.swap(both, to, source, what=part.what)
-                if to != self._rank:
-                    self._tools.meter.message(both.nbytes // 2)
-                gives = turn.weight[to] if to != self._rank else 0.0
-                self._letters.append(
-                    Letter(
-                        part,
-                        both,
-                        work,
-                        turn.weight[self._rank],
-                        gives if known else turn.weight[self._rank],
-                        known,
-                    )
-                )
-        self._count += 1
+                    own = self._estimates["to", to, part.index]
+                    estimates = own, self._estimates["from", source, part.index]
+                    context = RankContext(rank, self._size, self._exchanges)
+                    pair = encode_difference(compressor, part, own, context)
+                    out_weight = matching.weight[to] if to != rank else 0.0
+                work = self._channel.swap(pair, to, source, what=part.what)
+                if to != rank:
+                    self._tools.meter.message(pair.nbytes // 2)
+                self._in_flight.append(Message(part, pair, work, weight, out_weight, estimates))
+        self._exchanges += 1
 
-    def _twice(self, turn: int, part: Any) -> torch.Tensor:
-        """Return two copies of a part, in the memory of its last letter: new memory is slow."""
-        both = self._room.get((turn, part.index))
-        if both is None or both.numel() != 2 * part.span.numel():
-            both = self._room[turn, part.index] = part.span.repeat(2)
+    def _dense_pair(self, matching: int, part: Part) -> torch.Tensor:
+        """Return two copies of `part`, in reused memory because fresh memory is slow."""
+        pair = self._buffers.get((matching, part.index))
+        if pair is None or pair.numel() != 2 * part.span.numel():
+            pair = self._buffers[matching, part.index] = part.span.repeat(2)
         else:
-            both.view(2, -1).copy_(part.span)
-        return both
+            pair.view(2, -1).copy_(part.span)
+        return pair
 
-    def _land(self) -> None:
-        """Mix what arrives into the parameters."""
-        if not self._letters:
+    def _mix(self) -> None:
+        """Wait for the messages in flight, and mix them into the parameters."""
+        if not self._in_flight:
             return
-        replica, apart, length = self._held(), 0.0, 0.0
-        looks = self._count % ROUND == 1
-        for flat in replica.arena.flats.values():
+        replica, distance_squared, norm_squared = self._replica, 0.0, 0.0
+        measure_drift = self._exchanges % ROUND_EXCHANGES == 1
+        for flat in replica.flats.values():
             flat.zero_()
-        for part, both, work, weight, gives, known in self._letters:
+        for part, pair, work, in_weight, out_weight, estimates in self._in_flight:
             work.wait(block=True)
-            if known is not None:
-                read(code_of(part), part, both[both.numel() // 2 :], known[1])
-                weight, gives = (each * self._step_of(part) for each in (weight, gives))
-            mine, theirs = known or both.chunk(2)
-            if looks and weight:
-                apart += float(torch.dist(mine, theirs)) ** 2
-                length += float(torch.linalg.vector_norm(mine)) ** 2
-            if weight:
-                part.span.add_(theirs, alpha=weight)
-            if gives:
-                part.span.sub_(mine, alpha=gives)
-        if looks:
-            self.drift = (apart / length) ** 0.5 if length else 0.0
-        if self._balances:
-            self._divide(replica)
+            if estimates is not None and (compressor := bucket_compressor(part)) is not None:
+                add_decoded(compressor, part, pair[pair.numel() // 2 :], estimates[1])
+                step_size = self._consensus or _default_consensus(compressor)
+                in_weight, out_weight = in_weight * step_size, out_weight * step_size
+            own, received = estimates or pair.chunk(2)
+            if measure_drift and in_weight:
+                distance_squared += float(torch.dist(own, received)) ** 2
+                norm_squared += float(torch.linalg.vector_norm(own)) ** 2
+            if in_weight:
+                part.span.add_(received, alpha=in_weight)
+            if out_weight:
+                part.span.sub_(own, alpha=out_weight)
+        if measure_drift:
+            self.drift = (distance_squared / norm_squared) ** 0.5 if norm_squared else 0.0
+        if self._push_sum:
+            self._apply_push_sum(replica)
         else:
-            replica.shift(replica.arena.flats, 1.0)
-        self._letters.clear()
+            replica.add_to_params(replica.flats, 1.0)
+        self._in_flight.clear()
 
     @torch.no_grad()
-    def _divide(self, replica: Replica) -> None:
-        """Add the changes in the arena to this rank's sum; the model is that by its weight."""
-        mine = self._balances[self._rank]
-        for part, both, *_ in {letter.part.index: letter for letter in self._letters}.values():
-            part.span.add_(both.chunk(2)[0], alpha=mine)
-        changes = replica.copied()
-        replica.read()
-        self._weights = topology.matrix(self._edges(self._count - 1), self._size) @ self._weights
-        for kind, flat in replica.arena.flats.items():
-            total = flat + self._owed[kind] + changes[kind]
+    def _apply_push_sum(self, replica: Replica) -> None:
+        """Add the changes in `replica.flats` to the sum, and set the model to sum / weight."""
+        for part, pair in {message.part: message.pair for message in self._in_flight}.items():
+            part.span.add_(pair.chunk(2)[0], alpha=self._imbalances[self._rank])
+        changes = clone(replica.flats)
+        replica.read_params()
+        matrix = topology.mixing_matrix(self._edges(self._exchanges - 1), self._size)
+        self._weights = matrix @ self._weights
+        for kind, flat in replica.flats.items():
+            total = flat + self._excess[kind] + changes[kind]
             torch.div(total, float(self._weights[self._rank]), out=flat)
-            torch.sub(total, flat, out=self._owed[kind])
-        replica.write()
-
-    def _step_of(self, part: Any) -> float:
-        """Return how much of the way to the others is made."""
-        if self._consensus is not None:
-            return self._consensus
-        return FEW if lost(part.bucket.kind[2]) > LOSES else 1.0
+            torch.sub(total, flat, out=self._excess[kind])
+        replica.write_params()
 
 
-class Letter(NamedTuple):
-    """What travels of one part: this rank's and, as long, the peer's."""
-
-    part: Any
-    both: torch.Tensor  # (2 n,), numbers or the bytes of a message
-    work: Any
-    weight: float  # of what arrives; 0: nothing does
-    gives: float  # of what the rank itself has sent, which it has so much less of
-    known: tuple[torch.Tensor, torch.Tensor] | None  # what the peer knows of us, and we of it
+def useful_compressor(part: Part) -> Compressor | None:
+    """Return the compressor of `part`, or None if its message would be no shorter."""
+    compressor = bucket_compressor(part)
+    shorter = compressor is not None and sum(_lengths(compressor, part)) < part.span.nbytes
+    return compressor if shorter else None
 
 
-def code_of(part: Any) -> Any:
-    """Return the compressor of `part`; None if its message would be no shorter."""
-    code = part.bucket.kind and part.bucket.kind[2]
-    if code is None or sum(_lengths(code, tensors_of(part))) >= part.span.nbytes:
-        return None
-    return code
+def encode_difference(
+    compressor: Compressor, part: Part, estimate: torch.Tensor, context: RankContext
+) -> torch.Tensor:
+    """Encode `part.span - estimate` into the first half of the result, and update `estimate`."""
+    if hasattr(compressor, "drawn"):
+        seed = context._replace(place=part.span.storage_offset()).seed(context.rank)
+        compressor = compressor.drawn(seed)
+    difference, lengths = part.span - estimate, _lengths(compressor, part)
+    pair = torch.zeros(2 * sum(lengths), dtype=torch.uint8, device=difference.device)
+    message = pair[: sum(lengths)]
+    for piece, (lo, hi) in zip(message.split(lengths), tensor_bounds(part), strict=True):
+        compressor.encode(difference[lo:hi], piece, None)
+    add_decoded(compressor, part, message, estimate)
+    return pair
 
 
-def written(code: Any, part: Any, known: torch.Tensor, seat: RankContext) -> torch.Tensor:
-    """Return a message, with room for another, of what the peer does not know; it does now."""
-    change, tensors = part.span - known, tensors_of(part)
-    if hasattr(code, "drawn"):
-        code = code.drawn(seat._replace(place=part.span.storage_offset()).seed(seat.rank))
-    lengths = _lengths(code, tensors)
-    both = torch.zeros(2 * sum(lengths), dtype=torch.uint8, device=change.device)
-    for message, (lo, hi) in zip(both.split([*lengths, sum(lengths)]), tensors, strict=False):
-        code.encode(change[lo:hi], message, None)
-    read(code, part, both[: sum(lengths)], known)
-    return both
-
-
-def read(code: Any, part: Any, message: torch.Tensor, known: torch.Tensor) -> None:
-    """Add what `message` stands for to what is known."""
-    tensors = tensors_of(part)
-    for piece, (lo, hi) in zip(message.split(_lengths(code, tensors)), tensors, strict=True):
-        change = torch.empty_like(known[lo:hi])
-        code.sum(piece[None], change)
-        known[lo:hi].add_(change)
-
-
-def lost(code: Any) -> float:
-    """Return which share of random numbers a message loses, as squares; over 1: it adds noise."""
-    return _lost(code)
+def add_decoded(
+    compressor: Compressor, part: Part, message: torch.Tensor, estimate: torch.Tensor
+) -> None:
+    pieces = message.split(_lengths(compressor, part))
+    for piece, (lo, hi) in zip(pieces, tensor_bounds(part), strict=True):
+        decoded = torch.empty_like(estimate[lo:hi])
+        compressor.sum(piece[None], decoded)
+        estimate[lo:hi].add_(decoded)
 
 
 @cache
-def _lost(code: Any) -> float:
+def relative_error(compressor: Compressor) -> float:
+    """Return the squared compression error on normal random values, relative to their norm."""
     values = torch.randn(4096, generator=torch.Generator().manual_seed(0))
-    message = torch.zeros(code.length(len(values)), dtype=torch.uint8)
-    code.encode(values, message, None)
-    arrived = torch.empty_like(values)
-    code.sum(message[None], arrived)
-    return float((values - arrived).square().sum() / values.square().sum())
+    message = torch.zeros(compressor.length(len(values)), dtype=torch.uint8)
+    compressor.encode(values, message, None)
+    decoded = torch.empty_like(values)
+    compressor.sum(message[None], decoded)
+    return float((values - decoded).square().sum() / values.square().sum())
 
 
-def _lengths(code: Any, tensors: Sequence[tuple[int, int]]) -> list[int]:
-    """Return the bytes of the message for each of the tensors."""
-    return [code.length(hi - lo) for lo, hi in tensors]
+def _default_consensus(compressor: Any) -> float:
+    return LOSSY_CONSENSUS if relative_error(compressor) > LOSSY_ERROR else 1.0
+
+
+def _lengths(compressor: Compressor, part: Part) -> list[int]:
+    return [compressor.length(hi - lo) for lo, hi in tensor_bounds(part)]

@@ -1,16 +1,7 @@
-"""Rounds of local steps.
+"""The round logic of all synchronizers whose ranks take local steps.
 
-    begin    the parameters are about to change: the way notes where all ranks are
-    step     count, and do together what is due, one event after the other
-    finish   make one model of all
-
-Each event is a number, so that a rank which is done with its batches can take part in it without
-knowing how far the others are: see `register`.
-
-Own model: says so when a program evaluates or saves a model that is one rank's own.
-
-Between two meetings that is half-way there, and another on each rank. A round cannot end by itself
-where that happens: often one rank alone evaluates, and the others would have to take part.
+After each step, a `LocalMethod` yields the events that are due, and `LocalRounds` runs them on all
+ranks. An event is a number, so that a rank without batches can take part; see `rank_status`.
 """
 
 from __future__ import annotations
@@ -19,330 +10,273 @@ import contextlib
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.background import Clerk
-from mpitrain.synchronizers.grad_scaler import Scales
-from mpitrain.synchronizers.optimizer_state import Asked
+from mpitrain.synchronizers.grad_scaler import LossScale
+from mpitrain.synchronizers.optimizer_state import UserOptions
 from mpitrain.synchronizers.rank_status import (
+    END_ROUND,
     FINISH,
-    NOTHING,
-    ROUND,
-    Register,
-    Row,
-    event_of,
-    parted,
+    IDLE,
+    RankStatus,
+    StatusExchange,
+    next_event,
+    partly_finished,
 )
 from mpitrain.synchronizers.rounds import Rounds, Tools
 
-NOTICE = 120.0  # seconds: batch systems tell of their time limit some minutes before
-LONG = 0.1  # of the seconds after which ranks give up waiting: then rounds count as long
+if TYPE_CHECKING:
+    from mpitrain.synchronizers.background import BackgroundThread
+
+NOTICE_SECONDS = 120.0  # batch systems signal their time limit only a few minutes ahead
+LONG_ROUND = 0.1  # rounds longer than this fraction of the timeout extend it
+Closure = Callable[[], Any] | None
+Step = Callable[[Closure], Any]  # the step() of the wrapped optimizer
 
 
-class Way(Protocol):
-    """What ranks do together while they go their own ways."""
+class LocalMethod(ABC):
+    """The part of the round logic that differs between synchronizers."""
 
-    level: bool  # whether all have one model now
-    over: bool  # whether the last step ended a round
-    exchange: float  # seconds that the last exchange took
-
-    @property
-    def clerk(self) -> Clerk | None:
-        """Who stands in for this rank while others are at other steps, if they can be."""
-
-    @property
-    def loose(self) -> bool:
-        """Whether ranks do things at different steps, but for what the program asks for."""
-
-    @property
-    def alike(self) -> bool:
-        """Whether they have even where something is under way that all are to get."""
-
-    @property
-    def drift(self) -> float:
-        """See `Traffic`."""
+    in_sync = True  # all ranks have the same model, and nothing is in flight
+    replicas_equal = False  # they have the same model even while something is in flight
+    lockstep = True  # all ranks run an event in the same step
+    round_ended = False  # with the last step
+    exchange_seconds = 0.0  # of the last exchange
+    drift = 0.0
+    background: BackgroundThread | None = None
 
     @property
     def resumable(self) -> bool:
-        """Whether `state` is complete now, without a synchronization first."""
+        return self.in_sync
 
-    def hold(self) -> None:
-        """All ranks have the same parameters now, and are about to go. Local."""
+    def snapshot(self) -> None:  # noqa: B027
+        """Record the parameters, which are equal on all ranks, before the first local step."""
 
-    def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
-        """Call step(closure), which updates the parameters; return its result. Local."""
+    def update(self, step: Step, closure: Closure) -> Any:
+        """Update the parameters, and return the result of the optimizer's step(). Local."""
+        return step(closure)
 
-    def step(self) -> Iterator[int]:
-        """A step is made: yield the events that are due, each once the one before is done."""
+    @abstractmethod
+    def events(self) -> Iterable[int]:
+        """Yield the events that are due after a step; each is run before the next is yielded."""
 
-    def asks(self, event: int) -> bool:
-        """Say whether the event needs what the ranks tell each other."""
+    def needs_status(self, event: int) -> bool:
+        return True
 
-    def act(self, event: int, rows: list[Row] | None) -> None:
-        """Do it. Collective."""
+    def run(self, event: int, statuses: list[RankStatus] | None) -> None:  # noqa: B027
+        """Run `event`. Collective."""
 
-    def finish(self, rows: list[Row]) -> None:
-        """Make one model of all, whatever is under way. Collective."""
+    @abstractmethod
+    def finish(self, statuses: list[RankStatus]) -> None:
+        """Complete what is in flight, and give all ranks the same model. Collective."""
 
-    def state(self) -> dict[str, Any]:
-        """Return what a checkpoint holds of it beside what is kept by parameter. Local."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the checkpoint state, except what is registered with `Tools.keep`. Local."""
+        return {}
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Take that; the parameters are others. Local."""
+    @abstractmethod
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume with other parameters, and discard what is in flight."""
 
 
-class LocalRounds:
-    """Rounds of ranks that go their own ways from step `start` on; until then see `EveryStep`.
+class LocalRounds(Rounds):
+    """Averages gradients for `start` steps, then follows `method`. `loss` is as in `LocalSGD`."""
 
-    loss(): the last loss, which the ranks tell each other if the way goes by it.
-    """
+    level = property(lambda self: self._method.in_sync or self._method.replicas_equal)
+    uneven = property(lambda self: self._joining or self.clerk is not None)
+    resumable = property(lambda self: self._method.resumable)
+    drift = property(lambda self: self._method.drift)
+    clerk = property(lambda self: self._method.background if self.local else None)
 
     def __init__(
-        self, tools: Tools, way: Way, start: int = 0, loss: Callable[[], float] | None = None
+        self,
+        tools: Tools,
+        method: LocalMethod,
+        start: int = 0,
+        loss: Callable[[], float] | None = None,
     ) -> None:
         self.local = start == 0
-        self.scales = Scales(tools.companions)
-        self.user_options = Asked(tools.optimizer)
-        self._tools, self._way, self._start = tools, way, start
-        self._loss = loss or float  # which is 0.0
-        self._steps = 0
-        self._held = False  # whether the way knows where all began
-        self.stays = False  # whether the ranks stay together for now
-        self._joined = False  # within `join`
-        self._register = Register(tools.lane("meetings"), tools.comm.rank, tools.comm.size)
-        self._since = 0  # steps since the last event
-        self._seconds = 0.0  # what one of them took
-        self._then = time.perf_counter()
-        self._warned = False
-        self._busy = contextlib.ExitStack()  # what excuses this rank with those that wait
-
-    @property
-    def level(self) -> bool:
-        """Whether all ranks have the same model now."""
-        return self._way.level or self._way.alike
-
-    @property
-    def uneven(self) -> bool:
-        """Whether ranks are at other steps, or some have no batch left."""
-        return self._joined or self.clerk is not None
-
-    @property
-    def clerk(self) -> Clerk | None:
-        """Who stands in for this rank, if ranks go on without each other now."""
-        return self._way.clerk if self.local else None
-
-    @property
-    def drift(self) -> float:
-        """How far this rank was from the others at the last meeting."""
-        return self._way.drift
-
-    @property
-    def resumable(self) -> bool:
-        """Whether `state` is complete now, without a synchronization first."""
-        return self._way.resumable
+        self.user_options = UserOptions(tools.optimizer)
+        self._tools, self._method, self._start = tools, method, start
+        self._loss = loss or (lambda: 0.0)
+        self._loss_scale = LossScale(tools.companions)
+        self._status = StatusExchange(tools.lane("meetings"), tools.comm.rank, tools.comm.size)
+        self._steps = self._steps_since_event = 0
+        self._step_seconds, self._event_time = 0.0, time.perf_counter()
+        self._has_snapshot = self._joining = self._warned = False
+        self._extended_timeout = contextlib.ExitStack()
 
     def begin(self) -> None:
-        """Remember where all ranks are, before the first step away from there."""
-        if self.local and not self._held:
-            self._way.hold()
-            self._held = True
+        if self.local and not self._has_snapshot:
+            self._method.snapshot()
+            self._has_snapshot = True
 
-    def update(self, step: Callable[[Any], Any], closure: Any, handed: dict[str, Any]) -> Any:
-        """Call step(closure), or what the way does instead; return its result. Local.
-
-        handed: what a GradScaler has given the optimizer.
-        """
+    def update(self, step: Step, closure: Closure, attributes: dict[str, Any]) -> Any:
+        """Run the method's update. `attributes` are the optimizer's, which a GradScaler sets."""
         self.begin()
-        with self.user_options.stepping():
-            return self.scales.update(
-                lambda closure: self._way.update(step, closure), closure, self._tools.params, handed
-            )
+        with self.user_options.around_step():
+            finite = self._loss_scale.unscale(self._tools.params, attributes)
+            return self._method.update(step, closure) if finite else None
 
     def step(self) -> bool:
-        """Count the step, and do what is due; return whether a round has ended. Collective."""
         self._steps += 1
         if not self.local:
             if self._steps >= self._start and not self.stays:
-                self._go(True)
+                self._set_local(True)
                 if self.clerk is not None:
-                    self.clerk.made = 1
+                    self.clerk.steps = 1
             return True
-        self._since += 1
-        for event in self._way.step():
-            self._do(event)
-        if self._way.over:
-            if self.uneven and parted(self._tell(ROUND)):
-                return False  # the others wait until this rank, too, has ended its loop
-            self._follow_buffers()
-        return self._way.over
+        self._steps_since_event += 1
+        for event in self._method.events():
+            self._run(event)
+        if self._method.round_ended:
+            if self.uneven and partly_finished(self._gather(END_ROUND)):
+                return False  # the others wait until this rank has also ended its loop
+            self._sync_buffers()
+        return self._method.round_ended
 
     def finish(self) -> None:
-        """Make one model of all ranks. Collective."""
-        if not self._way.level:
+        if not self._method.in_sync:
             self.begin()  # a state that was saved within a round may just have been loaded
-        if self.local and (self.uneven or self._held and not self._way.level):
-            rows = self._tell(FINISH)
-            while parted(rows):
-                rows = self._tell(FINISH)
-            self._finish(rows)
-        self._held = False  # what the program makes of the model from here on is no step of a rank
+        if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
+            while partly_finished(statuses := self._gather(FINISH)):
+                pass
+            self._finish(statuses)
+        self._has_snapshot = False  # what the program does to the model next is not a local step
 
     @contextlib.contextmanager
-    def join(self, word: Callable[[], Any]) -> Iterator[None]:
-        """Run the body; then do what the others do until all have ended theirs. Collective."""
-        if self._way.loose:
+    def join(self, word: Callable[[], object]) -> Iterator[None]:
+        if not self._method.lockstep:
             raise UsageError(
-                "opt.join() with Gossip(waits=False): who is done with its batches "
-                "follows the others, which must be at the same place; leave out waits"
+                "opt.join() does not work with Gossip(waits=False), because a rank without batches "
+                "needs the others to be at the same exchange; leave out waits"
             )
-        self._joined = True
+        self._joining = True
         try:
             yield
             if self.local:
                 self.begin()
-                self._follow(word)
+                self._shadow(word)
         finally:
-            self._joined = False
+            self._joining = False
 
     def state(self) -> dict[str, Any]:
-        """Return the number of steps, for `start`, and what the way has."""
-        return {"steps": self._steps, "way": self._way.state()}
+        return {"steps": self._steps, "way": self._method.state_dict()}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Go on after so many steps, from the parameters as they are then."""
-        self._steps, self._held = state.get("steps", self._steps), False
-        self._way.load(state.get("way", {}))
+        self._steps, self._has_snapshot = state.get("steps", self._steps), False
+        self._method.load_state_dict(state.get("way", {}))
         if self.local != (self._steps >= self._start):
-            self._busy.close()
-            self._go(not self.local)
+            self._extended_timeout.close()
+            self._set_local(not self.local)
 
-    # -- together --------------------------------------------------------------------------------
-
-    def _go(self, local: bool) -> None:
-        """Go their own ways from here on, or step together."""
+    def _set_local(self, local: bool) -> None:
         self.local = local
-        self._since, self._then = 0, time.perf_counter()
+        self._steps_since_event, self._event_time = 0, time.perf_counter()
         self._tools.feed(not local)
 
-    def _do(self, event: int) -> None:
-        """Do what is due next, with all ranks."""
-        told = self.uneven or self._way.asks(event)
-        self._way.act(event, self._tell(event) if told else None)
-        self._note_time()
+    def _run(self, event: int) -> None:
+        gather = self.uneven or self._method.needs_status(event)
+        self._method.run(event, self._gather(event) if gather else None)
+        self._check_round_time()
 
-    def _tell(self, event: int) -> list[Row]:
-        """Return what the ranks tell each other before they do `event`."""
-        self._busy.close()
-        if self._since:
-            self._seconds = (time.perf_counter() - self._then) / self._since
-        if self.clerk is not None:
-            self.clerk.gather(done=event == NOTHING)
-        rows = self._register.tell(
-            Row(
-                event,
-                event != NOTHING,
-                not self._way.level,
-                self._steps,
-                float(self._loss()),
-                self._seconds,
-                self._way.exchange,
-                *self.scales.told(),
-            ),
-            self.clerk is not None,
-        )
-        self.scales.agree(rows)
-        if self.clerk is not None and event_of(rows) == ROUND:
-            self.clerk.begin()
-        return rows
+    def _gather(self, event: int) -> list[RankStatus]:
+        """Announce `event`, and return the status of all ranks. Collective."""
+        method, background = self._method, self.clerk
+        self._extended_timeout.close()
+        if self._steps_since_event:
+            self._step_seconds = (time.perf_counter() - self._event_time) / self._steps_since_event
+        if background is not None:
+            background.stop(done=event == IDLE)
+        progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
+        timing = self._step_seconds, method.exchange_seconds
+        own = RankStatus(*progress, *timing, *self._loss_scale.status())
+        statuses = self._status.gather(own, background is not None)
+        self._loss_scale.align(statuses)
+        if background is not None and next_event(statuses) == END_ROUND:
+            background.start()
+        return statuses
 
-    def _note_time(self) -> None:
-        """The ranks have met. Who is late next time is no fault where rounds take long."""
-        seconds, comm = self._since * self._seconds, self._tools.comm
-        if seconds > LONG * comm.timeout:
-            self._busy.enter_context(comm.announce("a round of its own steps"))
-        if seconds > NOTICE and comm.rank == 0 and not self._warned:
+    def _check_round_time(self) -> None:
+        seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
+        if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
+            self._extended_timeout.enter_context(comm.announce("a round of local steps"))
+        if seconds > NOTICE_SECONDS and comm.rank == 0 and not self._warned:
             self._warned = True
             warnings.warn(
-                f"ranks train by themselves for {seconds:.0f} s at a time, and a wish to "
-                "save and stop takes effect when they meet: if the batch system gives "
-                "less notice before its time limit, take shorter rounds",
+                f"a round of local steps takes {seconds:.0f} s, and a request to save and stop "
+                "takes effect only at its end: if the batch system gives less notice before its "
+                "time limit, take shorter rounds",
                 stacklevel=6,
             )
-        self._since, self._then = 0, time.perf_counter()
+        self._steps_since_event, self._event_time = 0, time.perf_counter()
 
-    def _finish(self, rows: list[Row]) -> None:
-        self._steps = int(max(row.steps for row in rows))
-        if any(row.moved for row in rows):
-            self._way.finish(rows)
-            self._follow_buffers()
-        self._note_time()
+    def _finish(self, statuses: list[RankStatus]) -> None:
+        self._steps = int(max(status.steps for status in statuses))
+        if any(status.updated for status in statuses):
+            self._method.finish(statuses)
+            self._sync_buffers()
+        self._check_round_time()
 
-    def _follow_buffers(self) -> None:
-        buffers = self._tools.buffers
-        buffers.start()
-        buffers.finish()
-        buffers.update()  # the parameters have changed: no graph is of use any more
+    def _sync_buffers(self) -> None:
+        self._tools.buffers.start()
+        self._tools.buffers.finish()
+        self._tools.buffers.update()  # safe: the new parameters invalidate every autograd graph
 
-    def _follow(self, word: Callable[[], Any]) -> None:
-        """Take part in what others do, without training; at the end all have one model."""
-        while True:
-            rows = self._tell(NOTHING)
-            event = event_of(rows)
-            if event == NOTHING:  # nobody trains any more
-                break
-            if parted(rows):
+    def _shadow(self, control: Callable[[], object]) -> None:
+        """Take part in the other ranks' events without training, until all are out of batches."""
+        while (event := next_event(statuses := self._gather(IDLE))) != IDLE:
+            if partly_finished(statuses):
                 continue
             if event == FINISH:
-                self._finish(rows)
-                self._held = False
+                self._finish(statuses)
+                self._has_snapshot = False
                 self.begin()
-            elif event == ROUND:
-                self._follow_buffers()
-                word()
+            elif event == END_ROUND:
+                self._sync_buffers()
+                control()
             else:
-                self._way.act(event, rows)
-        self._finish(rows)
+                self._method.run(event, statuses)
+        self._finish(statuses)
 
 
 class UnsyncedWarning:
-    """A hook of a model, on forward and state_dict; it warns once. A copy of it says nothing."""
+    """Model hooks that warn once if a replica is evaluated or saved within a round.
+
+    They cannot end the round, because often only one rank evaluates. Pickled models refer to the
+    names `evaluated`, `saved` and `rounds`; copies do not warn.
+    """
 
     def __init__(self, rounds: Rounds) -> None:
-        self.rounds: Any = weakref.ref(rounds)
+        self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
-    def watch(self, model: torch.nn.Module, owner: Any) -> None:
-        """Look at `model` for as long as `owner` lives. Local."""
-        for handle in (
-            model.register_forward_pre_hook(self.evaluated),
-            model.register_state_dict_pre_hook(self.saved),
-        ):
+    def watch(self, model: torch.nn.Module, owner: object) -> None:
+        """Hook into `model` for as long as `owner` lives."""
+        forward = model.register_forward_pre_hook(self.evaluated)
+        for handle in (forward, model.register_state_dict_pre_hook(self.saved)):
             weakref.finalize(owner, handle.remove).atexit = False
 
-    def evaluated(self, module: torch.nn.Module, args: Any) -> None:
-        """A forward begins."""
+    def evaluated(self, module: torch.nn.Module, args: object) -> None:
         if self.rounds is not None and not module.training:
-            self._look("evaluates")
+            self._warn(self.rounds(), "evaluates")
 
     def saved(self, module: torch.nn.Module, prefix: str, keep_vars: bool) -> None:
-        """Its state is asked for."""
         if self.rounds is not None:
-            self._look("saves")
+            self._warn(self.rounds(), "saves")
 
-    def _look(self, does: str) -> None:
-        rounds = self.rounds()
-        if rounds is None or rounds.level:
-            return
-        self.rounds = None
-        warnings.warn(
-            f"the program {does} the model of one rank, which trains by itself since the "
-            "ranks last met: call opt.synchronize() on all ranks before, and they have "
-            "one model",
-            stacklevel=5,
-        )
+    def _warn(self, rounds: Rounds | None, action: str) -> None:
+        if rounds is not None and not rounds.level:
+            self.rounds = None
+            warnings.warn(
+                f"the program {action} the model of one rank, which has taken local steps since "
+                "the last synchronization: call opt.synchronize() on all ranks first",
+                stacklevel=5,
+            )
 
     def __getstate__(self) -> dict[str, Any]:
         return {"rounds": None}

@@ -1,36 +1,40 @@
-"""Local SGD: every rank trains by itself for some steps, then all take the mean of the models."""
-
-from __future__ import annotations
+"""Local SGD: ranks take several local steps, then average their models."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging, Pace
+from mpitrain.synchronizers.averaging import Averaging, Period
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
 @dataclass(frozen=True)
 class LocalSGD:
-    """Average the parameters every so many steps instead of the gradients in each.
+    """Average the parameters every few steps instead of the gradients in every step.
 
-    every: steps between two averages; the ranks send 1/every of the bytes, and wait as much less.
-    More steps part the models more, and training needs more samples; 8 is a careful beginning.
-    start: so many first steps average gradients, as without it (post-local SGD).
-    grow: each round has so many steps more than the one before.
-    waiting: choose `every` by time instead: as many steps that exchanges take this share of it, 0.1
-    say. The first rounds have `every` steps and are timed.
-    loss: a function that returns the last loss: as that falls, rounds get shorter (AdaComm).
-    between: "nodes": in each step gradients are averaged among the ranks of a node, and rounds are
-    between nodes, for fast machines on a slow network.
-    moments: average the optimizer's state, too, every so many rounds; 0: it stays each rank's own.
-    A save takes the mean of it anyway.
+    Sources: Stich, Local SGD converges fast and communicates little (ICLR 2019); for `start`, Lin
+    et al., Don't use large mini-batches, use local SGD (ICLR 2020); for `grow`, Spiridonoff et al.
+    (2021); for `loss`, Wang and Joshi, Adaptive communication strategies (arXiv 1810.08313).
 
-    Source: Stich, Local SGD converges fast and communicates little (ICLR 2019); Lin et al., Don't
-    use large mini-batches, use local SGD (ICLR 2020), for `start`; Spiridonoff et al. (2021) for
-    `grow`; Wang and Joshi, Adaptive communication strategies (1810.08313), for `loss`.
+    Args:
+        every: Steps per round; traffic and waiting fall to 1/every. With longer rounds the replicas
+            drift further and training needs more samples. 8 is conservative.
+        start: Initial steps that average gradients (post-local SGD).
+        grow: Steps added to each successive round.
+        waiting: Choose the period so that communication takes this fraction of the time, such as
+            0.1. The first rounds have `every` steps and are timed.
+        loss: A function that returns the latest loss. Rounds shorten as it falls (AdaComm).
+        moments: Also average the optimizer state every this many rounds; 0 for only at a save.
+        between: "nodes" averages gradients within each node in every step, and parameters between
+            nodes in every round. Use it for fast nodes on a slow network.
+
+    Raises:
+        UsageError: If an option is invalid, or several of `grow`, `waiting` and `loss` are set.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.LocalSGD(every=16))`
     """
 
     every: int = 8
@@ -45,23 +49,19 @@ class LocalSGD:
         checks.steps(self, every=1, start=0, grow=0, moments=0)
         checks.between_nodes(self)
         if self.waiting is not None:
-            checks.between(self, waiting=(0.001, 1))
+            checks.in_range(self, waiting=(0.001, 1))
         if self.loss is not None and not callable(self.loss):
-            raise UsageError(
-                f"LocalSGD(loss={self.loss!r}): give a function without arguments "
-                "that returns the last loss, as a number"
-            )
+            advice = "give a function without arguments that returns the last loss, as a number"
+            raise checks.option_error(self, "loss", advice)
         if (self.grow > 0) + (self.waiting is not None) + (self.loss is not None) > 1:
             raise UsageError(
-                "LocalSGD: grow, waiting and loss each choose how long a round is; give one of them"
+                "LocalSGD: grow, waiting and loss each set the period; give one of them"
             )
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         fixed = not self.grow and self.waiting is None
-        if self.every == 1 and fixed or checks.one_place(self, tools.comm):
+        if self.every == 1 and fixed or checks.single_replica(self, tools.comm):
             return EveryStep()
-        pace = Pace(self.every, self.grow, self.waiting, self.loss)
-        return LocalRounds(
-            tools, Averaging(tools, pace, moments=self.moments), self.start, self.loss
-        )
+        period = Period(self.every, self.grow, self.waiting, self.loss)
+        method = Averaging(tools, period, moments=self.moments)
+        return LocalRounds(tools, method, self.start, self.loss)

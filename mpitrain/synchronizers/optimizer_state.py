@@ -1,14 +1,4 @@
-"""Moments: what the optimizers of local ranks hold, made equal for a checkpoint.
-
-A checkpoint has one copy of everything, and the run goes on from the same as a resumed one.
-
-Rates: the numbers that an optimizer steps with, which schedules change: learning rates, betas.
-
-Ranks that make other numbers of steps stand at other places of their schedules, and must step with
-the same numbers all the same.
-"""
-
-from __future__ import annotations
+"""Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
@@ -16,181 +6,131 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
 from mpitrain.comm.replicas import broadcast_tree
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils import flatten
+from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
 
-def average_optimizer_state(optimizer: torch.optim.Optimizer, comm: Any) -> int:
-    """Let every rank's state be the mean of all, where it is numbers; return its bytes. Collective.
+def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
+    """Make the state equal on all ranks, as a checkpoint needs; return the bytes averaged.
 
-    Of a parameter of which the ranks do not hold the same (some have not trained it), or what has
-    no mean (a list, a table of whole numbers), all take what the first rank has that holds any.
+    State that some ranks lack, or that has no mean (lists, integer tables), is copied from the
+    first rank that has it. Collective.
     """
     params = [param for group in optimizer.param_groups for param in group["params"]]
-    states = {
-        number: optimizer.state[param]
-        for number, param in enumerate(params)
-        if optimizer.state.get(param)
-    }
-    everywhere = comm.all_gather_object({number: _form(held) for number, held in states.items()})
-    first = {
-        number: rank for rank, forms in reversed(list(enumerate(everywhere))) for number in forms
-    }
-    alike = {
-        number
-        for number, form in everywhere[0].items()
-        if form and all(forms.get(number) == form for forms in everywhere)
-    }
-    for root in sorted({rank for number, rank in first.items() if number not in alike}):
-        theirs = broadcast_tree(
-            {
-                number: held
-                for number, held in states.items()
-                if number not in alike and first[number] == root
-            },
-            comm,
-            root,
+    states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
+    layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})
+    common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
+    roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
+    for root in sorted(set(roots.values())):
+        received = broadcast_tree(
+            {i: states[i] for i in states if roots.get(i) == root}, comm, root
         )
-        for number, held in theirs.items() if comm.rank != root else ():
-            optimizer.state[params[number]] = tree_map(partial(_beside, params[number]), held)
-    return level(
-        [
-            value
-            for number in sorted(alike)
-            for _, value in sorted(states[number].items(), key=_first)
-            if _has_mean(value)
-        ],
-        comm,
-    )
+        for i, state in received.items() if comm.rank != root else ():
+            optimizer.state[params[i]] = tree_map(partial(_to_device, params[i]), state)
+    values = [states[i][key] for i in sorted(common) for key in sorted(states[i], key=str)]
+    return average_tensors([value for value in values if _has_mean(value)], comm)
 
 
 @torch.no_grad()
-def level(tensors: Sequence[torch.Tensor], comm: Any) -> int:
-    """Let every rank's tensors be the mean of all; return their bytes. Collective."""
-    for part in flatten.buckets(tensors):
-        flat = flatten.join(part)
+def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
+    """Average `tensors` over the ranks in place; return their bytes. Collective."""
+    for bucket in flatten.buckets(tensors):
+        flat = flatten.join(bucket)
         comm.all_reduce(flat, op="mean")
-        for memory, value in flatten.split(flat, part):
-            memory.copy_(value)
+        for tensor, mean in flatten.split(flat, bucket):
+            tensor.copy_(mean)
     return sum(tensor.nbytes for tensor in tensors)
 
 
-def _form(held: dict[Any, Any]) -> list[tuple[str, str]]:
-    """Return names and shapes of what is held of a parameter; nothing if some has no mean."""
-    if any(
-        isinstance(value, (dict, list, tuple))
-        or isinstance(value, torch.Tensor)
-        and value.numel() > 1
-        and not _has_mean(value)
-        for value in held.values()
-    ):
-        return []
-    return sorted((str(key), str(getattr(value, "shape", ""))) for key, value in held.items())
+def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:
+    """Return the names and shapes in a parameter's state; nothing if it cannot be averaged."""
+    for value in state.values():
+        table = isinstance(value, torch.Tensor) and value.numel() > 1 and not _has_mean(value)
+        if table or isinstance(value, (dict, list, tuple)):
+            return []
+    return sorted((str(key), str(getattr(value, "shape", ""))) for key, value in state.items())
 
 
-def _has_mean(value: Any) -> bool:
+def _has_mean(value: object) -> bool:
     return isinstance(value, torch.Tensor) and (value.is_floating_point() or value.is_complex())
 
 
-def _beside(param: torch.Tensor, value: Any) -> Any:
-    """Return a value where its parameter is, but for counters, which lie on the CPU."""
+def _to_device(param: torch.Tensor, value: object) -> object:
+    """Move `value` to the device of `param`. Step counters stay on the CPU."""
     return value.to(param.device) if isinstance(value, torch.Tensor) and value.dim() else value
 
 
-def _first(pair: tuple[Any, Any]) -> str:
-    return str(pair[0])
+class UserOptions:
+    """The options of each parameter group as the program set them, for the consistency check.
 
-
-def told(optimizer: torch.optim.Optimizer) -> tuple[float, ...]:
-    """Return the numbers of all parameter groups."""
-    return tuple(
-        number
-        for group in optimizer.param_groups
-        for key in _keys(optimizer, group)
-        for number in _numbers(group[key])
-    )
-
-
-class Asked:
-    """The options of each parameter group as the program has set them.
-
-    Some optimizers count or estimate there, too. Where each rank steps by itself, what its steps
-    have left is its own, and not for ranks to compare.
+    Some optimizers also keep counters or estimates there, which differ after local steps.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self.groups: list[dict[str, Any]] = []  # until the first step: none
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.groups: list[dict[str, Any]] = []  # empty until the first step
         self._optimizer = optimizer
-        self._left: list[dict[str, Any]] = []  # by the last step
+        self._after_step: list[dict[str, Any]] = []
 
     @contextlib.contextmanager
-    def stepping(self) -> Iterator[None]:
-        """Take what the program has set since the last step; the body makes the next one."""
+    def around_step(self) -> Iterator[None]:
         groups = self._optimizer.param_groups
         if len(groups) != len(self.groups):
-            self.groups, self._left = [{} for _ in groups], [{} for _ in groups]
-        for group, mine, left in zip(groups, self.groups, self._left, strict=True):
-            mine.update(
-                {
-                    key: value
-                    for key, value in group.items()
-                    if key not in left or value is not left[key]
-                }
-            )
+            self.groups, self._after_step = [{} for _ in groups], [{} for _ in groups]
+        for group, options, last in zip(groups, self.groups, self._after_step, strict=True):
+            options.update({k: v for k, v in group.items() if k not in last or v is not last[k]})
         yield
-        self._left = [dict(group) for group in groups]
+        self._after_step = [dict(group) for group in groups]
+
+
+def get_hyperparameters(optimizer: Optimizer) -> tuple[float, ...]:
+    """Return the numeric options of all parameter groups, such as learning rates and betas."""
+    groups, keys = optimizer.param_groups, optimizer.defaults
+    return _numbers(tuple(group.get(key) for group in groups for key in keys))
 
 
 @contextlib.contextmanager
-def stepping(optimizer: torch.optim.Optimizer, numbers: Sequence[float]) -> Iterator[None]:
-    """Let the optimizer have these numbers in the body; what that changes itself stays."""
-    if tuple(numbers) == told(optimizer):
+def override_hyperparameters(optimizer: Optimizer, numbers: Sequence[float]) -> Iterator[None]:
+    """Use another rank's `get_hyperparameters` in the body. Changes made by the body persist."""
+    if tuple(numbers) == get_hyperparameters(optimizer):
         yield
         return
-    left, changed = iter(numbers), []
+    remaining, changed = iter(numbers), []
     for group in optimizer.param_groups:
-        for key in _keys(optimizer, group):
-            mine = group[key]
-            theirs: Any = tuple(next(left) for _ in _numbers(mine))
-            if isinstance(mine, torch.Tensor):
-                theirs = torch.full_like(mine, theirs[0])
-            elif not isinstance(mine, tuple):
-                whole = isinstance(mine, int) and theirs[0].is_integer()
-                theirs = int(theirs[0]) if whole else theirs[0]
-            group[key] = theirs
-            changed.append((group, key, mine, theirs))
+        for key in (key for key in optimizer.defaults if _numbers(group.get(key))):
+            old = group[key]
+            new: Any = tuple(next(remaining) for _ in _numbers(old))
+            if isinstance(old, torch.Tensor):
+                new = torch.full_like(old, new[0])
+            elif not isinstance(old, tuple):
+                new = int(new[0]) if isinstance(old, int) and new[0].is_integer() else new[0]
+            group[key] = new
+            changed.append((group, key, old, new))
     try:
         yield
     finally:
-        for group, key, mine, theirs in changed:
-            if group[key] is theirs:
-                group[key] = mine
+        for group, key, old, new in changed:
+            if group[key] is new:
+                group[key] = old
 
 
-def take_over(tools: Tools, steps: Sequence[float]) -> None:
-    """Let schedules stand where they do on the rank that has made the most steps. Collective.
-
-    steps: how many each rank has made.
-    """
+def sync_schedulers(tools: Tools, steps: Sequence[float]) -> None:
+    """Copy the scheduler state of the rank with the most `steps` to the others. Collective."""
     if min(steps) == max(steps):
         return
     comm, companions, leader = tools.comm, tools.companions, steps.index(max(steps))
-    state = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
+    state: Any = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
     if steps[comm.rank] < max(steps):
         companions.load(*state)
 
 
-def _keys(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> list[str]:
-    return [key for key in optimizer.defaults if _numbers(group.get(key))]
-
-
-def _numbers(value: Any) -> tuple[float, ...]:
-    """Return the numbers of an option; none if it is no rate."""
+def _numbers(value: object) -> tuple[float, ...]:
     if isinstance(value, tuple):
-        return tuple(number for one in value for number in _numbers(one))
+        return tuple(number for item in value for number in _numbers(item))
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         return (float(value),)
     return (float(value),) if isinstance(value, (int, float)) and type(value) is not bool else ()

@@ -1,43 +1,49 @@
-"""What carries gradients and parameters between the ranks, and what a synchronizer is.
+"""The interfaces of transports and synchronizers."""
 
-The exchange calls `begin` once a pass, and `start` once for every part of a bucket, in the same
-order on every rank; `wait` on the Work it returns means that the span holds what `optimizer.step()`
-is to see.
-"""
+from collections.abc import Sequence
+from typing import Protocol
 
-from typing import Any, Protocol
-
+from mpitrain.compressors import ByName, Compressor
+from mpitrain.gradients.arena import Arena, Part
 from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.utils.protocols import Work
+
+CompressorOption = Compressor | ByName | None  # the `compressor` argument, once checked
 
 
 class Transport(Protocol):
-    """How a part becomes its mean over the ranks: `bsp`, or `coded` before it."""
+    """Averages the parts of buckets over the ranks: `BSP` or `CompressedTransport`.
 
-    def begin(self, arena: Any, adds: bool) -> None:
-        """A pass of the parts of `arena` begins. adds: to the values of an earlier one."""
+    All ranks call `begin` once per backward pass, then `start` for each part in the same order.
+    After `Work.wait`, the flat and contiguous `part.span` holds the input of `optimizer.step()`.
+    """
 
-    def start(self, part: Any) -> Any:
-        """Submit `part` (its `span` is flat and contiguous); return a Work at once."""
+    def begin(self, arena: Arena, adds: bool) -> None:
+        """Begin a pass. `adds`: it accumulates onto the gradients of an earlier pass."""
 
-    def scatter(self, part: Any) -> Any:
-        """Submit the half after which this rank's chunk of `part.bounds` is final."""
+    def start(self, part: Part) -> Work:
+        """Launch the all-reduce of `part` without blocking."""
 
-    def hold(self, parts: Any) -> None:
-        """The chunks of `parts`, which are parameters, are about to be updated. Local."""
+    def scatter(self, part: Part) -> Work:
+        """Launch the reduce-scatter, after which this rank's chunk of `part.bounds` is final."""
 
-    def gather(self, part: Any) -> Any:
-        """Submit the half that brings every rank's chunk to all ranks."""
+    def hold(self, parts: Sequence[Part]) -> None:
+        """Prepare for an update of this rank's chunks of `parts`, which are parameters. Local."""
+
+    def gather(self, part: Part) -> Work:
+        """Launch the all-gather of the ranks' chunks."""
 
 
 class Synchronizer(Protocol):
-    """How tightly replicas are held together: a frozen value with its options.
+    """The options of a synchronization method, as a frozen value.
 
-    It may have more:
+    Optional members:
 
-    sends_gradients = True      gradients travel, and not how far parameters have moved
-    keeps                       names of what checkpoints have of it by parameter; else "moves",
-                                which is what compressors keep of these
+        check(size, compressor)   raises UsageError if it cannot work with these
+        sends_gradients = True    it sends gradients instead of parameter deltas
+        keeps                     names of its per-parameter checkpoint state; by default
+                                  ("moves",), the error-feedback residuals of the deltas
     """
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
+        """Create the state of this method for an optimizer."""

@@ -1,68 +1,62 @@
-"""Register: what ranks that go their own ways tell each other before they meet.
+"""The status that ranks exchange before they synchronize after local steps.
 
-One row of numbers each, in one short all-reduce: what comes next, who still trains, the last loss,
-how long steps take. All ranks read the same table, so that what they conclude from it is the same.
-
-Within `join` it goes before everything that ranks do together: one that is done with its batches
-waits there for what the others do next, and takes part in it.
+All ranks read the same table, so they make the same decisions. Within `join` the exchange precedes
+every event, so that a rank without batches learns which event to take part in.
 """
 
-from __future__ import annotations
-
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 
 from mpitrain.errors import UsageError
+from mpitrain.utils.protocols import Channel
 
-NOTHING, FINISH, ROUND, OTHER = range(4)  # what comes next; from OTHER on it is the way's affair
-
-
-class Row(NamedTuple):
-    """What one rank tells."""
-
-    event: float = NOTHING  # what it does next; nothing by itself, if it is done
-    trains: float = 0.0  # whether it still has batches
-    moved: float = 0.0  # whether it has trained since the last meeting
-    steps: float = 0.0  # how many it has made in all
-    loss: float = 0.0  # the last, if the program tells it
-    step: float = 0.0  # seconds of a step of its own, in the round
-    exchange: float = 0.0  # seconds that the last exchange took
-    scale: float = 0.0  # by what a GradScaler multiplies losses; 0: there is none
-    growing: float = 0.0  # its steps without an overflow
-    overflow: float = 0.0  # whether the last step had one
+IDLE, FINISH, END_ROUND, EXCHANGE = range(4)  # events; each method numbers its own from EXCHANGE
 
 
-class Register:
-    """The rows of all ranks, told in `lane`, which is for this alone."""
+class RankStatus(NamedTuple):
+    event: float = IDLE  # the rank's next event; IDLE if it is out of batches
+    training: float = 0.0  # whether it still has batches
+    updated: float = 0.0  # whether it has trained since the last synchronization
+    steps: float = 0.0
+    loss: float = 0.0  # the latest, if the program supplies it
+    step_seconds: float = 0.0  # mean of its local steps in this round
+    exchange_seconds: float = 0.0  # of the last exchange
+    scale: float = 0.0  # the GradScaler's; 0 without a scaler
+    growth_tracker: float = 0.0  # the scaler's steps without an overflow
+    overflow: float = 0.0  # whether the last step overflowed
 
-    def __init__(self, lane: Any, rank: int, size: int) -> None:
-        self._lane, self._rank, self._size = lane, rank, size
 
-    def tell(self, mine: Row, apart: bool = False) -> list[Row]:
-        """Return the rows of all ranks. Collective. Raises UsageError if they part.
+class StatusExchange:
+    """Gathers the status of all ranks on a channel that has no other use."""
 
-        apart: they make other numbers of steps, so that some may have ended their loops: `parted`.
-        """
-        table = torch.zeros(self._size, len(mine), dtype=torch.float64, device="cpu")
-        table[self._rank] = torch.tensor(mine, dtype=torch.float64)
-        self._lane.all_reduce(table.view(-1), op="sum", what="what comes next").wait()
-        rows = [Row(*row) for row in table.tolist()]
-        events = {row.event: rank for rank, row in enumerate(rows) if row.event != NOTHING}
-        if len(events) > 1 and not (apart and parted(rows)):
+    def __init__(self, channel: Channel, rank: int, size: int) -> None:
+        self._channel, self._rank, self._size = channel, rank, size
+
+    def gather(self, own: RankStatus, asynchronous: bool = False) -> list[RankStatus]:
+        """Collective. `asynchronous`: some ranks may end their loop while others still train."""
+        statuses = [RankStatus(*row) for row in self.gather_rows(own, "what comes next")]
+        events = {each.event: rank for rank, each in enumerate(statuses) if each.event != IDLE}
+        if len(events) > 1 and not (asynchronous and partly_finished(statuses)):
             raise UsageError(
-                f"ranks {sorted(events.values())} are at different places between two "
-                "meetings: all call step(), synchronize() and save in the same order; "
-                "where they have other numbers of batches, train within opt.join()"
+                f"ranks {sorted(events.values())} are at different points of a round: all ranks "
+                "must call step(), synchronize() and save in the same order; if their numbers of "
+                "batches differ, train within opt.join()"
             )
-        return rows
+        return statuses
+
+    def gather_rows(self, row: Sequence[float], label: str) -> list[list[float]]:
+        table = torch.zeros(self._size, len(row), dtype=torch.float64, device="cpu")
+        table[self._rank] = torch.tensor(row, dtype=torch.float64)
+        self._channel.all_reduce(table.view(-1), op="sum", what=label).wait()
+        return table.tolist()
 
 
-def event_of(rows: list[Row]) -> int:
-    """Return what the ranks do next."""
-    return int(max(row.event for row in rows))
+def next_event(statuses: list[RankStatus]) -> int:
+    return int(max(status.event for status in statuses))
 
 
-def parted(rows: list[Row]) -> bool:
-    """Say whether some ranks wait for one model of all, while others go on training."""
-    return {row.event for row in rows} - {NOTHING} == {FINISH, ROUND}
+def partly_finished(statuses: list[RankStatus]) -> bool:
+    """Return whether some ranks wait in `finish` while others continue to train."""
+    return {status.event for status in statuses} - {IDLE} == {FINISH, END_ROUND}

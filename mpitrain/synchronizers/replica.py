@@ -1,191 +1,174 @@
-"""Replica: this rank's parameters as flat tensors, and how far they have moved from a common point.
+"""A rank's parameters as flat tensors, and their delta from a point that all ranks share.
 
-It is what synchronizers of rounds work with: after some steps of its own a rank has its parameters
-somewhere else than the others; `measure` says where from the `anchors`, which all ranks share, and
-whatever is made of that is set for everybody by `settle`. Moves travel in parts, like gradients, so
-that any compressor can pack them.
-
-Memory: the parameters twice, in float32 where they have 16 bits.
+That point is the anchor. Deltas are laid out in parts like gradients, so any compressor can encode
+them. Memory: twice the parameters, in float32 where they have 16 bits.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
-from mpitrain.gradients.arena import Arena
+from mpitrain.gradients.arena import Arena, Part
+from mpitrain.synchronizers.compressed import CompressedTransport
 
-PART_BYTES = 25 << 20  # of what travels at once
-PIECE = 1 << 16  # numbers whose squares are summed in float32: 20 times as fast as in float64
-Flats = dict[Any, torch.Tensor]
+PART_BYTES = 25 << 20  # the most that is sent at once
+NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
+Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
 
 class Replica:
-    """Those of `params` that `order` names, of which a part has at most PART_BYTES.
-
-    codes: {index: compressor} of those that do not travel dense.
-    """
+    """The `params` whose indices are in `order`, their anchors, and the work buffer `flats`."""
 
     def __init__(
-        self, params: Sequence[torch.Tensor], codes: Mapping[int, Any], order: Sequence[int]
+        self, params: Sequence[torch.Tensor], codes: Mapping[int, Compressor], order: Sequence[int]
     ) -> None:
-        shapes = {
-            i: params[i]
-            if params[i].dtype not in ACCUMULATION_DTYPES
-            else torch.empty_like(params[i], dtype=ACCUMULATION_DTYPES[params[i].dtype])
+        widened = {
+            i: torch.empty_like(params[i], dtype=ACCUMULATION_DTYPES[params[i].dtype])
             for i in order
+            if params[i].dtype in ACCUMULATION_DTYPES
         }
-        self.arena = Arena(shapes, order, PART_BYTES, codes=codes)  # of what has moved
-        self._views = [slot.view for slot in self.arena.slots]
-        self._mine = [params[slot.index] for slot in self.arena.slots]
-        self._rounded = bool(ACCUMULATION_DTYPES.keys() & {param.dtype for param in self._mine})
+        templates = {i: params[i] for i in order} | widened
+        self.arena = Arena(templates, order, PART_BYTES, codes=codes)
+        self.flats: Flats = self.arena.flats
+        self.indices: list[int] = [slot.index for slot in self.arena.slots]
+        self.params = [params[i] for i in self.indices]
         self.anchors: Flats = {}
-        self._anchored: list[torch.Tensor] = []
+        self._views = [slot.view for slot in self.arena.slots]
+        self._anchor_views: list[torch.Tensor] = []
+        self._low_precision = bool(widened)
 
-    @torch.no_grad()
-    def hold_at(self, anchors: Mapping[int, torch.Tensor]) -> None:
-        """Take `anchors` for the common point, and the parameters where they lack one. Local."""
-        self.hold()
-        for index, anchor in self.anchors_by_index().items():
-            if index in anchors:
-                anchor.copy_(anchors[index])
-
-    def anchors_by_index(self) -> dict[int, torch.Tensor]:
-        """Return views of the common point, by the index of the parameter."""
-        return {
-            slot.index: anchor
-            for slot, anchor in zip(self.arena.slots, self._anchored, strict=True)
-        }
+    def zeros(self) -> Flats:
+        return {kind: torch.zeros_like(flat) for kind, flat in self.flats.items()}
 
     def views_of(self, flats: Flats) -> list[torch.Tensor]:
-        """Return the parameters' places in `flats`, which are laid out like the arena."""
+        """Return a view of `flats` for each parameter."""
         return [
             torch.as_strided(flats[kind], view.size(), view.stride(), view.storage_offset())
             for kind, view in zip(self.arena.kinds, self._views, strict=True)
         ]
 
-    def frozen(self) -> list[torch.Tensor]:
-        """Return the places in the arena of parameters that training does not move any more."""
-        return [
-            view
-            for view, param in zip(self._views, self._mine, strict=True)
-            if not param.requires_grad
-        ]
+    def anchors_by_index(self) -> dict[int, torch.Tensor]:
+        return dict(zip(self.indices, self._anchor_views, strict=True))
 
-    @torch.no_grad()
-    def hold(self) -> None:
-        """Take the parameters as they are for the common point: all ranks have the same."""
+    def set_anchors(self) -> None:
+        """Copy the parameters, which are equal on all ranks, to the anchors."""
         if not self.anchors:
-            self.anchors = {kind: torch.zeros_like(flat) for kind, flat in self.arena.flats.items()}
-            self._anchored = self.views_of(self.anchors)
-        _each(torch._foreach_copy_, self._anchored, self._mine)
+            self.anchors = self.zeros()
+            self._anchor_views = self.views_of(self.anchors)
+        _foreach(torch._foreach_copy_, self._anchor_views, self.params)
 
     @torch.no_grad()
-    def back(self) -> None:
-        """Set the parameters to the common point."""
-        _each(torch._foreach_copy_, self._mine, self._anchored)
+    def load_anchors(self, anchors: Mapping[int, torch.Tensor]) -> None:
+        """Take `anchors`, and the parameter itself where its anchor is missing."""
+        self.set_anchors()
+        for index, anchor in self.anchors_by_index().items():
+            if index in anchors:
+                anchor.copy_(anchors[index])
+
+    def reset_to_anchors(self) -> None:
+        _foreach(torch._foreach_copy_, self.params, self._anchor_views)
+
+    def read_params(self) -> None:
+        _foreach(torch._foreach_copy_, self._views, self.params)
+
+    def write_params(self) -> None:
+        _foreach(torch._foreach_copy_, self.params, self._views)
+
+    def compute_delta(self) -> None:
+        """Write parameters - anchors to `flats`."""
+        self.read_params()
+        _foreach(torch._foreach_sub_, self._views, self._anchor_views)
+        for slot, param in zip(self.arena.slots, self.params, strict=True):
+            slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
+
+    def advance_anchors(self) -> None:
+        """Add `flats` to the anchors."""
+        _foreach(torch._foreach_add_, self._anchor_views, self._views)
+
+    def apply_delta(self, mixing: float = 0.0) -> None:
+        """Advance the anchors and move the parameters there, but for the fraction `mixing`."""
+        self.advance_anchors()
+        if mixing:
+            self.read_params()
+            _foreach(torch._foreach_lerp_, self._views, self._anchor_views, 1 - mixing)
+            self.write_params()
+        else:
+            self.reset_to_anchors()
+            if self._low_precision:
+                self.set_anchors()
 
     @torch.no_grad()
-    def read(self) -> None:
-        """Write the parameters into the arena."""
-        _each(torch._foreach_copy_, self._views, self._mine)
+    def add_to_params(self, flats: Flats, factor: float) -> None:
+        """Add `factor * flats` to the parameters; only once where they share memory."""
+        params = {param.data_ptr(): param for param in self.params}
+        views = {p.data_ptr(): v for p, v in zip(self.params, self.views_of(flats), strict=True)}
+        if self._low_precision:
+            for address, view in views.items():  # rounds only once
+                params[address].copy_(params[address].to(view.dtype).add_(view, alpha=factor))
+        elif params:
+            torch._foreach_add_([*params.values()], [*views.values()], alpha=factor)
 
-    @torch.no_grad()
-    def write(self) -> None:
-        """Set the parameters to what the arena holds."""
-        _each(torch._foreach_copy_, self._mine, self._views)
-
-    @torch.no_grad()
-    def measure(self) -> None:
-        """Write into the arena how far the parameters have moved from the common point."""
-        self.read()
-        _each(torch._foreach_sub_, self._views, self._anchored)
-        for slot, param in zip(self.arena.slots, self._mine, strict=True):
-            slot.used = param.requires_grad or bool(slot.view.any())  # else what is owed waits
-
-    @torch.no_grad()
-    def settle(self, stay: float = 0.0) -> None:
-        """Move the common point by what the arena holds, and the parameters there.
-
-        stay: how much of the way they keep from it.
-        """
-        _each(torch._foreach_add_, self._anchored, self._views)
-        if stay:
-            _each(torch._foreach_copy_, self._views, self._mine)
-            _each(torch._foreach_lerp_, self._views, self._anchored, 1 - stay)
-            self.write()
-            return
-        _each(torch._foreach_copy_, self._mine, self._anchored)
-        if self._rounded:
-            self.hold()
-
-    @torch.no_grad()
-    def shift(self, flats: Flats, factor: float) -> None:
-        """Add `factor` times `flats` to the parameters; once to those that share their memory."""
-        pairs = {
-            param.data_ptr(): (param, view)
-            for param, view in zip(self._mine, self.views_of(flats), strict=True)
-        }.values()
-        if not self._rounded:
-            _each(
-                torch._foreach_add_,
-                [param for param, _ in pairs],
-                [view for _, view in pairs],
-                alpha=factor,
-            )
-            return
-        for param, view in pairs:  # rounded once
-            param.copy_(param.to(view.dtype).add_(view, alpha=factor))
-
-    @torch.no_grad()
-    def advance(self) -> None:
-        """Move the common point by what the arena holds, and leave the parameters."""
-        _each(torch._foreach_add_, self._anchored, self._views)
-
-    def copied(self) -> Flats:
-        """Return a copy of what the arena holds."""
-        return {kind: flat.clone() for kind, flat in self.arena.flats.items()}
-
-    def length(self) -> float:
-        """Return the length of what the arena holds, as one vector."""
-        lengths = [
-            torch.stack(torch._foreach_norm(flat.split(PIECE))).double().norm().item()
-            for flat in self.arena.flats.values()
-            if flat.numel()
-        ]
-        return sum(length**2 for length in lengths) ** 0.5
+    def norm(self) -> float:
+        """Return the L2 norm of `flats`."""
+        chunks = [flat.split(NORM_CHUNK) for flat in self.flats.values() if flat.numel()]
+        norms = [torch.stack(torch._foreach_norm(each)).double().norm().item() for each in chunks]
+        return sum(norm**2 for norm in norms) ** 0.5
 
 
-def _each(
-    change: Callable[..., None], tensors: Sequence[torch.Tensor], *others: Any, **options: Any
-) -> None:
-    """Change each of `tensors`. There are none while all parameters are frozen."""
-    if tensors:
-        change(tensors, *others, **options)
+@torch.no_grad()
+def _foreach(operation: Callable[..., object], tensors: list[torch.Tensor], *args: object) -> None:
+    if tensors:  # empty while all parameters are frozen, which torch refuses
+        operation(tensors, *args)
 
 
-def trained(params: Sequence[torch.Tensor]) -> list[int]:
-    """Return which of `params` training can move now: not those that are frozen."""
+def clone(flats: Flats) -> Flats:
+    return {kind: flat.clone() for kind, flat in flats.items()}
+
+
+def multiply(flats: Flats, factor: float) -> None:
+    for flat in flats.values() if factor != 1 else ():
+        flat.mul_(factor)
+
+
+def launch(transport: CompressedTransport, arena: Arena, parts: Iterable[Part]) -> None:
+    """Launch the all-reduce of `parts`, which are laid out like `arena`. Collective."""
+    transport.begin(arena, False)
+    for part in parts:
+        part.work = transport.start(part)
+    transport.residuals.commit()
+
+
+def wait(parts: Iterable[Part]) -> None:
+    for part in parts:
+        part.work.wait(block=True)
+        part.work = None
+
+
+def trainable(params: Sequence[torch.Tensor], known: Iterable[int] = ()) -> list[int]:
+    """Return the indices of the parameters that are neither frozen nor in `known`."""
+    skip = set(known)
     return [
         i
         for i, param in enumerate(params)
-        if param.requires_grad and (param.is_floating_point() or param.is_complex())
+        if param.requires_grad
+        and i not in skip
+        and (param.is_floating_point() or param.is_complex())
     ]
 
 
-def dealt(params: Sequence[torch.Tensor], order: Sequence[int], hands: int) -> list[list[int]]:
-    """Deal `order` into lists of about as many bytes, each in the order given.
+def partition(params: Sequence[torch.Tensor], order: Sequence[int], count: int) -> list[list[int]]:
+    """Split `order` into `count` lists of about equal bytes, each in the given order.
 
-    The largest first, each to who has least: neighbours come apart, as the authors of Streaming
-    DiLoCo advise for layers.
+    The largest parameter goes first, to the smallest list. That separates neighbouring layers, as
+    Streaming DiLoCo recommends.
     """
-    found: list[list[int]] = [[] for _ in range(hands)]
-    nbytes = [0] * hands
+    groups: list[list[int]] = [[] for _ in range(count)]
+    nbytes = [0] * count
     for index in sorted(order, key=lambda i: -params[i].nbytes):
-        least = nbytes.index(min(nbytes))
-        found[least].append(index)
-        nbytes[least] += params[index].nbytes
-    return [sorted(hand, key=list(order).index) for hand in found]
+        smallest = nbytes.index(min(nbytes))
+        groups[smallest].append(index)
+        nbytes[smallest] += params[index].nbytes
+    return [sorted(group, key=list(order).index) for group in groups]

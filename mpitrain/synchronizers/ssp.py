@@ -1,37 +1,37 @@
-"""SSP: stale-synchronous parallel; a rank may be some steps ahead of the slowest, and no more."""
-
-from __future__ import annotations
+"""Stale synchronous parallel: a rank may be a bounded number of steps ahead of the slowest."""
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.delayed_reduce import ROUND, Flights, check_one_at_a_time, fill
-from mpitrain.synchronizers.local_base import LocalRounds
-from mpitrain.synchronizers.rank_status import OTHER, Row
-from mpitrain.synchronizers.replica import Flats
+from mpitrain.synchronizers.delayed_reduce import PipelinedMethod, check_no_feedback, fill
+from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.protocol import CompressorOption
+from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.replica import Flats, clone
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
 @dataclass(frozen=True)
 class SSP:
-    """Let ranks run ahead of the slowest by a few steps, where now one is slow and now another.
+    """Let ranks run a few steps ahead of the slowest, to absorb transient stragglers.
 
-    bound: by how many steps at most. A rank's own updates are in its model at once, those of a
-    step of all ranks as soon as the last has made it.
-    start: so many first steps average gradients.
+    A rank applies its own update at once, and the mean update of a step when all ranks have made
+    it. Results depend on timing. A rank that is always slower still holds up the others. Memory:
+    `3 + 2 * bound` times the parameters. Source: Ho et al., More effective distributed ML via a
+    stale synchronous parallel parameter server (NIPS 2013); all-reduces replace the server.
 
-    What travels are the updates that each rank's own optimizer makes, and a step moves the common
-    model by their mean. When a mean arrives depends on time: two runs differ. A rank that is always
-    slower holds up the others all the same.
-    Memory: the parameters 3 times, and twice more for each step of `bound`.
+    Args:
+        bound: The most steps that a rank may be ahead.
+        start: Initial steps that average gradients.
 
-    Source: Ho et al., More effective distributed ML via a stale synchronous parallel parameter
-    server (NIPS 2013); here all-reduces take the server's place.
+    Raises:
+        UsageError: If an option is invalid.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.SSP(bound=3))`
     """
 
     bound: int = 3
@@ -40,129 +40,66 @@ class SSP:
     def __post_init__(self) -> None:
         checks.steps(self, bound=0, start=0)
 
-    def check(self, size: int, compressor: Any) -> None:
-        """Raise UsageError if it cannot work with the compressor."""
+    def check(self, size: int, compressor: CompressorOption) -> None:
         if self.bound:
-            check_one_at_a_time(self, compressor)
+            check_no_feedback(self, compressor)
 
     def rounds(self, tools: Tools) -> Rounds:
-        """Return what the optimizer asks from step to step."""
         if tools.comm.size == 1:
             return EveryStep()
-        return LocalRounds(tools, Bounded(tools, self.bound), self.start)
+        return LocalRounds(tools, BoundedStaleness(tools, self.bound), self.start)
 
 
-class Bounded:
-    """The Way of it, see `apart`.
-
-        model of a rank  =  the mean updates of the steps that all have made
-                          + its share of later ones, which they will have in the common model
-
-    It is kept in the wide numbers of the anchors of a Replica; those of several ranks add up to the
-    same but for rounding, which ends where they meet.
-    """
-
-    alike = loose = False
-    clerk = None
-    drift = 0.0
+class BoundedStaleness(PipelinedMethod):
+    """The anchors hold the model: all completed mean updates, plus 1/size of own later updates."""
 
     def __init__(self, tools: Tools, bound: int) -> None:
-        self.level, self.over = True, False
-        self.exchange = 0.0
-        self._tools, self._bound = tools, bound
-        self._flights = Flights(tools)
-        self._own: deque[Flats] = deque()  # this rank's updates in what is under way
-        self._count = 0
-        self._moved = False  # whether this rank has made an update in this step
+        super().__init__(tools, bound)
+        self._own_updates: deque[Flats] = deque()  # of the all-reduces in flight
 
-    def hold(self) -> None:
-        """Note where all ranks are."""
-        self._flights.lay_out()
-        self._flights.replica.hold()
+    def snapshot(self) -> None:
+        self._queue.snapshot()
 
-    def update(self, step: Callable[[Any], Any], closure: Any) -> Any:
-        """Take a step of this rank's own."""
-        self._take_in()
-        self._moved = True
+    def update(self, step: Step, closure: Closure) -> Any:
+        self._add_new_params()
+        self._trained = True
         return step(closure)
 
-    def step(self) -> Iterator[int]:
-        """Yield the one thing to do."""
-        self.level = False
-        yield OTHER
-        self.over = self._count % ROUND == 0
+    def _exchange(self, statuses: list[RankStatus] | None) -> None:
+        start = time.perf_counter()
+        self._add_new_params()
+        buffer, replica = self._queue.acquire(), self._queue.replica
+        fill(buffer, replica.params)
+        for kind, flat in buffer.flats.items():
+            flat.sub_(replica.anchors[kind])
+            replica.anchors[kind].add_(flat, alpha=1 / self._tools.comm.size)
+        self._own_updates.append(clone(buffer.flats))
+        buffer.set_count(self._trained)
+        self._queue.send(buffer)
+        self._apply_means(self._depth)
+        self.exchange_seconds = time.perf_counter() - start
 
-    def asks(self, event: int) -> bool:
-        """Say whether ranks tell each other before: when the control word is next."""
-        return (self._count + 1) % ROUND == 0
+    def finish(self, statuses: list[RankStatus]) -> None:
+        self._apply_means(0)
+        self._queue.broadcast_model()
+        self.in_sync = True
 
-    def act(self, event: int, rows: list[Row] | None) -> None:
-        """Send this step's update, and use what is there; wait for what is too old."""
-        begun = time.perf_counter()
-        self._count += 1
-        self._take_in()
-        self._send()
-        while len(self._flights) > self._bound or self._flights.here():
-            self._land()
-        self._flights.replica.back()
-        self.exchange = time.perf_counter() - begun
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._own_updates.clear()
 
-    def finish(self, rows: list[Row]) -> None:
-        """Use all that is under way. Then ranks differ by rounding, and take rank 0's model."""
-        self._land_all()
-        broadcast_parameters(dict(enumerate(self._tools.params)), self._tools.comm)
-        self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
-        self._flights.replica.hold()
-        self.level = True
+    def _add_new_params(self) -> None:
+        """Launches nothing, so ranks may call it at different points of the same step."""
+        if self._queue.has_new_params():
+            self._apply_means(0)
+            self.snapshot()
 
-    @property
-    def resumable(self) -> bool:
-        """Whether no update is in flight."""
-        return self.level
-
-    def state(self) -> dict[str, Any]:
-        """Return how many steps there were."""
-        return {"steps": self._count}
-
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on with the next; updates under way are of another run."""
-        while self._flights:
-            self._land()
-        self._count, self.level = state.get("steps", 0), True
-
-    def _take_in(self) -> None:
-        """Make room if parameters are trained that were frozen before.
-
-        On all ranks in the same step, but some may be here earlier in it: nothing is sent.
-        """
-        if self._flights.outgrown:
-            self._land_all()
-            self.hold()
-
-    def _land_all(self) -> None:
-        while self._flights:
-            self._land()
-        self._flights.replica.back()
-
-    def _send(self) -> None:
-        """Send how far this rank has moved in the step."""
-        flight, anchors = self._flights.blank(), self._flights.replica.anchors
-        fill(
-            flight, [self._tools.params[slot.index].detach() for slot in flight.replica.arena.slots]
-        )
-        for kind, flat in flight.flats.items():
-            flat.sub_(anchors[kind])
-            anchors[kind].add_(flat, alpha=1 / self._tools.comm.size)
-        self._own.append({kind: flat.clone() for kind, flat in flight.flats.items()})
-        flight.told.zero_()
-        flight.told[0] = self._moved
-        self._moved = False
-        self._flights.send(flight)
-
-    def _land(self) -> None:
-        """Put the mean update of a step in the place of this rank's share of it."""
-        flight, own = self._flights.receive(), self._own.popleft()
-        for kind, anchor in self._flights.replica.anchors.items():
-            anchor.add_(flight.flats[kind], alpha=flight.factor)
-            anchor.sub_(own[kind], alpha=1 / self._tools.comm.size)
-        self._flights.put(flight)
+    def _apply_means(self, max_in_flight: int) -> None:
+        queue, size = self._queue, self._tools.comm.size
+        while len(queue) > max_in_flight or queue.ready():
+            buffer, own = queue.receive(), self._own_updates.popleft()
+            for kind, anchor in queue.replica.anchors.items():
+                anchor.add_(buffer.flats[kind], alpha=buffer.correction(size))
+                anchor.sub_(own[kind], alpha=1 / size)
+            queue.release(buffer)
+        queue.replica.reset_to_anchors()

@@ -41,14 +41,14 @@ def moved(moves, calls, pauses=(), **options):
 
 
 def test_every_update_is_in_the_common_model_once(monkeypatch):
-    monkeypatch.setattr(asp, "share", lambda ranks, missed: 1 / ranks)
+    monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / ranks)
     found = moved([1.0, 3.0, 8.0], [80, 70, 9], pauses=[2])
     assert found == [(pytest.approx((80 + 210 + 72) / 3, abs=EXACT), 159 // 3)] * 3
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_it_is_the_same_model_whoever_serves(count, monkeypatch):
-    monkeypatch.setattr(asp, "share", lambda ranks, missed: 1 / ranks)
+    monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / ranks)
     found = moved([1.0, 3.0, 8.0], [20, 10, 9], servers=count)
     assert found == [(pytest.approx((20 + 30 + 72) / 3, abs=EXACT), 39 // 3)] * 3
 

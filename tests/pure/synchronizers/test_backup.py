@@ -33,13 +33,13 @@ def test_where_nobody_is_late_it_is_bulk_synchronous(size):
 
 
 def test_a_mean_that_comes_just_before_a_rank_sleeps_is_used(monkeypatch):
-    use = backup.Partial._use
+    use = backup.PartialAllReduce._consume
 
-    def use_and_stall(way):
-        use(way)
-        if way._given is not None:
-            until(lambda: way._means)  # the system runs the clerk first
-    monkeypatch.setattr(backup.Partial, "_use", use_and_stall)
+    def use_and_stall(method):
+        use(method)
+        if method._submitted is not None:
+            until(lambda: method._means)  # the system runs the background thread first
+    monkeypatch.setattr(backup.PartialAllReduce, "_consume", use_and_stall)
     first, second = trained(2, 3, between=finish_at(2), synchronizer=mt.Backup(grace=PATIENT))
     assert torch.equal(first[0], second[0])
 
@@ -89,14 +89,14 @@ def test_a_late_gradient_counts_in_the_next_step():
 def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
     """Else the others would wait in vain after each step that the slow rank has a part in."""
     times, made, vain = 10, [0] * 3, []
-    act = backup.Partial._act
+    act = backup.PartialAllReduce._serve
 
-    def counted(way, table):
-        acts = act(way, table)
-        if acts and not table[2].given and any(row.late for row in table):
+    def counted(method, table):
+        acts = act(method, table)
+        if acts and not table[2].pending and any(row.grace_over for row in table):
             vain.append(table)
         return acts
-    monkeypatch.setattr(backup.Partial, "_act", counted)
+    monkeypatch.setattr(backup.PartialAllReduce, "_serve", counted)
 
     def program(comm):
         net = torch.nn.Linear(1, 1)
@@ -110,7 +110,7 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
             made[comm.rank] = opt.steps
         opt.synchronize()
     run(3, program)
-    assert len(vain) == 3 * backup.SLOW  # each rank's clerk has seen them
+    assert len(vain) == 3 * backup.LATE_LIMIT  # each rank's thread has seen them
 
 
 def test_ranks_that_were_late_step_with_the_rates_of_the_others():

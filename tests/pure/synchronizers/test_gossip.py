@@ -35,7 +35,7 @@ def test_pairs_that_are_drawn_lose_what_chance_gives_them():
 @pytest.mark.parametrize("name", topology.TABLE)
 def test_every_rank_gets_as_much_as_it_gives(name, size):
     for turn in range(4):
-        matrix = topology.matrix(mt.Gossip(name).edges(size, turn), size).numpy()
+        matrix = topology.mixing_matrix(mt.Gossip(name).edges(size, turn), size).numpy()
         np.testing.assert_allclose(matrix.sum(0), 1, atol=1e-12)
         np.testing.assert_allclose(matrix.sum(1), 1, atol=1e-12)
         assert (matrix >= -1e-12).all()
@@ -45,7 +45,7 @@ def test_every_rank_gets_as_much_as_it_gives(name, size):
 @pytest.mark.parametrize("size", [2, 3, 5, 9])
 @pytest.mark.parametrize("name", [*topology.TABLE, "one way"])
 def test_turns_hold_each_edge_once_and_a_message_a_rank(name, size):
-    edges = (topology.given([(a, b) for a in range(size) for b in range(size)
+    edges = (topology.from_links([(a, b) for a in range(size) for b in range(size)
                              if a < b or b == 0 < a])
              if name == "one way" else topology.TABLE[name](size, 1, 0))
     seen = []
@@ -114,7 +114,7 @@ def test_training_is_the_rule_of_d_psgd(graph, size):
             loss_of(net, batch(rank, step)).backward()
             optimizer.step()
         change = torch.stack([values(net) for net in nets]) - before
-        weights = (topology.matrix(gossip.edges(size, step - 1), size) if step
+        weights = (topology.mixing_matrix(gossip.edges(size, step - 1), size) if step
                    else torch.eye(size, dtype=torch.float64))
         for net, row in zip(nets, weights @ before + change, strict=True):
             torch.nn.utils.vector_to_parameters(row, net.parameters())
@@ -188,7 +188,7 @@ def test_a_rank_sends_its_model_once_to_each_peer(graph, messages):
     (3, {"synchronizer": mt.Gossip("pairs"), "compressor": "int8"}, "graph='one_peer'"),
     (3, {"synchronizer": mt.Gossip(ONE_WAY), "compressor": "int8"}, "graph='one_peer'"),
     (2, {"synchronizer": mt.Gossip(), "compressor": "power_sgd"}, "all ranks at once"),
-    (2, {"synchronizer": mt.Gossip(), "compressor": "terngrad"}, "more noise than news"),
+    (2, {"synchronizer": mt.Gossip(), "compressor": "terngrad"}, "larger than its input"),
     (2, {"synchronizer": mt.Gossip(ONE_WAY)}, "the last is 1"),
     (3, {"synchronizer": mt.Gossip([(0, 1), (1, 0)])}, "add links")])
 def test_pairs_that_cannot_work_are_refused_on_all_ranks(size, options, said):
@@ -199,8 +199,9 @@ def test_pairs_that_cannot_work_are_refused_on_all_ranks(size, options, said):
     run(size, program)
 
 
-@pytest.mark.parametrize("graph, said", [("rings", "did you mean 'ring'"), ([(0, 0)], "a link"),
-                                         (3, "sender, receiver"), ([(0, 1), (0, 1)], "once")])
+@pytest.mark.parametrize("graph, said", [("rings", "did you mean 'ring'"),
+    ([(0, 0)], "two different ranks"),
+                                         (3, "sender, receiver"), ([(0, 1), (0, 1)], "unique")])
 def test_a_graph_that_is_none_is_refused(graph, said):
     with pytest.raises(UsageError, match=said):
         mt.Gossip(graph)

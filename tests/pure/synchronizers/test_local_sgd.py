@@ -13,8 +13,8 @@ from methods import batch, loss_of, network, sgd, trained, values
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.averaging import Pace
-from mpitrain.synchronizers.rank_status import Row
+from mpitrain.synchronizers.averaging import Period
+from mpitrain.synchronizers.rank_status import RankStatus
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
@@ -167,20 +167,21 @@ def test_rounds_that_grow_by_one_step():
 
 
 def test_rounds_get_shorter_as_the_loss_falls():
-    pace = Pace(16, loss=lambda: 0.0)
+    period = Period(16, loss=lambda: 0.0)
     lengths = []
     for loss in (4.0, 1.0, 0.25, float("nan"), 9.0):
-        pace.note([Row(loss=loss - 0.1), Row(loss=loss + 0.1)])
-        lengths.append(pace.every)
+        period.end_round([RankStatus(loss=loss - 0.1), RankStatus(loss=loss + 0.1)])
+        lengths.append(period.every)
     assert lengths == [16, 8, 4, 4, 16]
 
 
 def test_rounds_are_as_long_as_it_takes_to_wait_for_a_tenth_of_the_time():
-    pace = Pace(8, waiting=0.1)
+    period = Period(8, waiting=0.1)
     for exchange in (99.0, 9.0, 2.0):  # the last that was told is that of the round before
-        pace.note([Row(step=0.5, exchange=exchange + 5), Row(step=1.0, exchange=exchange)])
-    assert pace.every == 18
-    steps, exchange = pace.every * 1.0, 2.0
+        period.end_round([RankStatus(step_seconds=0.5, exchange_seconds=exchange + 5),
+                          RankStatus(step_seconds=1.0, exchange_seconds=exchange)])
+    assert period.every == 18
+    steps, exchange = period.every * 1.0, 2.0
     assert exchange / (steps + exchange) <= 0.1
 
 
@@ -402,12 +403,12 @@ def test_who_waits_for_a_long_round_excuses_the_others():
                                       synchronizer=mt.LocalSGD(every=4))
         for _ in range(9):
             opt.step()
-        return told.count("a round of its own steps")
+        return told.count("a round of local steps")
     assert run(2, program) == [2, 2]
 
 
 def test_rounds_longer_than_a_batch_systems_notice_are_told_of(monkeypatch):
-    monkeypatch.setattr("mpitrain.synchronizers.local_base.NOTICE", 0.0)
+    monkeypatch.setattr("mpitrain.synchronizers.local_base.NOTICE_SECONDS", 0.0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         trained(2, 9, synchronizer=mt.LocalSGD(every=4))
@@ -469,10 +470,10 @@ def test_bits_are_compared_when_all_have_one_model():
 
 @pytest.mark.parametrize("make, said", [
     (lambda: mt.DiLoCo(every=100, fragments=37), "such as 111"),
-    (lambda: mt.DiLoCo(every=10, fragments=5, delay=2), "2 steps later"),
+    (lambda: mt.DiLoCo(every=10, fragments=5, delay=2), "give less than 2,"),
     (lambda: mt.DiLoCo(momentum=1.0), "from 0 to below 1"),
     (lambda: mt.DiLoCo(mixing=0.5), "give delay"),
-    (lambda: mt.CoCoD(every=4, delay=5), "4 steps later"),
+    (lambda: mt.CoCoD(every=4, delay=5), "give at most 4,"),
     (lambda: mt.EASGD(pull=0), "pull=0"),
     (lambda: mt.LocalSGD(waiting=10), "waiting=10"),
     (lambda: mt.LocalSGD(loss=3.0), "function without arguments"),
@@ -483,7 +484,7 @@ def test_numbers_that_cannot_be_are_refused(make, said):
 
 
 def test_adacomm_follows_the_square_root():
-    pace = Pace(10, loss=lambda: 0.0)
-    pace.note([Row(loss=9.0)])
-    pace.note([Row(loss=3.0)])
-    assert pace.every == -int(-10 * sqrt(3.0 / 9.0) // 1)
+    period = Period(10, loss=lambda: 0.0)
+    period.end_round([RankStatus(loss=9.0)])
+    period.end_round([RankStatus(loss=3.0)])
+    assert period.every == -int(-10 * sqrt(3.0 / 9.0) // 1)
