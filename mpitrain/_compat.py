@@ -27,17 +27,18 @@ MOVED = {
     "backend.works": "backend.work",
     # cli
     "advise": "cli.advise",
-    "advise.apart": "cli.perfmodel.apart",
+    "advise.apart": "cli.perfmodel.step_model",
     "advise.choice": "cli.advise.ranking",
     "advise.cores": "cli.perfmodel.event_clock",
     "advise.exchange": "cli.perfmodel.message_cost",
     "advise.known": "cli.perfmodel.constants",
     "advise.network": "cli.perfmodel.network",
-    "advise.overlap": "cli.perfmodel.overlap",
+    "advise.overlap": "cli.perfmodel.step_model",
     "advise.rehearsal": "cli.advise.calibration",
+    "advise.speeds": "cli.advise.calibration",
     "advise.steps": "cli.perfmodel.step_model",
     "advise.traced": "cli.advise.trace_profile",
-    "advise.unequal": "cli.perfmodel.unequal",
+    "advise.unequal": "cli.perfmodel.step_model",
     "bench": "cli.bench",
     "bench.codes": "cli.bench.compressors",
     "bench.pauses": "cli.bench.stragglers",
@@ -45,12 +46,17 @@ MOVED = {
     "checkpoint.inspect": "cli.inspect",
     "compare": "cli.compare",
     "compare.across": "cli.compare.tables",
-    "compare.alike": "cli.compare.shared_update",
+    "compare.alike": "cli.compare.train",
     "compare.clocked": "cli.compare.step_time",
     "compare.crew": "cli.compare.pool",
+    "compare.digits_task": "cli.compare.tasks",
+    "compare.grid": "cli.compare.plots",
     "compare.names": "cli.common.method_spec",
+    "compare.options": "cli.compare.main",
     "compare.picture": "cli.compare.plots",
+    "compare.runs": "cli.compare.pool",
     "compare.sooner": "cli.compare.time_to_loss",
+    "compare.text_task": "cli.compare.tasks",
     "compare.trained": "cli.compare.train",
     "describe": "cli.describe",
     "describe.clock": "cli.perfmodel.clock",
@@ -241,10 +247,50 @@ RENAMED = {
     "Follower=CallbackThread follow=schedule together=combine_works",
     # checkpoint
     # cli
+    "advise.apart": "Round=Period averaged=averaging_seconds mixed=gossip_seconds",
+    "advise.choice": "PLAIN=BASELINE USUAL=REFERENCE_SPEEDS arguments=as_arguments "
+    "rows=predict_rows",
+    "advise.cores": "Arrival=Transfer LEAST=EPSILON shared=share_cores",
+    "advise.exchange": "exchange=exchange_for",
+    "advise.known": "CARRY=CPU_PER_BYTE COPIED=COPY_SHARE COPY=COPY_RATE Known=Method "
+    "POLLS=POLLING_LOAD START=CPU_PER_MESSAGE of=combined parts=part_names",
+    "advise.main": "UNEQUAL=STRAGGLER_METHODS across=scaling_table checked=resolve head=heading "
+    "table=detail_table",
+    "advise.network": "ENOUGH=UNLIMITED Ranks=Cluster given=parse_links ranks=make_cluster",
+    "advise.overlap": "Processor=Encoder step=pipelined_seconds",
+    "advise.rehearsal": "BUCKET=BUCKET_BYTES EVERY=PERIOD FIRST=WARMUP MOST=SAMPLE_BYTES "
+    "Rehearsal=DryRun Still=NoOpOptimizer",
+    "advise.speeds": "COPIED=COPY_BYTES MEETING=PERIODIC USUAL=REFERENCE given=parse_speeds "
+    "here=measure_speeds",
+    "advise.steps": "DRAWN=RANDOM_EXCHANGES Moved=ModelTransfer plain=dense_step step=method_step",
+    "advise.traced": "PACKED=COMPRESSOR_CHANNEL PIECE=MIN_LAYER_BYTES PIECES=LAYERS "
+    "Seen=TracedStep profile=from_trace",
+    "advise.unequal": "slowed=slow_down step=with_straggler",
+    "bench.codes": "LATE=STEP measured=measure talked=time_exchange",
     "bench.main": "in_ranks=cli.common.ranks:in_ranks",
     "bench.options": "UNITS=cli.common.args:UNITS listed=cli.common.args:split_commas "
     "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
+    "bench.pauses": "expected=expected_seconds late=with_pauses read=parse_pauses "
+    "seconds_of=makespan told=describe",
     "bench.report": "size=format_size",
+    "compare.across": "Found=RunsBySize tables=result_tables times=time_tables",
+    "compare.alike": "Alike=SharedOptimizer Common=SharedUpdate",
+    "compare.clocked": "profile=get_profile seconds=predict",
+    "compare.crew": "Asked=RunSpec Crew=TrainingPool EVERY=PROGRESS_SECONDS WORTH=MIN_WORK "
+    "alone=init_worker prepare=configure_process size=work_of",
+    "compare.grid": "TIMES=WORST_RATIO WORSE=WORST_ACCURACY_DROP colour=score draw=draw_heat_map "
+    "right=mean_accuracy table=draw_panel",
+    "compare.main": "Found=Results asked=run_spec line=format_row made=make_task on=compare_at",
+    "compare.options": "parsed=parse parser=make_parser",
+    "compare.picture": "APART=LABEL_GAP FEW=COLORS SHOWN=SKIPPED SMOOTH=SMOOTHING "
+    "curve=smoothed_loss draw=draw_curves limits=y_range logarithmic=set_log_x panel=draw_lines",
+    "compare.runs": "Runs=RunCache key=cache_key",
+    "compare.sooner": "LONGER=STEP_FACTORS links=parse_seconds until=train_until",
+    "compare.text_task": "example=load_example",
+    "compare.trained": "PATIENCE=TIMEOUT lesson=train_rank trained=train_ranks",
+    "describe.measure": "Step=StepTimes WARM=WARMUP Watch=Profiler",
+    "describe.sheet": "NOTE=COMMENT notes=comments",
+    "reports.curve": "STEEP=LOG_RATIO",
     # comm
     "chooser": "Chooser=AlgorithmSelector",
     "differentiable": "barred=non_differentiable follows=needs_grad",

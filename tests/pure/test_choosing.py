@@ -37,7 +37,7 @@ def test_the_speeds_are_those_of_the_page_of_figures():
     rows = cells("performance.md")
     for name, row in constants.COMPRESSORS.items():
         assert row.speed == float(rows[f"`{name}`"][-1])
-        assert row.sums in (float("inf"), float(rows["`top_k`"][1]))
+        assert row.sum_speed in (float("inf"), float(rows["`top_k`"][1]))
 
 
 def test_what_must_be_saved_is_as_the_page_says():
@@ -49,4 +49,4 @@ def test_what_must_be_saved_is_as_the_page_says():
         told |= dict(zip(words, numbers * (len(words) if len(numbers) == 1 else 1), strict=True))
     every = constants.SCHEDULES | constants.COMPRESSORS | constants.SYNCHRONIZERS
     assert len(told) > 10
-    assert told == {name: every[name].least for name in told}
+    assert told == {name: every[name].min_speedup for name in told}

@@ -1,132 +1,86 @@
-"""Choice: the rows of all methods for one number of ranks, and the one to take."""
+"""Predicts the step time of every method on a cluster, and picks the one to recommend."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from mpitrain import compressors, synchronizers
-from mpitrain.cli.advise.speeds import Speeds
+from mpitrain.cli.advise.calibration import Speeds
 from mpitrain.cli.bench.models import AHEAD
-from mpitrain.cli.perfmodel import constants, step_model, unequal
-from mpitrain.cli.perfmodel.network import Ranks
+from mpitrain.cli.common.method_spec import Options, lookup
+from mpitrain.cli.perfmodel import constants
+from mpitrain.cli.perfmodel.network import Cluster
+from mpitrain.cli.perfmodel.profiles import Profile
+from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
+from mpitrain.compressors import Threshold
 from mpitrain.errors import UsageError
 
-PLAIN = 'schedule="wait_free"'
-USUAL = Speeds()
+BASELINE = 'schedule="wait_free"'
+REFERENCE_SPEEDS = Speeds()
 
 
 class Row(NamedTuple):
-    """One method on so many ranks."""
-
-    arguments: str  # for mt.DistributedOptimizer
-    seconds: float  # of a step
-    waiting: float  # share of it in which the model does not compute
-    sent: float  # bytes of one rank in a step
-    least: float  # see `known`
+    arguments: str  # of DistributedOptimizer
+    seconds: float  # per step
+    waiting: float  # share of the step in which the model does not compute
+    sent: float  # bytes per rank and step
+    min_speedup: float
     training: str
 
 
-def rows(
-    profile: Any,
-    methods: Mapping[str, dict[str, Any]],
-    ranks: Ranks,
-    speeds: Speeds = USUAL,
+def predict_rows(
+    profile: Profile,
+    methods: Mapping[str, Options],
+    cluster: Cluster,
+    speeds: Speeds = REFERENCE_SPEEDS,
     slow: float = 1.0,
 ) -> list[Row]:
-    """Return a Row for each schedule, wait-free first, and for each of the methods.
+    """Return a Row for each schedule, wait_free first, and then for each method."""
+    ahead = AHEAD if cluster.cores < inf else 0.0  # GPUs keep computing while the CPU encodes
+    rows = []
 
-    methods: {as people type it: its options}, see `compare.names`. speeds: of a core. slow: how
-    many times as long one of the ranks computes.
-    """
-    computing = profile.forward + profile.backward
-    ahead = AHEAD if ranks.cores < inf else 0.0  # GPUs go on while a processor packs
-    found = []
+    def add(
+        name: str, figures: constants.Method, predict: Callable[..., Step], sync: object
+    ) -> None:
+        predict = partial(predict, cluster=cluster, ahead=ahead)
+        seconds, sent = with_straggler(predict, profile, sync, cluster.size, slow)
+        waiting = max(0.0, 1 - (profile.forward + profile.backward) / seconds)
+        rows.append(Row(name, seconds, waiting, sent, figures.min_speedup, figures.training))
 
-    def add(arguments: str, step: step_model.Step, what: constants.Known) -> None:
-        found.append(
-            Row(
-                arguments,
-                step.seconds,
-                max(0.0, 1 - computing / step.seconds),
-                step.sent,
-                what.least,
-                what.training,
-            )
-        )
-
-    for name, what in constants.SCHEDULES.items():
-        add(
-            f'schedule="{name}"',
-            unequal.step(
-                partial(step_model.plain, schedule=name, ranks=ranks, ahead=ahead),
-                profile,
-                None,
-                ranks.size,
-                slow,
-            ),
-            what,
-        )
-    for method, options in methods.items():
-        what = constants.of(method)
-        add(
-            arguments(method),
-            unequal.step(
-                partial(
-                    step_model.step,
-                    options=options,
-                    ranks=ranks,
-                    speed=speeds.rate(method, ranks.size),
-                    ahead=ahead,
-                ),
-                profile,
-                options.get("synchronizer"),
-                ranks.size,
-                slow,
-            ),
-            what,
-        )
-    return found
+    for name, figures in constants.SCHEDULES.items():
+        add(f'schedule="{name}"', figures, partial(dense_step, schedule=name), None)
+    for name, options in methods.items():
+        predict = partial(method_step, options=options, speed=speeds.rate(name, cluster.size))
+        add(as_arguments(name), constants.combined(name), predict, options.get("synchronizer"))
+    return rows
 
 
-def best(found: Sequence[Row]) -> Row:
-    """Return the row to take: the fastest, each slowed down by what it must at least save."""
-    return min(found, key=lambda row: row.seconds * row.least * (1 + 1e-9 * (row != found[0])))
+def best(rows: Sequence[Row]) -> Row:
+    """Return the fastest row after weighting by `min_speedup`. The baseline wins a tie."""
+    return min(rows, key=lambda row: row.seconds * row.min_speedup * (1 + 1e-9 * (row != rows[0])))
 
 
-def arguments(method: str) -> str:
-    """Return what stands for a method in a call of DistributedOptimizer.
+def as_arguments(method: str) -> str:
+    """Return the source code of the DistributedOptimizer arguments for a method.
 
-    >>> arguments("local_sgd(every=16)+int8")
+    >>> as_arguments("local_sgd(every=16)+int8")
     'synchronizer=mt.LocalSGD(every=16), compressor="int8"'
     """
-    found = []
+    arguments = []
     for part in method.split("+"):
-        word, bracket, given = part.strip().partition("(")
-        option = "compressor" if word in compressors.TABLE else "synchronizer"
-        kind: Any = {**synchronizers.TABLE, **compressors.TABLE}[word]
-        value = f"mt.{kind.__name__}({given}" if bracket else f'"{word}"'
-        found.append(f"{option}={value}")
-    return ", ".join(found)
+        name, paren, rest = part.strip().partition("(")
+        option, cls = lookup(name)
+        arguments.append(f"{option}=mt.{cls.__name__}({rest}" if paren else f'{option}="{name}"')
+    return ", ".join(arguments)
 
 
-def check(method: str, options: Mapping[str, Any]) -> None:
-    """Raise UsageError for what no clock tells, or what DistributedOptimizer refuses."""
-    code = options.get("compressor")
-    if isinstance(code, compressors.TABLE["threshold"]):
-        raise UsageError(
-            f"method {method!r}: how many gradients are above a size only training "
-            "tells; take top_k with their share, such as 'top_k(share=0.01)'"
-        )
-    synchronizer = options.get("synchronizer")
-    if (
-        synchronizer is not None
-        and not getattr(synchronizer, "sends_gradients", False)
-        and not getattr(code, "moves", True)
-    ):
-        raise UsageError(
-            f"method {method!r}: this compressor is for gradients, and parameters "
-            "travel; choose ef_sign or top_k"
-        )
+def check(method: str, options: Options) -> None:
+    """Raise UsageError for a method that cannot be simulated or that the optimizer refuses."""
+    compressor, synchronizer = options.get("compressor"), options.get("synchronizer")
+    if isinstance(compressor, Threshold):
+        hint = "use top_k with the expected share, such as 'top_k(share=0.01)'"
+        raise UsageError(f"method {method!r}: its message size depends on the gradients; {hint}")
+    sends_deltas = synchronizer and not getattr(synchronizer, "sends_gradients", False)
+    if sends_deltas and not getattr(compressor, "moves", True):
+        problem = "this compressor is for gradients, but the synchronizer sends parameter deltas"
+        raise UsageError(f"method {method!r}: {problem}; choose ef_sign or top_k")

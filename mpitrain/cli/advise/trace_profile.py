@@ -1,17 +1,17 @@
-"""Traced: the profile of a step from the trace of a run, for the clock.
+"""Builds the profile of a step from the trace of a run.
 
-A trace tells when each bucket was full, not each gradient: those of a bucket are taken to come
-evenly since the one before. What a step does beside forward and backward, such as the optimizer and
-the data, comes before forward, as a row without gradients.
+A trace records when each bucket was full, so a bucket's gradients are assumed to become ready at
+an even rate. Time outside forward and backward (data, optimizer) is a layer without gradients.
 """
 
-from __future__ import annotations
-
 import re
+from itertools import pairwise
 from math import ceil
+from pathlib import Path
 from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from mpitrain.cli.perfmodel import profiles
 from mpitrain.cli.perfmodel.profiles import Layer, Profile
 from mpitrain.cli.reports import read
 from mpitrain.cli.reports.report import trace_directory
@@ -19,53 +19,49 @@ from mpitrain.cli.reports.steps import PROGRAM, common, length, minus, splits, u
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.dtypes import DTYPES
 
-STEPS = 50  # the last ones count: the first ones try out buckets
-PIECE = 1 << 20  # bytes of what is taken for one gradient, at least
-PIECES = 100  # of all, about
+STEPS = 50  # only the last steps count, since the first ones autotune the buckets
+MIN_LAYER_BYTES = 1 << 20
+LAYERS = 100  # approximately
 CALL = re.compile(r"(?:all_reduce|reduce_scatter) \w+ (?P<dtype>\w+) x (?P<count>\d+)")
-PACKED = re.compile(r"messages \d+$")  # lanes of compressors
+COMPRESSOR_CHANNEL = re.compile(r"messages \d+$")
 
 
-class Seen(NamedTuple):
-    """One step: seconds, and its buckets: when they were full since backward began, and bytes."""
-
+class TracedStep(NamedTuple):
     forward: float
     backward: float
     rest: float
-    ready: dict[str, float]
+    ready: dict[str, float]  # bucket -> seconds from the start of backward until it was full
     nbytes: dict[str, int]
 
 
-def profile(folder: str) -> Profile:
-    """Return the Profile of the first rank's steps. Raises UsageError if there is none.
+def load_profile(name: str) -> Profile:
+    """Return the profile of a traced run's folder, of a CSV file, or of a built-in name."""
+    return from_trace(name) if Path(name).is_dir() else profiles.read(name)
 
-    folder: of the trace, or of a run that has it in `trace`.
-    """
+
+def from_trace(folder: str) -> Profile:
+    """Return the first rank's profile. `folder` holds the trace, directly or in `trace/`."""
     rank = read.ranks(trace_directory(folder, []) or folder)[0]
-    packed = any(PACKED.search(span.about.get("lane", "")) for span in rank.spans)
-    seen = [step for step in _steps(rank) if step.backward and step.nbytes and not packed]
-    if not seen:
+    steps = [step for step in _steps(rank) if step.backward and step.nbytes]
+    if not steps or any(COMPRESSOR_CHANNEL.search(s.about.get("lane", "")) for s in rank.spans):
         raise UsageError(
             f"--profile={folder!r}: the trace has no uncompressed gradient buckets; trace a run "
             "on 2 ranks without a compressor or synchronizer, or profile the layers with "
             "mpitrain simulate measure mine.csv train.py"
         )
-    seen = [step for step in seen if step.nbytes == seen[-1].nbytes]
-    forward, backward, rest = (
-        median(getattr(step, name) for step in seen) for name in ("forward", "backward", "rest")
-    )
-    ready = {name: median(step.ready[name] for step in seen) for name in seen[-1].nbytes}
-    layers = _layers(ready, seen[-1].nbytes, forward, backward)
-    return Profile(
-        "the traced run", f"{len(seen)} steps", (Layer("the rest", 0, rest, 0.0), *reversed(layers))
-    )
+    nbytes = steps[-1].nbytes
+    steps = [step for step in steps if step.nbytes == nbytes]
+    forward, backward, rest = map(median, zip(*(step[:3] for step in steps), strict=True))
+    ready = {name: median(step.ready[name] for step in steps) for name in nbytes}
+    layers = Layer("the rest", 0, rest, 0.0), *_layers(ready, nbytes, forward, backward)[::-1]
+    return Profile("the traced run", f"{len(steps)} steps", layers)
 
 
 def _layers(
     ready: dict[str, float], nbytes: dict[str, int], forward: float, backward: float
 ) -> list[Layer]:
-    """Return what is taken for gradients, the first one ready first."""
-    groups: list[list[float]] = []  # [moment, bytes]: what is full at one time is one group
+    """Split the buckets into layers, in the order in which their gradients become ready."""
+    groups: list[list[float]] = []  # [time, bytes] of buckets that are full at the same time
     for name in sorted(ready, key=ready.__getitem__):
         moment = min(ready[name], backward)
         if groups and moment - groups[-1][0] < backward / 100:
@@ -73,63 +69,41 @@ def _layers(
         else:
             groups.append([moment, nbytes[name]])
     layers: list[Layer] = []
-    since, last = 0.0, max(groups[-1][0], 1e-9)
-    piece = max(PIECE, sum(nbytes.values()) / PIECES)
+    previous, last = 0.0, max(groups[-1][0], 1e-9)
+    layer_bytes = max(MIN_LAYER_BYTES, sum(nbytes.values()) / LAYERS)
     for moment, size in groups:
-        count = ceil(size / piece)
-        for place in range(count):
-            share = (moment - since) / count
-            layers.append(
-                Layer(
-                    f"gradient {len(layers)}",
-                    int(size * (place + 1) / count) - int(size * place / count),
-                    forward * share / last,
-                    share,
-                )
-            )
-        since = moment
-    layers.append(Layer("the end of backward", 0, 0.0, max(0.0, backward - since)))
-    return layers
+        count = ceil(size / layer_bytes)
+        seconds, previous = (moment - previous) / count, moment
+        for low, high in pairwise(int(size * index / count) for index in range(count + 1)):
+            name = f"gradient {len(layers)}"
+            layers.append(Layer(name, high - low, forward * seconds / last, seconds))
+    return [*layers, Layer("the end of backward", 0, 0.0, max(0.0, backward - previous))]
 
 
-def _steps(rank: Any) -> list[Seen]:
-    program = rank.on(PROGRAM)
-    spans = {
-        name: union([(span.begin, span.end) for span in program if span.name == name])
+def _steps(rank: read.Rank) -> list[TracedStep]:
+    forwards, backwards, waits = (
+        union([(span.begin, span.end) for span in rank.on(PROGRAM) if span.name == name])
         for name in ("forward", "backward", "wait")
-    }
+    )
     queued = [(event["name"], event["ts"] * 1e-6) for event in rank.events if event["ph"] == "b"]
-    sizes = [
-        (span.name, span.begin, _nbytes(span.about.get("call", "")))
-        for span in rank.spans
-        if span.about.get("lane", "").endswith("buckets") and span.name.startswith("bucket ")
-    ]
-    found = []
+    spans = [span for span in rank.spans if span.about.get("lane", "").endswith("buckets")]
+    buckets = [span for span in spans if span.name.startswith("bucket ")]
+    steps = []
     for step, split in list(zip(rank.on("steps"), splits(rank), strict=True))[-STEPS:]:
         whole = [(step.begin, step.end)]
-        forward, backward = (
-            minus(common(whole, spans[name]), spans["wait"]) for name in ("forward", "backward")
-        )
-        computed = length(backward)
-        nbytes = {
-            name: size for name, begin, size in sizes if step.begin <= begin < step.end and size
-        }
-        end = backward[-1][1] if backward else step.begin
-        ready = {name: begin for name, begin, size in sizes if step.begin <= begin < step.end}
-        ready |= {name: moment for name, moment in queued if step.begin <= moment < step.end}
-        rest = split.total - split.exposed - split.checkpoint - length(forward) - computed
-        found.append(
-            Seen(
-                length(forward),
-                computed,
-                max(0.0, rest),
-                {name: max(0.0, computed - max(0.0, end - ready[name])) for name in nbytes},
-                nbytes,
-            )
-        )
-    return found
+        forward = length(minus(common(whole, forwards), waits))
+        intervals = minus(common(whole, backwards), waits)
+        backward, end = length(intervals), intervals[-1][1] if intervals else step.begin
+        sent = [span for span in buckets if step.begin <= span.begin < step.end]
+        nbytes = {span.name: size for span in sent if (size := _nbytes(span))}
+        full = {span.name: span.begin for span in sent}
+        full |= {name: moment for name, moment in queued if step.begin <= moment < step.end}
+        ready = {name: max(0.0, backward - max(0.0, end - full[name])) for name in nbytes}
+        rest = split.total - split.exposed - split.checkpoint - forward - backward
+        steps.append(TracedStep(forward, backward, max(0.0, rest), ready, nbytes))
+    return steps
 
 
-def _nbytes(call: str) -> int:
-    found = CALL.fullmatch(call)
-    return int(found["count"]) * DTYPES[found["dtype"]].itemsize if found else 0
+def _nbytes(span: read.Span) -> int:
+    call = CALL.fullmatch(span.about.get("call", ""))
+    return int(call["count"]) * DTYPES[call["dtype"]].itemsize if call else 0

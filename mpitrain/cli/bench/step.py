@@ -86,7 +86,7 @@ def _checked(chosen):
         chosen.methods = methods.split(chosen.methods)
         for method in chosen.methods:
             methods.options(method)
-    chosen.pauses = stragglers.read(chosen.pauses)
+    chosen.pauses = stragglers.parse_pauses(chosen.pauses)
     if chosen.bucket_bytes != "auto":
         chosen.bucket_bytes = parse_size(chosen.bucket_bytes)
     for option in ("rounds", "steps"):
@@ -137,7 +137,7 @@ def compared(chosen, comm, where):
         free = forecast.profile(ways[1], chosen.model)
         shown = table({name: taken for name, taken in samples.items() if name != "t_ar"}, {}, {},
                       ways[0].model, chosen.model, where)
-        return "\n".join([shown, "", stragglers.told(
+        return "\n".join([shown, "", stragglers.describe(
             chosen.pauses, comm.size, free.forward + free.backward, chosen.steps), *remarks])
     if chosen.device == "gpu":  # when its layers end the host does not see: no forecasts
         alone = {gauge.name: median(samples.pop(gauge.name)) for gauge in measures}

@@ -12,7 +12,7 @@ import torch
 import mpitrain
 from mpitrain.cli.bench import models
 from mpitrain.cli.bench.peers import gloo_group, own_group
-from mpitrain.cli.bench.stragglers import late
+from mpitrain.cli.bench.stragglers import with_pauses
 from mpitrain.cli.common import method_spec as methods
 from mpitrain.cli.common.args import parse_size
 from mpitrain.cli.common.statistics import median
@@ -159,7 +159,7 @@ def made(chosen, comm):
     begin = model.state_dict()  # one for all ways: of a large model copies would fill the memory
 
     def loss():
-        return late(plain, chosen.pauses, comm.rank)
+        return with_pauses(plain, chosen.pauses, comm.rank)
     ways = [Way(name, copy.deepcopy(model), loss(), begin=begin)
             for name in ("alone", "no_exchange")]
     for schedule in chosen.schedules:

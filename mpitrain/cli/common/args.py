@@ -1,8 +1,8 @@
 """Argument parsing shared by the commands."""
 
 import argparse
-from collections.abc import Iterable, Sequence
-from typing import NoReturn
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NoReturn
 
 from mpitrain import config
 from mpitrain.errors import UsageError
@@ -22,6 +22,18 @@ class Parser(argparse.ArgumentParser):
         known = [name for action in self._actions for name in action.option_strings]
         config.check_names([word.split("=")[0] for word in unknown], known)
         return options
+
+
+def add_options(parser: argparse.ArgumentParser, helps: Mapping[str, str], **defaults: Any) -> None:
+    """Add options from {"--flag [METAVAR]": help}. The default, "" if none, sets the type."""
+    for key, text in helps.items():
+        flags = [word for word in key.split() if word.startswith("-")]
+        default = defaults.get(flags[-1][2:].replace("-", "_"), "")
+        actions: Any = {bool: {"action": "store_true"}, list: {"action": "append"}}
+        extra = actions.get(type(default), {"type": type(default)})
+        if key.split() != flags:
+            extra["metavar"] = key.split()[-1]
+        parser.add_argument(*flags, default=default, help=text, **extra)
 
 
 def split_commas(text: str) -> list[str]:

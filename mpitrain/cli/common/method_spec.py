@@ -1,6 +1,4 @@
-"""Names: methods as people type them, int8, local_sgd(every=16), local_sgd+int8."""
-
-from __future__ import annotations
+"""Parses methods as users type them: int8, local_sgd(every=16), local_sgd+int8."""
 
 import ast
 from typing import Any
@@ -9,64 +7,59 @@ from mpitrain import compressors, synchronizers
 from mpitrain.config import nearest
 from mpitrain.errors import UsageError
 
-DENSE = "dense"  # gradients as they are, in every step: what the others are compared with
+DENSE = "dense"  # uncompressed gradients in every step: the baseline
+Options = dict[str, Any]  # the compressor and synchronizer arguments of DistributedOptimizer
 
 
 def known() -> list[str]:
     """Return the names of all methods, dense first."""
-    return [
-        DENSE,
-        *compressors.TABLE,
-        *(name for name, kind in synchronizers.TABLE.items() if kind),
-    ]
+    return [DENSE, *compressors.TABLE, *(name for name, cls in synchronizers.TABLE.items() if cls)]
 
 
-def options(method: str) -> dict[str, Any]:
-    """Return what `method` is for a DistributedOptimizer. Raises UsageError."""
-    found: dict[str, Any] = {}
+def lookup(name: str) -> tuple[str, Any]:
+    """Return the DistributedOptimizer argument that takes the method `name`, and its class."""
+    if name in compressors.TABLE:
+        return "compressor", compressors.TABLE[name]
+    return "synchronizer", synchronizers.TABLE[name]
+
+
+def options(method: str) -> Options:
+    """Return the DistributedOptimizer arguments for `method`, or raise UsageError."""
+    result: Options = {}
     for part in method.split("+"):
-        word, _, given = part.strip().partition("(")
-        if word not in known():
-            raise UsageError(f"method {part!r}: {nearest(word, known())}")
-        if word == DENSE:
+        name, _, arguments = part.strip().partition("(")
+        if name not in known():
+            raise UsageError(f"method {part!r}: {nearest(name, known())}")
+        if name == DENSE:
             continue
-        option, table = (
-            ("compressor", compressors.TABLE)
-            if word in compressors.TABLE
-            else ("synchronizer", synchronizers.TABLE)
-        )
-        if option in found:
+        option, cls = lookup(name)
+        if option in result:
             raise UsageError(f"method {method!r} has two {option}s; give one")
-        kind: Any = table[word]
-        places, named = _arguments(part, given)
         try:
-            found[option] = kind(*places, **named)
+            call: Any = ast.parse(f"f({arguments or ')'}", mode="eval").body
+            args = [ast.literal_eval(value) for value in call.args]
+            kwargs = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
+        except (SyntaxError, ValueError, AttributeError):
+            raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
+        try:
+            result[option] = cls(*args, **kwargs)
         except TypeError as error:
             raise UsageError(f"method {part!r}: {error}") from None
-    return found
+    return result
 
 
-def _arguments(part: str, given: str) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments in `given`, what stands behind the first bracket of `part`."""
-    if not given:
-        return [], {}
-    try:
-        call: Any = ast.parse(f"f({given}", mode="eval").body
-        return (
-            [ast.literal_eval(value) for value in call.args],
-            {word.arg: ast.literal_eval(word.value) for word in call.keywords},
-        )
-    except (SyntaxError, ValueError, AttributeError):
-        raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
+def part_names(method: str) -> list[str]:
+    """Return ["local_sgd", "int8"] for "local_sgd(every=16)+int8"."""
+    return [part.strip().partition("(")[0] for part in method.split("+")]
 
 
 def split(text: str) -> list[str]:
-    """Return the methods of a list with commas, those within brackets left alone."""
-    found, depth = [""], 0
-    for letter in text:
-        depth += (letter == "(") - (letter == ")")
-        if letter == "," and depth == 0:
-            found.append("")
+    """Split a list of methods at the commas outside parentheses."""
+    methods, depth = [""], 0
+    for char in text:
+        depth += (char == "(") - (char == ")")
+        if char == "," and depth == 0:
+            methods.append("")
         else:
-            found[-1] += letter
-    return [name.strip() for name in found if name.strip()]
+            methods[-1] += char
+    return [name.strip() for name in methods if name.strip()]

@@ -1,6 +1,7 @@
 """Medians, quartiles, intervals. Pure; no normal distribution is assumed anywhere."""
 
 from math import comb
+from statistics import median as median
 
 
 def quantile(values, part):
@@ -9,11 +10,6 @@ def quantile(values, part):
     low = int(place)
     high = min(low + 1, len(values) - 1)
     return values[low] + (values[high] - values[low]) * (place - low)
-
-
-def median(values):
-    """Return the middle of `values`."""
-    return quantile(sorted(values), 0.5)
 
 
 def quartiles(values):

@@ -1,177 +1,183 @@
-"""The command `mpitrain compare`: what methods do to the loss, what they send, how long it takes.
+"""`mpitrain compare`: trains a small model with each method, and compares loss, bytes and time.
 
-    mpitrain compare                                       every method, on 4 ranks
-    mpitrain compare --methods 'int8,local_sgd(every=32),local_sgd+int8' -n 8 --plot methods.png
-    mpitrain compare --task digits -n 2..32 --links "1 Gbit/s, 50 us" --plot methods.png
-
-All ranks of a run live in one process, and run the product's own code, with the same samples for
-every method. How long a step takes on a link says the clock of `mpitrain advise`, or --seconds, if
-it was measured.
+The ranks of a run are threads of one process. Step times are simulated, or given by --seconds.
 """
 
-from __future__ import annotations
-
 import sys
+from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
-from functools import cache, partial
+from functools import partial
+from itertools import product
+from math import inf
 from statistics import mean
-from typing import Any, NamedTuple
 
+from mpitrain import config
 from mpitrain.cli.common import method_spec
+from mpitrain.cli.common.args import add_options
 from mpitrain.cli.common.format import format_size
-from mpitrain.cli.compare import grid, plots, step_time, tables, time_to_loss
-from mpitrain.cli.compare.options import TASKS, parsed
-from mpitrain.cli.compare.pool import Crew
-from mpitrain.cli.compare.runs import Runs
-from mpitrain.cli.compare.train import Run, Task, trained
+from mpitrain.cli.common.plotting import pyplot
+from mpitrain.cli.compare import plots, step_time, tables, time_to_loss
+from mpitrain.cli.compare.plots import Results
+from mpitrain.cli.compare.pool import RunCache, RunSpec, TrainingPool
+from mpitrain.cli.compare.tasks import TASKS, make_task
+from mpitrain.cli.compare.train import Run, train_ranks
+from mpitrain.cli.describe.step import sizes
+from mpitrain.cli.perfmodel import network
+from mpitrain.errors import UsageError
 
-
-class Found(NamedTuple):
-    """What came of one number of ranks."""
-
-    runs: dict[str, list[Run]]  # by method
-    seconds: dict[str, list[float]]  # by link: of a step of each method
-    timed: dict[str, list[Run]]  # what is drawn against time: longer runs, if there are some
+DESCRIPTION = "Train a small model with each method; compare loss, accuracy, bytes sent and time."
+HELP = {
+    "--task": "text: next-byte prediction on Python's language reference (default); digits: "
+    "scikit-learn's handwritten digits, faster",
+    "--methods": "a list such as 'int8,local_sgd(every=16)+int8'; default: %(default)s",
+    "-n --ranks": "4, or 2..32 for powers of two; default %(default)s",
+    "--steps": "default %(default)s",
+    "--batch": "samples per rank and step; default %(default)s",
+    "--seeds": "runs of each method; default %(default)s",
+    "--rate": "peak learning rate; default 0.004, for digits 0.01",
+    "--width": "of the model; default %(default)s, which is 0.1 M parameters for text",
+    "--context": "bytes per text sample; default %(default)s",
+    "--links LINK": "predict the time on a network such as '10 Gbit/s, 50 us'; may be repeated",
+    "--profile": "with --links: use the layer times of this model (see mpitrain advise); default: "
+    "time the trained model on this machine",
+    "--per-node": "with --links: ranks per node; default %(default)s",
+    "--slow": "make one rank a straggler whose steps take this many times as long",
+    "--as-good": "with --links: also report the time to reach the loss of the first method",
+    "--seconds LINK=S,S,...": "each method's measured step time on a link; implies --as-good",
+    "--runs FILE": "cache the runs in this file, and train only those that are missing",
+    "--plot FILE": "plot the loss against steps, bytes and, if known, time",
+}
+ROW = "{:<28} {:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
 
 
 def main(argv: Sequence[str]) -> int:
-    """Train with each method, print tables, and draw a picture if asked; return the exit code."""
-    chosen = parsed(argv)
-    runs = Runs(chosen.runs)
+    args = parse(argv)
     try:
-        with Crew(runs, train) as crew:
-            compare(crew, chosen)
+        with TrainingPool(RunCache(args.runs), train) as pool:
+            compare(pool, args)
     except KeyboardInterrupt:
-        print(
-            "\nmpitrain: interrupted; "
-            + (
-                f"{chosen.runs} keeps what was trained: the same command goes on from there"
-                if chosen.runs
-                else "--runs FILE keeps what was trained, for the next time"
-            ),
-            file=sys.stderr,
-        )
+        saved = f"the finished runs are in {args.runs}: the same command resumes"
+        hint = saved if args.runs else "use --runs FILE to keep finished runs"
+        print(f"\nmpitrain: interrupted; {hint}", file=sys.stderr)
         return 130
     return 0
 
 
-def compare(crew: Crew, chosen: Any) -> None:
-    """Do it, for options that were checked."""
-    task = TASKS[chosen.task](chosen.batch, chosen.sizes[0], chosen.width, chosen.context)
-    if chosen.links:  # before the crew fills the cores: a step may be timed
-        chosen.step = step_time.profile(chosen.profile, task)
-    crew.begin(
-        [
-            asked(chosen, size, name, chosen.steps, seed)
-            for size in chosen.sizes
-            for name in chosen.options
-            for seed in range(chosen.seeds)
-        ]
-    )
-    found = {size: on(size, crew, chosen) for size in chosen.sizes}
-    methods = {size: one.runs for size, one in found.items()}
-    if len(found) > 1:
-        print(tables.tables(methods, task.unit))
-    if chosen.links:
-        print(
-            f"\n# {chosen.steps} steps; {chosen.step.name} computes "
-            f"{1e3 * (chosen.step.forward + chosen.step.backward):.1f} ms in each"
+def make_parser() -> ArgumentParser:
+    parser = ArgumentParser("mpitrain compare", description=DESCRIPTION)
+    defaults = {"task": "text", "methods": ",".join(method_spec.known()), "ranks": "4"}
+    training = {"steps": 300, "batch": 8, "seeds": 3, "rate": 0.0, "width": 64, "context": 64}
+    timing = {"links": [], "per_node": 1, "slow": 1.0, "as_good": False, "seconds": []}
+    add_options(parser, HELP, **defaults, **training, **timing)
+    return parser
+
+
+def parse(argv: Sequence[str]) -> Namespace:
+    """Parse and validate the options before anything is trained."""
+    args = make_parser().parse_args(argv)
+    args.options = {name: method_spec.options(name) for name in method_spec.split(args.methods)}
+    args.sizes = sizes(args.ranks)
+    if not args.options or min(args.steps, args.seeds, args.batch, args.per_node) < 1:
+        raise UsageError("give at least one method, rank, step, seed and sample")
+    for option in ("width", "context"):
+        if getattr(args, option) < 1:
+            raise UsageError(f"--{option}={getattr(args, option)}: give at least 1")
+    if not 0 <= args.rate < inf:
+        raise UsageError(f"--rate={args.rate}: give a learning rate above 0, such as 0.004")
+    config.check_choice("--task", args.task, TASKS)
+    args.rate = args.rate or TASKS[args.task].rate
+    if args.plot:
+        pyplot("--plot", args.plot)
+    args.timed = time_to_loss.parse_seconds(args.seconds, len(args.options))
+    if args.timed and len(args.sizes) > 1:
+        raise UsageError(
+            f"--ranks={args.ranks!r}: --seconds takes one number of ranks; try --links"
         )
-        print(
-            tables.times(methods, {size: one.seconds for size, one in found.items()}, chosen.steps)
+    for text in args.links:
+        network.parse_links(text)
+    if not 1 <= args.slow < 1000:
+        raise UsageError(f"--slow={args.slow}: give a slowdown factor from 1 to below 1000")
+    if not args.links and (args.profile or args.per_node > 1):
+        raise UsageError("--profile and --per-node need --links, such as '10 Gbit/s, 50 us'")
+    if args.as_good and not (args.links or args.timed):
+        raise UsageError(
+            "--as-good reports a time, so it needs --links, such as '10 Gbit/s, 50 us'"
         )
-    if chosen.plot and len(chosen.options) > plots.FEW:
-        grid.draw(methods, {size: one.seconds for size, one in found.items()}, task, chosen)
-    elif chosen.plot:
-        plots.draw(methods, found[chosen.sizes[-1]], task, chosen)
+    return args
 
 
-def asked(chosen: Any, size: int, method: str, steps: int, seed: int) -> dict[str, Any]:
-    """Return what a run is to be. Files of runs may be older than some options."""
-    return {
-        "method": method,
-        "steps": steps,
-        "seed": seed,
-        "ranks": size,
-        **{name: getattr(chosen, name) for name in ("batch", "width", "context", "rate")},
-        **({"task": chosen.task} if chosen.task != "text" else {}),
-        **({"slow": chosen.slow} if chosen.slow > 1 else {}),
-    }
+def compare(pool: TrainingPool, args: Namespace) -> None:
+    task = TASKS[args.task](args.batch, args.sizes[0], args.width, args.context)
+    if args.links:  # time the model before the workers fill the cores
+        args.step = step_time.get_profile(args.profile, task)
+    cases = product(args.sizes, args.options, [args.steps], range(args.seeds))
+    pool.submit([run_spec(args, *case) for case in cases])
+    results = {size: compare_at(size, pool, args) for size in args.sizes}
+    runs = {size: result.runs for size, result in results.items()}
+    seconds = {size: result.seconds for size, result in results.items()}
+    if len(results) > 1:
+        print(tables.result_tables(runs, task.unit))
+    if args.links:
+        compute = 1e3 * (args.step.forward + args.step.backward)
+        print(f"\n# {args.steps} steps; {args.step.name} computes {compute:.1f} ms in each")
+        print(tables.time_tables(runs, seconds, args.steps))
+    if args.plot and len(args.options) > plots.COLORS:
+        plots.draw_heat_map(runs, seconds, task, args)
+    elif args.plot:
+        plots.draw_curves(runs, results[args.sizes[-1]], task, args)
 
 
-def train(run: dict[str, Any]) -> Run:
-    """Make the run that was `asked` for."""
-    task = made(run.get("task", "text"), run["batch"], run["ranks"], run["width"], run["context"])
-    return trained(
-        task,
-        method_spec.options(run["method"]),
-        run["ranks"],
-        run["steps"],
-        run["seed"],
-        run["rate"],
-        run.get("slow", 1.0),
-    )
+def run_spec(args: Namespace, size: int, method: str, steps: int, seed: int) -> RunSpec:
+    spec = {"method": method, "steps": steps, "seed": seed, "ranks": size}
+    spec |= {name: getattr(args, name) for name in ("batch", "width", "context", "rate")}
+    # Omitted at their defaults, so that --runs files without these keys still match.
+    spec |= {"task": args.task} if args.task != "text" else {}
+    return spec | ({"slow": args.slow} if args.slow > 1 else {})
 
 
-@cache
-def made(name: str, *sizes: int) -> Task:
-    """Return a task, made once in each process."""
-    task: Task = TASKS[name](*sizes)
-    return task
+def train(spec: RunSpec) -> Run:
+    ranks, options, slow = spec["ranks"], method_spec.options(spec["method"]), spec.get("slow", 1.0)
+    task = make_task(spec.get("task", "text"), spec["batch"], ranks, spec["width"], spec["context"])
+    return train_ranks(task, options, ranks, spec["steps"], spec["seed"], spec["rate"], slow)
 
 
-def on(size: int, crew: Crew, chosen: Any) -> Found:
+def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     """Train each method on `size` ranks, and print its row."""
-    methods = chosen.options
-    task = TASKS[chosen.task]
 
-    def runs(name: str, steps: int) -> list[Run]:
-        wanted = [asked(chosen, size, name, steps, seed) for seed in range(chosen.seeds)]
-        if steps != chosen.steps:
-            crew.begin(wanted)
-        return [crew.get(one) for one in wanted]
+    def get_runs(name: str, steps: int) -> list[Run]:
+        specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
+        if steps != args.steps:
+            pool.submit(specs)
+        return [pool.result(spec) for spec in specs]
 
-    seeds = f"{chosen.seeds} seed{'s' * (chosen.seeds > 1)}"
-    crew.say(
-        f"# {size} ranks in one process, {chosen.steps} steps of {chosen.batch} samples "
-        f"each, {seeds}; {task.unit} on held-out samples, min .. max\n"
-        f"{'method':<28} {'loss':>7} {'':16} {'vs. first':>13} {'accuracy':>11} "
-        f"{'bytes/step':>12} {'of dense':>9}"
-    )
-    found: dict[str, list[Run]] = {}
+    methods, seeds = args.options, f"{args.seeds} seed{'s' * (args.seeds > 1)}"
+    setup = f"{size} ranks in one process, {args.steps} steps of {args.batch} samples each, {seeds}"
+    pool.print(f"# {setup}; {TASKS[args.task].unit} on held-out samples, min .. max")
+    pool.print(ROW.format("method", "loss", "", "vs. first", "accuracy", "bytes/step", "of dense"))
+    runs, first = {}, next(iter(methods))
     for name in methods:
-        found[name] = runs(name, chosen.steps)
-        crew.say(line(name, found[name], next(iter(found.values())), chosen.steps))
+        runs[name] = get_runs(name, args.steps)
+        pool.print(format_row(name, runs[name], runs[first], args.steps))
     for name, options in methods.items():
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
-            print(
-                f"# {name}: each exchange brings the replicas {100 * gap:.0f} % closer "
-                f"(spectral gap {gap:.3f})"
-            )
-    seconds = chosen.timed | (
-        step_time.seconds(chosen.links, chosen.step, methods, size, chosen.per_node, chosen.slow)
-        if chosen.links
-        else {}
-    )
-    if not (chosen.timed or chosen.as_good):
-        return Found(found, seconds, found)
-    target = mean(run.quality for run in next(iter(found.values())))
-    reached = {
-        name: time_to_loss.until(target, chosen.steps, found[name], partial(runs, name))
-        for name in methods
-    }
+            effect = f"each exchange brings the replicas {100 * gap:.0f} % closer"
+            print(f"# {name}: {effect} (spectral gap {gap:.3f})")
+    seconds = dict(args.timed)
+    if args.links:
+        seconds |= step_time.predict(args.links, args.step, methods, size, args.per_node, args.slow)
+    if not (args.timed or args.as_good):
+        return Results(runs, seconds, runs)
+    until = partial(time_to_loss.train_until, mean(run.final_loss for run in runs[first]))
+    reached = {name: until(args.steps, runs[name], partial(get_runs, name)) for name in methods}
     print(time_to_loss.table(reached, seconds))
-    return Found(found, seconds, {name: one.runs for name, one in reached.items()})
+    return Results(runs, seconds, {name: result.runs for name, result in reached.items()})
 
 
-def line(name: str, runs: list[Run], first: list[Run], steps: int) -> str:
-    """Return a row of the table."""
-    losses = [run.quality for run in runs]
-    gaps = [run.quality - other.quality for run, other in zip(runs, first, strict=True)]
+def format_row(name: str, runs: list[Run], baseline: list[Run], steps: int) -> str:
+    losses = [run.final_loss for run in runs]
+    gap = mean(run.final_loss - other.final_loss for run, other in zip(runs, baseline, strict=True))
+    loss = f"{mean(losses):.3f}", f"{min(losses):.3f} .. {max(losses):.3f}", f"{gap:+.3f}"
     sent, dense = runs[0].sent[-1], runs[0].dense
-    return (
-        f"{name:<28} {mean(losses):7.3f} {f'{min(losses):.3f} .. {max(losses):.3f}':>16} "
-        f"{mean(gaps):+13.3f} {tables.percent([run.accuracy for run in runs]):>11} "
-        f"{format_size(int(sent / steps)):>12} {f'{100 * sent / dense:.1f} %' if dense else '-':>9}"
-    )
+    traffic = format_size(int(sent / steps)), f"{100 * sent / dense:.1f} %" if dense else "-"
+    return ROW.format(name, *loss, tables.percent([run.accuracy for run in runs]), *traffic)

@@ -1,175 +1,188 @@
-"""The picture: loss against steps, bytes and time, and in the end by ranks; a line for a method.
-
-Lines bear their names where they end, so that the best stands lowest; the first method is black.
-"""
+"""Plots the results of `mpitrain compare`: loss curves for a few methods, a heat map for many."""
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from math import isfinite, isnan
+from math import inf, isfinite, isnan, log, nan
 from statistics import mean, median
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from mpitrain.cli.common.plotting import finish, pyplot
-from mpitrain.cli.compare.train import Run, Task
+from mpitrain.cli.compare.tables import RunsBySize, SecondsBySize
+from mpitrain.cli.compare.tasks import Task
+from mpitrain.cli.compare.train import Run
 
-SMOOTH = 0.05  # of each new loss in the mean that is drawn
-SHOWN = 0.2  # of all steps, from which on the loss fits: the first ones dwarf the rest
-APART = 0.034  # least distance of two names, in heights of a panel
-FEW = 10  # colours; the next lines are dashed
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
-
-def draw(found: Mapping[int, Mapping[str, list[Run]]], last: Any, task: Task, chosen: Any) -> None:
-    """Draw the results into chosen.plot."""
-    plots = pyplot("--plot")
-    count = 2 + len(last.seconds) + (len(found) > 1)
-    figure, places = plots.subplots(
-        1, count, figsize=(1 + 4.4 * count, 5.5), layout="constrained", squeeze=False
-    )
-    steps, nbytes, *others = places[0]
-    lines = {name: curve(runs) for name, runs in last.runs.items()}
-    panel(
-        steps,
-        lines,
-        {name: list(range(1, len(losses) + 1)) for name, losses in lines.items()},
-        "steps",
-        "Loss by steps",
-    )
-    panel(
-        nbytes,
-        lines,
-        {name: [sent / 1e6 for sent in runs[0].sent] for name, runs in last.runs.items()},
-        "MB sent per rank",
-        "Loss by bytes",
-        log=True,
-    )
-    longer = {name: curve(runs) for name, runs in last.timed.items()}
-    for place, (link, seconds) in zip(others, last.seconds.items(), strict=False):
-        panel(
-            place,
-            longer,
-            {
-                name: [took * (step + 1) for step in range(len(longer[name]))]
-                for name, took in zip(longer, seconds, strict=True)
-            },
-            "seconds",
-            f"Loss by time: {link}",
-            log=True,
-        )
-    if len(found) > 1:
-        ends = {
-            name: [mean(run.quality for run in runs[name]) for runs in found.values()]
-            for name in lines
-        }
-        panel(
-            others[-1],
-            ends,
-            {name: list(found) for name in lines},
-            "ranks",
-            "Final loss by ranks",
-            log=True,
-            all_of=True,
-        )
-        others[-1].set_xticks(list(found), map(str, found))
-    steps.set_ylabel(f"{task.unit}, smoothed: lower is better")
-    finish(
-        figure,
-        chosen.plot,
-        f"{chosen.sizes[-1]} ranks in one process, {chosen.batch} samples "
-        f"per rank and step, the same for every method; {task.about}.",
-    )
+SMOOTHING = 0.05  # weight of each new loss in the moving average
+SKIPPED = 0.2  # share of the steps that the y range ignores, since early losses dwarf the rest
+LABEL_GAP = 0.034  # in panel heights
+COLORS = 10  # with more methods than this, a heat map is drawn
+WORST_ACCURACY_DROP, WORST_RATIO = 0.05, 10  # these get the darkest red
+Series = Mapping[str, Sequence[float]]  # by method
 
 
-def panel(
-    place: Any,
-    lines: Mapping[str, Sequence[float]],
-    along: Mapping[str, Sequence[float]],
-    what: str,
+class Results(NamedTuple):
+    """The results for one number of ranks."""
+
+    runs: dict[str, list[Run]]  # by method
+    seconds: dict[str, list[float]]  # each method's step time, by link
+    timed: dict[str, list[Run]]  # plotted against time: the longer runs of --as-good, if any
+
+
+class Panel(NamedTuple):
+    title: str
+    cells: Series  # by number of ranks; NaN if unknown
+    template: str = "{:.3g}"
+    is_share: bool = False  # higher is better and differences count; else lower, and ratios
+
+
+def draw_curves(runs: RunsBySize, last: Results, task: Task, args: Namespace) -> None:
+    """Plot the loss against steps, bytes and time for the most ranks, and by number of ranks."""
+    count = 2 + len(last.seconds) + (len(runs) > 1)
+    figure, (by_step, by_bytes, *others) = _subplots(count, 1 + 4.4 * count, 5.5)
+    losses = {name: smoothed_loss(seeds) for name, seeds in last.runs.items()}
+    steps = {name: range(1, len(values) + 1) for name, values in losses.items()}
+    draw_lines(by_step, losses, steps, "steps", "Loss by steps")
+    sent = {name: [total / 1e6 for total in seeds[0].sent] for name, seeds in last.runs.items()}
+    draw_lines(by_bytes, losses, sent, "MB sent per rank", "Loss by bytes", log_x=True)
+    losses = {name: smoothed_loss(seeds) for name, seeds in last.timed.items()}
+    for axes, (link, seconds) in zip(others, last.seconds.items(), strict=False):
+        pairs = zip(losses, seconds, strict=True)
+        times = {name: [t * (step + 1) for step in range(len(losses[name]))] for name, t in pairs}
+        draw_lines(axes, losses, times, "seconds", f"Loss by time: {link}", log_x=True)
+    if len(runs) > 1:
+        final = {name: [mean(r.final_loss for r in runs[n][name]) for n in runs] for name in losses}
+        sizes, title = dict.fromkeys(final, list(runs)), "Final loss by ranks"
+        draw_lines(others[-1], final, sizes, "ranks", title, log_x=True, show_all=True)
+        others[-1].set_xticks(list(runs), map(str, runs))
+    by_step.set_ylabel(f"{task.unit}, smoothed: lower is better")
+    samples = f"{args.batch} samples per rank and step, the same for every method"
+    finish(figure, args.plot, f"{args.sizes[-1]} ranks in one process, {samples}; {task.about}.")
+
+
+def _subplots(count: int, *inches: float) -> tuple[object, list[Axes]]:
+    figure, axes = pyplot("--plot").subplots(1, count, figsize=inches, layout="constrained")
+    return figure, list(axes)
+
+
+def draw_lines(
+    axes: Axes,
+    ys: Series,
+    xs: Series,
+    label: str,
     title: str,
-    log: bool = False,
-    all_of: bool = False,
+    log_x: bool = False,
+    show_all: bool = False,
 ) -> None:
-    """Draw a line for each method, with its name at the end."""
-    low, high = limits(lines, all_of)
-    ends, seen = [], []
-    for number, (name, values) in enumerate(lines.items()):
-        points = [(x, y) for x, y in zip(along[name], values, strict=True) if x > 0]
+    """Draw a line for each method, labelled at its end. The first method is black."""
+    low, high = y_range(ys, show_all)
+    labels, visible = [], []
+    for index, (name, values) in enumerate(ys.items()):
+        points = [(x, y) for x, y in zip(xs[name], values, strict=True) if x > 0]
         if not points or isnan(points[-1][0]):
             continue
-        colour = "black" if number == 0 else f"C{(number - 1) % FEW}"
-        place.plot(
-            *zip(*points, strict=True),
-            color=colour,
-            linewidth=2.4 if number == 0 else 1.3,
-            linestyle=("-", "--", ":")[number // (FEW + 1) % 3],
-            zorder=3 - (number > 0),
-        )
-        place.plot(*points[-1], "o", color=colour, markersize=4)
-        ends.append((points[-1][1], name, colour))
-        seen += [x for x, y in points if y <= high]
-    place.set(xlabel=what, title=title, ylim=(low, high))
-    if log:
-        logarithmic(place, seen)
-    heights = [min(1.0, (end - low) / (high - low)) if isfinite(end) else 1.0 for end, _, _ in ends]
-    order = sorted(range(len(ends)), key=heights.__getitem__)
-    for height, index in zip(spread([heights[index] for index in order]), order, strict=True):
-        _, name, colour = ends[index]
-        place.text(
-            1.02,
-            height,
-            name,
-            color=colour,
-            fontsize="small",
-            va="center",
-            transform=place.transAxes,
-        )
+        color, width, layer = (f"C{(index - 1) % COLORS}", 1.3, 2) if index else ("black", 2.4, 3)
+        style, end = ("-", "--", ":")[index // (COLORS + 1) % 3], points[-1][1]
+        axes.plot(*zip(*points, strict=True), color=color, lw=width, ls=style, zorder=layer)
+        axes.plot(*points[-1], "o", color=color, markersize=4)
+        labels.append((min(1.0, (end - low) / (high - low)) if isfinite(end) else 1.0, name, color))
+        visible += [x for x, y in points if y <= high]
+    axes.set(xlabel=label, title=title, ylim=(low, high))
+    if log_x:
+        set_log_x(axes, visible)
+    labels.sort(key=lambda label: label[0])
+    for y, (_, name, color) in zip(spread([y for y, *_ in labels]), labels, strict=True):
+        axes.text(1.02, y, name, color=color, size="small", va="center", transform=axes.transAxes)
 
 
-def logarithmic(place: Any, seen: Sequence[float]) -> None:
-    """Let x be logarithmic, with plain numbers, from the least to the greatest that is `seen`."""
+def set_log_x(axes: Axes, visible: Sequence[float]) -> None:
     from matplotlib.ticker import LogLocator
 
-    place.set_xscale("log")
-    place.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
-    place.xaxis.set_major_formatter("{x:g}")
-    place.minorticks_off()
-    if seen:
-        place.set_xlim(min(seen) / 1.1, 1.1 * max(seen))
+    axes.set_xscale("log")
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.minorticks_off()
+    if visible:
+        axes.set_xlim(min(visible) / 1.1, 1.1 * max(visible))
 
 
-def limits(lines: Mapping[str, Sequence[float]], all_of: bool) -> tuple[float, float]:
+def y_range(lines: Series, show_all: bool) -> tuple[float, float]:
     """Return the range of losses to show, without diverged runs."""
-    late = [
-        value
-        for values in lines.values()
-        for value in values[0 if all_of else int(SHOWN * len(values)) :]
-        if isfinite(value)
-    ]
-    first = next(iter(lines.values()))
-    low, start = min(late, default=0.0), first[0 if all_of else int(SHOWN * len(first))]
-    room = 4 * (median(late) - low) if all_of and late else (start - low) / 4
-    high = min(max(late, default=1.0), start + room)
+    tails = [line[0 if show_all else int(SKIPPED * len(line)) :] for line in lines.values()]
+    finite = [value for tail in tails for value in tail if isfinite(value)]
+    low, start = min(finite, default=0.0), tails[0][0]
+    margin = 4 * (median(finite) - low) if show_all and finite else (start - low) / 4
+    high = min(max(finite, default=1.0), start + margin)
     return low - 0.04 * (high - low), max(high, low + 1e-6)
 
 
 def spread(heights: Sequence[float]) -> list[float]:
-    """Return rising heights at least APART from each other, near what they were.
+    """Move ascending label heights until they are LABEL_GAP from each other and at most 1.
 
     >>> spread([0.5, 0.5])
     [0.5, 0.534]
     """
-    found: list[float] = []
-    for height in heights:
-        found.append(max(height, found[-1] + APART) if found else height)
-    top = 1.0
-    for place in reversed(range(len(found))):
-        found[place] = min(found[place], top)
-        top = found[place] - APART
-    return found
+    raised = accumulate(heights, lambda below, height: max(height, below + LABEL_GAP))
+    return [min(y, 1 - (len(heights) - i) * LABEL_GAP) for i, y in enumerate(raised, 1)]
 
 
-def curve(runs: list[Run]) -> list[float]:
-    """Return the running mean of what the runs lost, by step."""
-    losses = [mean(each) for each in zip(*(run.losses for run in runs), strict=True)]
-    return list(accumulate(losses, lambda before, value: before + SMOOTH * (value - before)))
+def smoothed_loss(runs: list[Run]) -> list[float]:
+    losses = [mean(step) for step in zip(*(run.losses for run in runs), strict=True)]
+    return list(accumulate(losses, lambda average, loss: average + SMOOTHING * (loss - average)))
+
+
+def draw_heat_map(runs: RunsBySize, seconds: SecondsBySize, task: Task, args: Namespace) -> None:
+    """Draw a row per method, fastest on top: the best is the highest whose accuracy is not red."""
+    names = list(next(iter(runs.values())))
+    accuracy = {name: [mean_accuracy(runs[size][name]) for size in runs] for name in names}
+    sent = {name: [runs[size][name][0].sent[-1] / 1e6 for size in runs] for name in names}
+    panels = [Panel("accuracy, %", accuracy, "{:.1f}", True), Panel("MB sent per rank", sent)]
+    for link in next(iter(seconds.values())):
+        times = {m: [args.steps * seconds[n][link][i] for n in runs] for i, m in enumerate(names)}
+        panels.append(Panel(f"seconds, {link}", times))
+    first, costs = names[0], panels[-1].cells
+    names.sort(key=lambda name: costs[name][-1] if isfinite(costs[name][-1]) else inf)
+    width = 1.6 + len(panels) * (0.9 + 0.55 * len(runs))
+    figure, row = _subplots(len(panels), width, 1.6 + 0.23 * len(names))
+    for axes, panel in zip(row, panels, strict=True):
+        draw_panel(axes, panel, names, first, list(runs))
+    row[0].set_yticks(range(len(names)), names)
+    row[0].get_yticklabels()[names.index(first)].set_fontweight("bold")
+    setup = f"{args.steps} steps of {args.batch} samples on each rank; {task.about}."
+    finish(figure, args.plot, f"Blue: better than {first}. Red: worse. {setup}")
+
+
+def draw_panel(axes: Axes, panel: Panel, names: list[str], first: str, sizes: list[int]) -> None:
+    title, cells, template, is_share = panel
+    pairs = [zip(cells[name], cells[first], strict=True) for name in names]
+    scores = [[score(value, baseline, is_share) for value, baseline in row] for row in pairs]
+    axes.imshow(scores, cmap="RdBu", vmin=-1.4, vmax=1.4, aspect="auto")
+    for y, name in enumerate(names):
+        weight = "bold" if name == first else "normal"
+        for x, value in enumerate(cells[name]):
+            text = template.format(100 * value if is_share else value) if isfinite(value) else "-"
+            axes.text(x, y, text, ha="center", va="center", size="small", weight=weight)
+    axes.set(title=title, xlabel="ranks", yticks=[])
+    axes.set_xticks(range(len(sizes)), map(str, sizes))
+    axes.tick_params(length=0)
+
+
+def score(value: float, baseline: float, is_share: bool) -> float:
+    """Return how much better `value` is than `baseline`, from -1 to 1.
+
+    >>> score(0.9, 0.95, True), score(10, 100, False), score(7, 7, False)
+    (-1.0, 1.0, 0.0)
+    """
+    if not (isfinite(value) and isfinite(baseline)):
+        return nan
+    ratio = max(baseline, 1e-9) / max(value, 1e-9)
+    gain = (value - baseline) / WORST_ACCURACY_DROP if is_share else log(ratio, WORST_RATIO)
+    return round(min(1.0, max(-1.0, gain)), 3)
+
+
+def mean_accuracy(runs: Sequence[Run]) -> float:
+    return mean(nan if run.accuracy is None else run.accuracy for run in runs)

@@ -1,7 +1,6 @@
-"""Crew: processes that train, one for each core; each run is made by one of them, from its seed."""
+"""Trains the requested runs in one process per core, and caches them in the --runs file."""
 
-from __future__ import annotations
-
+import json
 import multiprocessing
 import os
 import signal
@@ -12,136 +11,151 @@ import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, wait
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 
-from mpitrain.cli.compare.runs import Runs, key
 from mpitrain.cli.compare.train import Run
+from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.runtime.progress import CLEAR, duration
 
-Asked = dict[str, Any]  # what a run is to be, as plain values
-WORTH = 10_000  # steps of ranks: less is trained before a second process has begun
-EVERY = 60  # seconds between two lines about the time left, where they cannot be rewritten
+RunSpec = dict[str, Any]  # the settings of a run, as JSON values
+MIN_WORK = 10_000  # ranks x steps: less is finished before a worker process has started
+PROGRESS_SECONDS = 60  # between progress lines if stderr is not a terminal
+cache_key = json.dumps
 
 
-class Crew:
-    """Who trains with make(asked), and what they have made; a context manager.
+class RunCache:
+    """Finished runs, one JSON line each in the file `path` ("" for none)."""
 
-    It ends the processes when it is left, in the middle of a run if something was raised.
-    """
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._runs: dict[str, Run] = {}
+        try:
+            if path:
+                self._load(Path(path))
+        except OSError as error:
+            raise UsageError(f"--runs {path}: {error.strerror}; give another file") from None
+        except (ValueError, TypeError) as error:
+            problem = f"not written by this command ({error})"
+            raise UsageError(f"--runs {path}: {problem}; give another name") from None
 
-    def __init__(self, runs: Runs, make: Callable[[Asked], Run]) -> None:
-        self._runs, self._make = runs, make
-        self._pool: ProcessPoolExecutor | None = None
-        self._made: dict[str, Future[Run]] = {}
-        self._work = self._done = 0  # steps of ranks
-        self._begun = self._shown = time.monotonic()
-        self._live, self._pending = sys.stderr.isatty(), False
+    def _load(self, path: Path) -> None:
+        if not path.exists():
+            if not os.access(path.parent, os.W_OK):  # fail before anything is trained
+                raise PermissionError(None, f"{str(path.parent)!r} is not a writable folder")
+            return
+        *lines, tail = path.read_text().split("\n")
+        self._runs = {cache_key(spec): Run(*run) for spec, run in map(json.loads, lines)}
+        if tail and not tail.startswith("[{"):
+            raise ValueError(tail[:40])
+        if tail:  # a line truncated by a full disk or a kill
+            os.truncate(path, path.stat().st_size - len(tail))
 
-    def __enter__(self) -> Crew:
-        prepare()
+    def get(self, spec: RunSpec) -> Run | None:
+        return self._runs.get(cache_key(spec))
+
+    def add(self, spec: RunSpec, run: Run) -> None:
+        self._runs[cache_key(spec)] = run
+        if self._path:
+            with open(self._path, "a") as file:
+                file.write(json.dumps([spec, run]) + "\n")
+
+
+class TrainingPool:
+    """Calls `train` for runs that are not cached. An exception in its block kills the workers."""
+
+    def __init__(self, cache: RunCache, train: Callable[[RunSpec], Run]) -> None:
+        self._cache, self._train = cache, train
+        self._workers: ProcessPoolExecutor | None = None
+        self._futures: dict[str, Future[Run]] = {}
+        self._total = self._done = 0  # ranks x steps
+        self._started = self._last_shown = time.monotonic()
+        self._terminal, self._line_open = sys.stderr.isatty(), False
+
+    def __enter__(self) -> "TrainingPool":
+        configure_process()
         return self
 
-    def __exit__(self, kind: Any, *_: Any) -> None:
-        self._clear()
-        if self._pool is not None:
-            if kind is not None:
-                for process in multiprocessing.active_children():
-                    process.terminate()
-            self._pool.shutdown(cancel_futures=True)
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self._clear_progress()
+        if self._workers is not None:
+            for process in multiprocessing.active_children() if error else ():
+                process.terminate()
+            self._workers.shutdown(cancel_futures=True)
 
-    def begin(self, asked: Sequence[Asked]) -> None:
-        """Begin with those that are not there yet, in this order."""
-        missing = [one for one in asked if self._runs.find(one) is None]
-        work = sum(map(size, missing))
-        self._work += work
-        cores = min(launch.cores(), len(missing))
-        if self._pool is None and (cores < 2 or work < WORTH):
-            return
-        self._pool = self._pool or ProcessPoolExecutor(
-            cores, multiprocessing.get_context("spawn"), alone
-        )
-        for one in missing:
-            self._made[key(one)] = future = self._pool.submit(self._make, one)
-            future.add_done_callback(partial(self._keep, one))
+    def submit(self, specs: Sequence[RunSpec]) -> None:
+        missing = [spec for spec in specs if self._cache.get(spec) is None]
+        work, cores = sum(map(work_of, missing)), min(launch.cores(), len(missing))
+        self._total += work
+        if self._workers is None:
+            if cores < 2 or work < MIN_WORK:
+                return
+            spawn = multiprocessing.get_context("spawn")
+            self._workers = ProcessPoolExecutor(cores, spawn, init_worker)
+        for spec in missing:
+            self._futures[cache_key(spec)] = future = self._workers.submit(self._train, spec)
+            future.add_done_callback(partial(self._on_done, spec))
 
-    def get(self, asked: Asked) -> Run:
-        """Return a run that was begun."""
-        found = self._runs.find(asked)
-        if found is not None:
-            return found
-        future = self._made.get(key(asked))
-        if future is None:
-            self._show()
-            found = self._make(asked)
-            self._note(asked, found)
-            return found
-        while not future.done():
-            self._show()
-            wait([future], timeout=1)
-        return future.result()
+    def result(self, spec: RunSpec) -> Run:
+        """Return a submitted run. Without workers it is trained here."""
+        if run := self._cache.get(spec):
+            return run
+        if future := self._futures.get(cache_key(spec)):
+            while not future.done():
+                self._show_progress()
+                wait([future], timeout=1)
+            return future.result()
+        self._show_progress()
+        self._record(spec, run := self._train(spec))
+        return run
 
-    def say(self, text: str) -> None:
-        """Print a line of the result."""
-        self._clear()
+    def print(self, text: str) -> None:
+        self._clear_progress()
         print(text, flush=True)
 
-    def _keep(self, asked: Asked, made: Future[Run]) -> None:
-        if not made.cancelled() and made.exception() is None:
-            self._note(asked, made.result())
+    def _on_done(self, spec: RunSpec, future: Future[Run]) -> None:
+        if not future.cancelled() and future.exception() is None:
+            self._record(spec, future.result())
 
-    def _note(self, asked: Asked, run: Run) -> None:
-        self._runs.keep(asked, run)
-        self._done += size(asked)
+    def _record(self, spec: RunSpec, run: Run) -> None:
+        self._cache.add(spec, run)
+        self._done += work_of(spec)
 
-    def _show(self) -> None:
-        """Tell how long the rest takes, if it goes on as it has."""
+    def _show_progress(self) -> None:
         now = time.monotonic()
-        if not self._live and now - self._shown < EVERY:
+        if not self._terminal and now - self._last_shown < PROGRESS_SECONDS:
             return
-        self._shown = now
-        left = (
-            duration((now - self._begun) * (self._work / self._done - 1)) + " left"
-            if self._done
-            else ""
-        )
-        text = f"# {100 * self._done // self._work} % trained  {left}"
-        print(
-            f"{CLEAR}{text}" if self._live else text,
-            end="" if self._live else "\n",
-            file=sys.stderr,
-            flush=True,
-        )
-        self._pending = self._live
+        self._last_shown, self._line_open = now, self._terminal
+        text = f"# {100 * self._done // self._total} % trained  "
+        if self._done:
+            text += f"{duration((now - self._started) * (self._total / self._done - 1))} left"
+        print(CLEAR + text if self._terminal else text + "\n", end="", file=sys.stderr, flush=True)
 
-    def _clear(self) -> None:
-        if self._pending:
+    def _clear_progress(self) -> None:
+        if self._line_open:
             print(CLEAR, end="", file=sys.stderr, flush=True)
-            self._pending = False
+            self._line_open = False
 
 
-def size(asked: Asked) -> int:
-    """Return about how much work a run is: the steps of all its ranks."""
-    return int(asked["ranks"]) * int(asked["steps"])
+def work_of(spec: RunSpec) -> int:
+    return spec["ranks"] * spec["steps"]
 
 
-def prepare() -> None:
-    """Let ranks share one core: they are threads."""
-    torch.set_num_threads(1)
-    warnings.filterwarnings("ignore", "ranks train by themselves")  # no batch system ends it
+def configure_process() -> None:
+    torch.set_num_threads(1)  # the ranks are threads that share one core
+    warnings.filterwarnings("ignore", "ranks train by themselves")  # nothing preempts these runs
 
 
-def alone() -> None:
-    """Begin a process of the crew: it ends with its parent, and only that hears Ctrl-C."""
-    prepare()
+def init_worker() -> None:
+    """Leave Ctrl-C to the parent process, and exit when it does."""
+    configure_process()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    parent = multiprocessing.parent_process()
-    assert parent is not None
 
-    def follow() -> None:
+    def exit_with(parent: multiprocessing.Process) -> None:
         parent.join()
         os._exit(1)
 
-    threading.Thread(target=follow, daemon=True).start()
+    threading.Thread(target=exit_with, args=[multiprocessing.parent_process()], daemon=True).start()

@@ -1,85 +1,63 @@
-"""Clocked: what a step of each method takes on a link, by the clock of `mpitrain advise`.
-
-What a step computes is measured here, with the model that is compared, if no profile is given.
-"""
-
-from __future__ import annotations
+"""Predicts the step time of each method on a link, with the model of `mpitrain advise`."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
 from math import nan
-from pathlib import Path
-from typing import Any
 
 import torch
 
-from mpitrain.cli.advise import speeds, trace_profile
-from mpitrain.cli.compare.train import Task
-from mpitrain.cli.describe.measure import WARM, Watch, layers
-from mpitrain.cli.perfmodel import network, profiles, step_model, unequal
+from mpitrain.cli.advise.calibration import Speeds
+from mpitrain.cli.advise.trace_profile import load_profile
+from mpitrain.cli.common.method_spec import Options
+from mpitrain.cli.compare.tasks import Task
+from mpitrain.cli.describe.measure import WARMUP, Profiler, layers
+from mpitrain.cli.perfmodel.network import Cluster, make_cluster, parse_links
+from mpitrain.cli.perfmodel.profiles import Profile
+from mpitrain.cli.perfmodel.step_model import dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
 
-STEPS, FASTEST = 30, 5  # that are measured; that count, for others were disturbed
+STEPS, FASTEST = 30, 5  # only the fastest steps count, since the others were disturbed
 
 
-def profile(name: str, task: Task) -> Any:
-    """Return the Profile of that name, as `mpitrain advise` knows it, or that of the task."""
+def get_profile(name: str, task: Task) -> Profile:
+    """Load the profile `name`, or time the task's model if it is empty."""
     if name:
-        return trace_profile.profile(name) if Path(name).is_dir() else profiles.read(name)
-    watch = Watch(STEPS)
-    with watch:
+        return load_profile(name)
+    with Profiler(STEPS) as profiler:
         model = task.model(0)
-        adamw = torch.optim.AdamW(model.parameters())
-        for step in range(WARM + STEPS):
-            adamw.zero_grad()
+        optimizer = torch.optim.AdamW(model.parameters())
+        for step in range(WARMUP + STEPS):
+            optimizer.zero_grad()
             task.loss(model, 0, step, 0).backward()
-            adamw.step()
-    nbytes = {
-        key: tensor.numel() * tensor.element_size() for key, tensor in watch.parameters.items()
-    }
-    steady = sorted(watch.steps[WARM:], key=lambda step: max(step.ready.values()) - step.begun)
-    found = layers(steady[:FASTEST], watch.names, nbytes)
-    return profiles.Profile("this model", "", tuple(found))
+            optimizer.step()
+    steps = sorted(profiler.steps[WARMUP:], key=lambda step: max(step.ready.values()) - step.start)
+    return Profile(
+        "this model", "", tuple(layers(steps[:FASTEST], profiler.names, profiler.nbytes))
+    )
 
 
-def seconds(
-    texts: Sequence[str],
-    step: Any,
-    methods: Mapping[str, dict[str, Any]],
+def predict(
+    links: Sequence[str],
+    profile: Profile,
+    methods: Mapping[str, Options],
     size: int,
-    each: int,
+    per_node: int,
     slow: float = 1.0,
 ) -> dict[str, list[float]]:
-    """Return {link: seconds of a step of each method}; nan where only training would tell.
+    """Return each method's seconds per step, by link; NaN if it depends on the gradients."""
 
-    texts: links as "10 Gbit/s, 50 us"; step: a Profile; each: ranks of a node; slow: how many times
-    as long one of the ranks computes.
-    """
+    def seconds(cluster: Cluster, name: str, options: Options) -> float:
+        if size == 1:
+            return profile.forward + profile.backward
+        if isinstance(options.get("compressor"), Threshold):
+            return nan
+        step = partial(dense_step, schedule="wait_free", cluster=cluster)
+        if options:
+            speed = Speeds().rate(name, size)
+            step = partial(method_step, options=options, cluster=cluster, speed=speed)
+        return with_straggler(step, profile, options.get("synchronizer"), size, slow).seconds
+
+    clusters = {link: make_cluster(parse_links(link), size, per_node) for link in links}
     return {
-        text: list(
-            map(
-                partial(_one, step, network.ranks(network.given(text), size, each), slow),
-                methods,
-                methods.values(),
-            )
-        )
-        for text in texts
+        link: [seconds(clusters[link], *method) for method in methods.items()] for link in links
     }
-
-
-def _one(step: Any, ranks: network.Ranks, slow: float, name: str, options: dict[str, Any]) -> float:
-    if ranks.size == 1:
-        return float(step.forward + step.backward)
-    if isinstance(options.get("compressor"), Threshold):
-        return nan
-    measure = (
-        partial(
-            step_model.step,
-            options=options,
-            ranks=ranks,
-            speed=speeds.Speeds().rate(name, ranks.size),
-        )
-        if options
-        else partial(step_model.plain, schedule="wait_free", ranks=ranks)
-    )
-    return unequal.step(measure, step, options.get("synchronizer"), ranks.size, slow).seconds

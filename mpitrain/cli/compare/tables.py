@@ -1,70 +1,46 @@
-"""Across: a table of methods by numbers of ranks, for each thing that was compared."""
-
-from __future__ import annotations
+"""Formats the tables of `mpitrain compare`, with a column for each number of ranks."""
 
 from collections.abc import Callable, Mapping
-from math import isnan
+from functools import partial
+from math import isnan, nan
 from statistics import mean
 
+from mpitrain.cli.common.format import format_table
 from mpitrain.cli.compare.train import Run
 
-Found = Mapping[int, Mapping[str, list[Run]]]  # {ranks: {method: its runs}}
+RunsBySize = Mapping[int, Mapping[str, list[Run]]]  # ranks -> method -> one run per seed
+SecondsBySize = Mapping[int, Mapping[str, list[float]]]  # ranks -> link -> each method's step time
 
 
-def tables(found: Found, unit: str) -> str:
-    """Return the tables of the loss, the accuracy, and the bytes; the first method leads."""
-
+def result_tables(runs: RunsBySize, unit: str) -> str:
     def loss(size: int, name: str) -> str:
-        first = next(iter(found[size]))
-        own, its = (mean(run.quality for run in found[size][one]) for one in (name, first))
-        return f"{own:.3f}" if name == first else f"{own - its:+.3f}"
+        first = next(iter(runs[size]))
+        value, baseline = (mean(run.final_loss for run in runs[size][n]) for n in (name, first))
+        return f"{value:.3f}" if name == first else f"{value - baseline:+.3f}"
 
-    def accuracy(size: int, name: str) -> str:
-        return percent([run.accuracy for run in found[size][name]])
-
-    def sent(size: int, name: str) -> str:
-        return f"{found[size][name][0].sent[-1] / 1e6:.1f}"
-
-    return "\n".join(
-        [
-            table(f"{unit}, difference from the first", found, loss),
-            table("accuracy", found, accuracy),
-            table("MB sent per rank", found, sent),
-        ]
-    )
+    cells: dict[str, Callable[[int, str], str]] = {
+        f"{unit}, difference from the first": loss,
+        "accuracy": lambda size, name: percent([run.accuracy for run in runs[size][name]]),
+        "MB sent per rank": lambda size, name: f"{runs[size][name][0].sent[-1] / 1e6:.1f}",
+    }
+    return "\n".join(table(title, runs, cell) for title, cell in cells.items())
 
 
-def times(found: Found, seconds: Mapping[int, Mapping[str, list[float]]], steps: int) -> str:
-    """Return a table for each link: how long so many steps take there."""
+def time_tables(runs: RunsBySize, seconds: SecondsBySize, steps: int) -> str:
+    def cell(link: str, size: int, name: str) -> str:
+        total = steps * seconds[size][link][list(runs[size]).index(name)]
+        return "-" if isnan(total) else f"{total:.1f}"
 
-    def of(link: str) -> Callable[[int, str], str]:
-        def cell(size: int, name: str) -> str:
-            took = steps * seconds[size][link][list(found[size]).index(name)]
-            return "-" if isnan(took) else f"{took:.1f}"
-
-        return cell
-
-    return "\n".join(
-        table(f"seconds, {link}", found, of(link)) for link in next(iter(seconds.values()))
-    )
+    links = next(iter(seconds.values()))
+    return "\n".join(table(f"seconds, {link}", runs, partial(cell, link)) for link in links)
 
 
-def table(title: str, found: Found, cell: Callable[[int, str], str]) -> str:
-    """Return a row for each method, with a cell for each number of ranks."""
-    names = list(next(iter(found.values())))
-    width = max(len(title), *map(len, names))
-    return "\n".join(
-        [
-            f"\n{title:<{width}}" + "".join(f"{size:>9}" for size in found),
-            *(
-                f"{name:<{width}}" + "".join(f"{cell(size, name):>9}" for size in found)
-                for name in names
-            ),
-        ]
-    )
+def table(title: str, runs: RunsBySize, cell: Callable[[int, str], str]) -> str:
+    rows = [[name, *(cell(size, name) for size in runs)] for name in next(iter(runs.values()))]
+    return "\n" + format_table([[title, *runs], *rows])
 
 
 def percent(shares: list[float | None]) -> str:
-    """Return the mean of what was told right; - where older runs do not tell."""
-    known = [share for share in shares if share is not None]
-    return f"{100 * mean(known):.1f} %" if len(known) == len(shares) else "-"
+    """Format the mean of `shares`, or "-" if one is unknown."""
+    share = mean(nan if share is None else share for share in shares)
+    return "-" if isnan(share) else f"{100 * share:.1f} %"

@@ -1,76 +1,57 @@
-"""Sooner: how long each method trains until it is as good as the first, on timed links."""
-
-from __future__ import annotations
+"""Finds how long each method must train to reach the loss of the first method."""
 
 from collections.abc import Callable, Sequence
 from math import isnan
 from statistics import mean
 from typing import NamedTuple
 
+from mpitrain.cli.common.format import format_table
 from mpitrain.cli.compare.train import Run
 from mpitrain.errors import UsageError
 
-LONGER = (1.0, 1.25, 1.5, 1.75, 2.0)  # times the steps of the first
+STEP_FACTORS = (1.0, 1.25, 1.5, 1.75, 2.0)  # times the steps of the first method
 
 
 class Reached(NamedTuple):
-    """When a method was as good as the first."""
-
-    steps: int | None  # None: not with the most that were tried
-    runs: list[Run]  # the last that were
+    steps: int | None  # None if even the longest runs missed the target
+    runs: list[Run]  # the last ones tried
 
 
-def links(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
-    """Return {link: seconds of a step of each method} of LINK=SECONDS,SECONDS,... words."""
-    found = {}
+def parse_seconds(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
+    """Parse LINK=SECONDS,SECONDS,... into each method's seconds per step, by link."""
+    result = {}
     for text in texts:
         link, _, numbers = text.rpartition("=")
         try:
-            found[link or "the link"] = [float(number) for number in numbers.split(",")]
+            result[link or "the link"] = seconds = [float(word) for word in numbers.split(",")]
         except ValueError:
-            raise UsageError(
-                f"--seconds {text!r}: give the seconds of a step of each method, such "
-                "as '1 Gbit/s=0.5,0.1'"
-            ) from None
-        if len(found[link or "the link"]) != methods:
-            raise UsageError(f"--seconds {text!r}: {methods} methods take as many numbers")
-        if any(number <= 0 for number in found[link or "the link"]):
-            raise UsageError(
-                f"--seconds {text!r}: a step takes more than 0 seconds; give what was measured"
-            )
-    return found
+            hint = "give each method's seconds per step, such as '1 Gbit/s=0.5,0.1'"
+            raise UsageError(f"--seconds {text!r}: {hint}") from None
+        if len(seconds) != methods or any(value <= 0 for value in seconds):
+            raise UsageError(f"--seconds {text!r}: give {methods} times above 0, one per method")
+    return result
 
 
-def until(
-    target: float, steps: int, first: list[Run], train: Callable[[int], list[Run]]
+def train_until(
+    target: float, steps: int, runs: list[Run], train: Callable[[int], list[Run]]
 ) -> Reached:
-    """Train for more steps until the mean loss is `target`; each time from the beginning.
-
-    So that each run has a whole schedule of learning rates. first: the runs of `steps` steps.
-    """
-    runs = first
-    for factor in LONGER:
-        count = int(steps * factor)
-        runs = runs if factor == 1 else train(count)
-        if mean(run.quality for run in runs) <= target:
-            return Reached(count, runs)
+    """Train longer until the mean loss is `target`, from scratch for a full learning rate decay."""
+    for factor in STEP_FACTORS:
+        runs = runs if factor == 1 else train(int(steps * factor))
+        if mean(run.final_loss for run in runs) <= target:
+            return Reached(int(steps * factor), runs)
     return Reached(None, runs)
 
 
-def table(found: dict[str, Reached], seconds: dict[str, list[float]]) -> str:
-    """Return what is printed: steps, and on each link the time and how much sooner that is."""
-    lines = [
-        f"\n{'to reach the loss of the first':<36} {'steps':>7}"
-        + "".join(f" {link:>16} {'speedup':>7}" for link in seconds)
-    ]
-    for number, (name, (steps, _)) in enumerate(found.items()):
-        row = f"{name:<36} {steps or '-':>7}"
-        for each in seconds.values():
-            begun = each[0] * (next(iter(found.values())).steps or 0)
-            row += (
-                f" {steps * each[number]:14.1f} s {begun / steps / each[number]:6.1f}x"
-                if steps and not isnan(each[number])
-                else f" {'-':>16} {'-':>7}"
-            )
-        lines.append(row)
-    return "\n".join(lines)
+def table(reached: dict[str, Reached], seconds: dict[str, list[float]]) -> str:
+    rows = [["to reach the loss of the first", "steps"]]
+    rows[0] += [title for link in seconds for title in (link, "speedup")]
+    first = next(iter(reached.values())).steps or 0
+    for index, (name, (steps, _)) in enumerate(reached.items()):
+        rows.append([name, str(steps or "-")])
+        for times in seconds.values():
+            if not steps or isnan(total := steps * times[index]):
+                rows[-1] += ["-", "-"]
+            else:
+                rows[-1] += [f"{total:.1f} s", f"{first * times[0] / total:.1f}x"]
+    return "\n" + format_table(rows)

@@ -1,132 +1,128 @@
-"""One method, trained: all ranks as threads of this process, each with a model of its own."""
-
-from __future__ import annotations
+"""Trains with one method. Each rank is a thread of this process, with its own model."""
 
 import copy
 import itertools
+import threading
 import time
-from collections.abc import Iterable
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from mpitrain.cli.compare.shared_update import Alike, Common
+from mpitrain.cli.common.method_spec import Options
+from mpitrain.cli.compare.tasks import Task
 from mpitrain.comm import threaded
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.synchronizers.ssp import SSP
 
-PATIENCE = 3600  # seconds: many ranks share the processor, and one that fails is noticed at once
+TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
+History = tuple[list[float], list[float], float]  # a rank's `losses`, `sent` and `dense`
 
 
 class Run(NamedTuple):
-    """What came of one training run; losses are in the unit of its task."""
+    """The result of one training run. Losses are in the unit of the task."""
 
-    losses: list[float]  # by step, the mean of the ranks
-    sent: list[float]  # bytes that a rank had sent by then
-    quality: float  # loss on held-out samples, of the model that all have in the end
-    dense: float  # bytes that it would have sent without a method
-    accuracy: float | None = None  # share of held-out samples told right; older files lack it
-
-
-class Task(Protocol):
-    """What is learnt: `text_task` and `digits_task` are such."""
-
-    unit: str  # of losses
-    about: str  # the model, and its data
-    scale: float  # of a loss as `loss` returns it, to have it in that unit
-
-    def model(self, seed: int) -> torch.nn.Module:
-        """Return a new model."""
-
-    def loss(self, model: Any, seed: int, step: int, rank: int) -> torch.Tensor:
-        """Return the loss of a rank's batch: the same samples for every method."""
-
-    def quality(self, model: Any) -> tuple[float, float]:
-        """Return the loss on held-out samples, and the share of them that is told right."""
+    losses: list[float]  # by step, averaged over the ranks
+    sent: list[float]  # cumulative bytes of one rank, by step
+    final_loss: float  # on held-out samples
+    dense: float  # bytes that dense training would have sent
+    accuracy: float | None = None  # on held-out samples; missing in older --runs files
 
 
-def trained(
-    task: Task,
-    options: dict[str, Any],
-    ranks: int,
-    steps: int,
-    seed: int,
-    rate: float,
-    slow: float = 1.0,
-) -> Run:
-    """Train with a method; `options` are those of the DistributedOptimizer.
+class SharedUpdate:
+    """Computes each update once for all ranks with equal gradients, saving a third of a step."""
 
-    slow: how many times as long as the others the last rank takes for a step.
-    """
-    first = task.model(seed)
-    models = [copy.deepcopy(first) for _ in range(ranks)]  # the threads share one generator
-    synchronizer = options.get("synchronizer", "bsp")
-    common = Common(first, adamw) if synchronizer == "bsp" else None
-    timely = isinstance(synchronizer, SSP) or getattr(synchronizer, "own_pace", False)
-    found = threaded.run(
-        ranks,
-        lambda comm: lesson(
-            comm,
-            models[comm.rank],
-            task,
-            options,
-            steps,
-            seed,
-            rate,
-            slow if timely else 1.0,
-            common,
-        ),
-        seconds=PATIENCE,
-        turns=not timely,
-    )
-    losses = [
-        sum(step) / ranks * task.scale for step in zip(*(each[0] for each in found), strict=True)
-    ]
-    quality, accuracy = task.quality(models[0])
-    return Run(losses, found[0][1], quality, found[0][2], accuracy)
+    def __init__(self, model: nn.Module, make_optimizer: Callable[..., Optimizer]) -> None:
+        self.params = list(copy.deepcopy(model).parameters())
+        self._optimizer, self._lock, self._steps = make_optimizer(self.params), threading.Lock(), 0
+
+    def step(self, number: int, params: Sequence[Tensor], rate: float) -> None:
+        """Take step `number` with the gradients of `params`, unless another rank already has."""
+        with self._lock:
+            if number == self._steps:
+                return
+            for shared, param in zip(self.params, params, strict=True):
+                shared.grad = param.grad
+            for group in self._optimizer.param_groups:
+                group["lr"] = rate
+            self._optimizer.step()
+            self._steps = number
 
 
-def adamw(params: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
-    """Return the optimizer of a model; its learning rate is set in each step."""
+class SharedOptimizer(Optimizer):
+    """Copies a SharedUpdate. No rank can be a step ahead, since it needs everyone's gradients."""
+
+    def __init__(self, model: nn.Module, shared: SharedUpdate) -> None:
+        super().__init__(model.parameters(), {"lr": 0.0})
+        self._shared, self._steps = shared, 0
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        (group,) = self.param_groups
+        self._steps += 1
+        self._shared.step(self._steps, group["params"], group["lr"])
+        for param, shared in zip(group["params"], self._shared.params, strict=True):
+            param.copy_(shared)
+
+
+def adamw(params: Iterable[Tensor]) -> Optimizer:
     return torch.optim.AdamW(params, betas=(0.9, 0.95), weight_decay=0.1)
 
 
-def lesson(
-    comm: Any,
-    model: torch.nn.Module,
+def train_ranks(
+    task: Task, options: Options, ranks: int, steps: int, seed: int, rate: float, slow: float = 1.0
+) -> Run:
+    """Train on `ranks` threads. The last rank takes `slow` times as long for a step."""
+    initial = task.model(seed)
+    models = [copy.deepcopy(initial) for _ in range(ranks)]  # the threads share one generator
+    synchronizer = options.get("synchronizer", "bsp")
+    shared = SharedUpdate(initial, adamw) if synchronizer == "bsp" else None
+    timing_matters = isinstance(synchronizer, SSP) or getattr(synchronizer, "own_pace", False)
+    slow = slow if timing_matters else 1.0
+
+    def program(comm: threaded.Comm) -> History:
+        return train_rank(comm, models[comm.rank], task, options, steps, seed, rate, slow, shared)
+
+    results = threaded.run(ranks, program, seconds=TIMEOUT, turns=not timing_matters)
+    losses, sent, dense = zip(*results, strict=True)
+    means = [sum(step) / ranks * task.scale for step in zip(*losses, strict=True)]
+    final_loss, accuracy = task.evaluate(models[0])
+    return Run(means, sent[0], final_loss, dense[0], accuracy)
+
+
+def train_rank(
+    comm: threaded.Comm,
+    model: nn.Module,
     task: Task,
-    options: dict[str, Any],
+    options: Options,
     steps: int,
     seed: int,
     rate: float,
     slow: float = 1.0,
-    common: Common | None = None,
-) -> tuple[list[float], list[float], float]:
-    """Train a rank's model; return its losses, the bytes sent by then, and those of no method.
-
-    Both by steps of the common model, for ranks that go at their own pace make others.
-    """
-    inner = Alike(model, common) if common else adamw(model.parameters())
-    opt = DistributedOptimizer(
-        inner, model, comm, bucket_bytes=1 << 20, schedule="at_end", **options
-    )
+    shared: SharedUpdate | None = None,
+) -> History:
+    """Train one rank. The history is by global step: asynchronous ranks take more or fewer."""
+    inner = SharedOptimizer(model, shared) if shared else adamw(model.parameters())
+    options = {"bucket_bytes": 1 << 20, "schedule": "at_end", **options}
+    optimizer = DistributedOptimizer(inner, model, comm, **options)
     losses: list[float] = []
     sent: list[float] = []
-    for own in itertools.count():
-        done = opt.steps
-        if done >= steps:
+    for local_step in itertools.count():
+        if (done := optimizer.steps) >= steps:
             break
-        begun = time.perf_counter()
-        for group in opt.param_groups:  # up for a tenth, then down to a tenth
+        start = time.perf_counter()
+        for group in optimizer.param_groups:  # warm up for a tenth of the steps, then decay
             group["lr"] = rate * min((done + 1) / (steps / 10), 1.05 - done / steps)
-        opt.zero_grad()
-        loss = task.loss(model, seed, own, comm.rank)
+        optimizer.zero_grad()
+        loss = task.loss(model, seed, local_step, comm.rank)
         loss.backward()
         if slow > 1 and comm.rank == comm.size - 1:
-            time.sleep((slow - 1) * (time.perf_counter() - begun))
-        opt.step()
-        new = min(steps, opt.steps) - len(losses)
+            time.sleep((slow - 1) * (time.perf_counter() - start))
+        optimizer.step()
+        new = min(steps, optimizer.steps) - len(losses)
         losses += [loss.item()] * new
-        sent += [opt.traffic.sent] * new
-    opt.synchronize()
-    return losses, sent, opt.traffic.dense
+        sent += [optimizer.traffic.sent] * new
+    optimizer.synchronize()
+    return losses, sent, optimizer.traffic.dense

@@ -1,4 +1,4 @@
-"""Test what a directory does with writes from several nodes, with mpi4py alone."""
+"""Tests what a directory does with writes from several nodes, with mpi4py alone."""
 
 from __future__ import annotations
 
@@ -17,11 +17,7 @@ RECORD = 100  # bytes that each rank writes, so that neighbours share a page
 
 
 def write_own_files(comm: Comm, prefix: Path) -> str:
-    """Write a file on each rank and read it half the ranks away. All ranks must call it.
-
-    Returns:
-        What went wrong on this rank, or "".
-    """
+    """Write one file per rank, and read a distant rank's. Collective; returns the error or ""."""
     peer = (comm.rank + comm.size // 2) % comm.size
     mine = Path(f"{prefix}.{comm.rank}")
     return _run(
@@ -33,13 +29,10 @@ def write_own_files(comm: Comm, prefix: Path) -> str:
 
 
 def write_one_file(comm: Comm, path: Path) -> str:
-    """Write adjacent records of one file from all ranks, and read them back. All must call it.
+    """Write adjacent records of one file from all ranks, and read them back. Collective.
 
     Every node caches the page before any writes to it, so one that writes whole pages back
-    overwrites the records of another.
-
-    Returns:
-        What went wrong on this rank, or "".
+    overwrites the records of another. Returns the error on this rank, or "".
     """
     offset, descriptor = comm.rank * RECORD, -1
 
@@ -57,14 +50,10 @@ def write_one_file(comm: Comm, path: Path) -> str:
             with open(descriptor, "rb") as file:
                 os.fsync(file)
 
-    return _run(
-        comm,
-        create,
-        cache_page,
-        lambda: os.pwrite(descriptor, _record(comm.rank), offset),
-        flush,
-        lambda: _check(path, offset, comm.rank),
-    )
+    def write() -> None:
+        os.pwrite(descriptor, _record(comm.rank), offset)
+
+    return _run(comm, create, cache_page, write, flush, lambda: _check(path, offset, comm.rank))
 
 
 def _run(comm: Comm, *phases: Callable[[], object]) -> str:
@@ -86,8 +75,7 @@ def _record(rank: int) -> bytes:
 def _check(path: Path, offset: int, writer: int) -> None:
     filesystem.revalidate(path)
     with open(path, "rb") as file:
-        data = files.read_direct(file.fileno(), offset, RECORD) or os.pread(
-            file.fileno(), RECORD, offset
-        )
+        fd = file.fileno()
+        data = files.read_direct(fd, offset, RECORD) or os.pread(fd, RECORD, offset)
     if data != _record(writer):
         raise OSError(f"the bytes that rank {writer} wrote are lost")

@@ -1,9 +1,7 @@
-"""Cores: a clock on which the thread that trains and the messages of a rank share its cores.
+"""Simulates one rank, whose training thread and messages share its CPU cores.
 
-    thread      computes, or waits: for layers on a GPU, or for a message
-    messages    one at a time; each takes its time on the links, and some work of the processor
-
-Where the cores do not do for both, each gets half, or what the other one leaves.
+Messages are sent one at a time. Each takes time on the link and some CPU time. If the cores do not
+suffice for both, the thread and the message each get half, or whatever the other does not need.
 """
 
 from __future__ import annotations
@@ -12,100 +10,79 @@ from collections import deque
 from math import inf
 from typing import NamedTuple
 
-LEAST = 1e-12  # seconds: less is what rounding has left over
+EPSILON = 1e-12  # seconds: anything less is rounding error
 
 
 class Message(NamedTuple):
-    """What travels in so many seconds if nothing else needs the cores.
-
-    work: seconds of one core in them.
-    """
+    """The cost of a message when nothing else needs the cores."""
 
     seconds: float
-    work: float = 0.0
+    cpu_seconds: float = 0.0
     nbytes: int = 0
 
 
 class Clock:
-    """Of one rank, where all are alike: `now` is that of the thread that trains.
-
-    cores: what the rank has for both.
-    """
+    """The simulated time of a rank's training thread. It also stands in for a channel."""
 
     def __init__(self, cores: float = inf) -> None:
         self.now = 0.0
         self._cores = cores
-        self._under_way: deque[Arrival] = deque()
+        self._in_flight: deque[Transfer] = deque()
 
     def compute(self, seconds: float) -> None:
-        """Let the thread do what takes so long on a core of its own."""
-        while seconds > LEAST:
-            thread, travel = shared(self._cores, self._load())
-            seconds -= thread * self._pass(seconds / thread, travel)
+        """Run work that takes `seconds` on a dedicated core."""
+        while seconds > EPSILON:
+            load = self._in_flight[0].load if self._in_flight else 0.0
+            thread_speed, message_speed = share_cores(self._cores, load)
+            seconds -= thread_speed * self.advance(seconds / thread_speed, message_speed)
 
     def wait_until(self, moment: float) -> None:
-        """Let the thread wait."""
-        while self.now < moment - LEAST:
-            self._pass(moment - self.now, 1.0)
+        while self.now < moment - EPSILON:
+            self.advance(moment - self.now)
 
-    def wait_for(self, sent: Arrival) -> None:
-        """Let the thread wait for a message."""
-        while not sent.done():
-            self._pass(inf, 1.0)
+    def all_reduce(self, message: Message, op: str = "mean", what: str = "") -> Transfer:
+        """Queue a message behind those in flight."""
+        transfer = Transfer(self, message)
+        if not transfer.done():
+            self._in_flight.append(transfer)
+        return transfer
 
-    def all_reduce(self, message: Message, op: str, what: str) -> Arrival:
-        """Let a message travel behind those that have left; return its Work."""
-        sent = Arrival(self, message)
-        if not sent.done():
-            self._under_way.append(sent)
-        return sent
-
-    def _load(self) -> float:
-        """Return how many cores the message under way keeps busy, if it can."""
-        if not self._under_way:
-            return 0.0
-        message = self._under_way[0].message
-        return message.work / message.seconds
-
-    def _pass(self, seconds: float, travel: float) -> float:
-        """Let so many pass, or until a message arrives; return how many did."""
-        if self._under_way:
-            first = self._under_way[0]
-            seconds = min(seconds, first.left / travel)
-            first.left -= seconds * travel
+    def advance(self, seconds: float, message_speed: float = 1.0) -> float:
+        """Advance by `seconds` or until a message completes, and return the time that passed."""
+        if self._in_flight:
+            first = self._in_flight[0]
+            seconds = min(seconds, first.remaining / message_speed)
+            first.remaining -= seconds * message_speed
             if first.done():
-                self._under_way.popleft()
+                self._in_flight.popleft()
         self.now += seconds
         return seconds
 
 
-class Arrival:
-    """The Work of a message. left: the seconds that it still needs at full speed."""
+class Transfer:
+    """The Work handle of a simulated message."""
 
     def __init__(self, clock: Clock, message: Message) -> None:
-        self.message, self.left = message, message.seconds
+        self.remaining = message.seconds  # at full speed
+        self.load = message.cpu_seconds / message.seconds if message.seconds else 0.0  # in cores
         self._clock = clock
 
     def done(self) -> bool:
-        """Say whether it has arrived."""
-        return self.left <= LEAST
+        return self.remaining <= EPSILON
 
-    def wait(self, timeout: float | None, block: bool) -> None:
-        """Return when it has."""
-        self._clock.wait_for(self)
+    def wait(self, timeout: float | None = None, block: bool = True) -> None:
+        while not self.done():
+            self._clock.advance(inf)
 
     def result(self) -> None:
-        """Nothing is in it."""
+        """A simulated message has no payload."""
 
 
-def shared(cores: float, load: float) -> tuple[float, float]:
-    """Return how fast a thread computes beside messages, and how fast these travel: 1 at best.
-
-    load: the cores that messages keep busy by themselves.
-    """
-    alone = min(1.0, cores)
-    if alone + load <= cores:
-        return alone, 1.0
+def share_cores(cores: float, load: float) -> tuple[float, float]:
+    """Return the speeds, at most 1, of the thread and of a message that needs `load` cores."""
+    full_speed = min(1.0, cores)
+    if full_speed + load <= cores:
+        return full_speed, 1.0
     load = min(load, cores)
-    thread = min(alone, max(cores - load, cores / 2))
+    thread = min(full_speed, max(cores - load, cores / 2))
     return thread, min(1.0, (cores - thread) / load)

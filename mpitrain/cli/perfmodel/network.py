@@ -1,12 +1,10 @@
-"""Network: the ranks of a job, where they are, and what their messages cost."""
-
-from __future__ import annotations
+"""Models the placement of ranks on nodes and the cost of their messages."""
 
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from mpitrain.cli.perfmodel import links
 from mpitrain.cli.perfmodel.event_clock import Message
@@ -15,159 +13,101 @@ from mpitrain.errors import UsageError
 
 SCALES = {"K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ns": 1e-9}
-LINKS = re.compile(
-    r"\s*([\d.]+)\s*([kmgt])(bit|b)(?:/s|ps)\s*,"
-    r"\s*([\d.]+)\s*([mnu\u00b5\u03bc]?s)\s*",
-    re.IGNORECASE,
-)
+_NUMBER = r"\s*(\d+\.?\d*|\.\d+)\s*"
+LINKS = re.compile(rf"{_NUMBER}([kmgt])(bit|b)(?:/s|ps)\s*,{_NUMBER}([mnu\u00b5\u03bc]?s)\s*", re.I)
 
 
 class Host(NamedTuple):
-    """What a node has to copy, pack and send while GPUs compute.
+    """The CPU of a node, which copies, encodes and sends while the GPUs compute."""
 
-    cores: of all its ranks. carry: seconds of one for a byte that a rank sends to another node
-    while it receives one; polls: the part of one that looks for messages while any is under way.
-    copy: bytes a second that one copies. busy: the part of one that a rank's program takes.
-    start: seconds of one for a message to another node, however short.
-    """
+    cores: float = inf  # for all its ranks
+    cpu_per_byte: float = 0.0  # seconds to send a byte to another node while receiving one
+    polling_load: float = 0.0  # share of a core that polls while a message is in flight
+    copy_rate: float = inf  # bytes per second of one core
+    program_load: float = 0.0  # share of a core that a rank's program uses
+    cpu_per_message: float = 0.0  # seconds for a message to another node, however short
 
-    cores: float = inf
-    carry: float = 0.0
-    polls: float = 0.0
-    copy: float = inf
-    busy: float = 0.0
-    start: float = 0.0
-
-    def sends(self, nbytes: float) -> float:
-        """Return the seconds of a core for a message to another node, and for one from there."""
-        return self.start + self.carry * nbytes
+    def send_cost(self, nbytes: float) -> float:
+        """Return the CPU seconds to send a message to another node and receive one."""
+        return self.cpu_per_message + self.cpu_per_byte * nbytes
 
 
-ENOUGH = Host()
+UNLIMITED = Host()
 
 
-class Ranks(NamedTuple):
-    """So many ranks on a Machine, `each` to a node.
-
-    price(collective, nbytes) -> seconds, as `links.prices` returns it, where nothing else needs the
-    cores; work: the same, of one core. cores: of a rank.
-    """
+class Cluster(NamedTuple):
+    """`size` ranks on a Machine. Both costs map (collective, nbytes) to seconds."""
 
     size: int
-    each: int
+    per_node: int
     nodes: tuple[int, ...] | None
     machine: Machine
-    price: Callable[[str, float], float]
-    work: Callable[[str, float], float] = lambda collective, nbytes: 0.0
-    cores: float = inf
-    host: Host = ENOUGH
+    cost: Callable[[str, float], float]  # when nothing else needs the cores
+    cpu_cost: Callable[[str, float], float] = lambda collective, nbytes: 0.0
+    cores: float = inf  # per rank
+    host: Host = UNLIMITED
 
     @property
-    def share(self) -> float:
-        """What part of a message is not a rank's own."""
+    def remote_share(self) -> float:
+        """The share of a buffer that belongs to other ranks."""
         return (self.size - 1) / self.size
 
     @property
-    def hindered(self) -> float:
-        """How many times as long a rank packs within backward as it does by itself.
-
-        Its peers pack, too, and answer late: so all the while its engine looks for their messages.
-        """
-        return max(1.0, (min(1.0, self.cores) + self.host.polls) / self.cores)
-
-    def message(self, collective: str, nbytes: float) -> Message:
-        """Return what a collective is on the clock."""
-        return self._made(self.price(collective, nbytes), self.work(collective, nbytes))
-
-    def exchanged(self, nbytes: float) -> Message:
-        """Return an all-to-all of `nbytes` on each rank.
-
-        The shorter of two ways that MPI libraries take: a message to each rank, or half of all in
-        each of log2 p messages.
-        """
-        piece, between = nbytes / self.size, self.between
-        near, far = self.each - 1, self.size - self.each
-        pairs = near * self.machine.intra.seconds(piece) + far * between.seconds(piece)
-        turns = (self.size - 1).bit_length()
-        if pairs <= turns * between.seconds(nbytes / 2):
-            return self._made(pairs, far * self.host.sends(piece))
-        return self._made(turns * between.seconds(nbytes / 2), turns * self.host.sends(nbytes / 2))
-
-    def swapped(self, peers: Sequence[int], nbytes: float) -> Message:
-        """Return a message of each rank to its peer."""
-        pairs = [(rank, peer) for rank, peer in enumerate(peers) if rank != peer]
-        return self._made(
-            self.machine.link(pairs, self.nodes).seconds(nbytes),
-            self.host.sends(nbytes) * (self.nodes is not None),
-        )
-
-    def one(self, nbytes: float) -> Message:
-        """Return a message to one rank while all send one, to other nodes if there are several."""
-        return self._made(
-            self.between.seconds(nbytes), self.host.sends(nbytes) * (self.nodes is not None)
-        )
+    def encode_slowdown(self) -> float:
+        """The slowdown of encoding during backward, while the engine polls for busy peers."""
+        return max(1.0, (min(1.0, self.cores) + self.host.polling_load) / self.cores)
 
     @property
-    def between(self) -> Link:
-        """The link between two ranks while all use theirs, of nodes if there are several."""
-        if self.each == self.size:
-            return self.machine.intra
-        return self.machine.between(self.each)
+    def link(self) -> Link:
+        """The link between two ranks while all ranks send; between nodes if there are several."""
+        one_node = self.per_node == self.size
+        return self.machine.intra if one_node else self.machine.between(self.per_node)
 
-    def _made(self, seconds: float, work: float) -> Message:
-        if not work:
-            return Message(seconds)
-        return Message(seconds, min(work + self.host.polls * seconds, self.cores * seconds))
+    def collective(self, name: str, nbytes: float) -> Message:
+        return self._message(self.cost(name, nbytes), self.cpu_cost(name, nbytes))
+
+    def all_to_all(self, nbytes: float) -> Message:
+        """Use the faster of MPI's algorithms: pairwise, or half the buffer in log2 p rounds."""
+        block, link = nbytes / self.size, self.link
+        local, remote = self.per_node - 1, self.size - self.per_node
+        pairwise = local * self.machine.intra.seconds(block) + remote * link.seconds(block)
+        rounds = (self.size - 1).bit_length()
+        bruck = rounds * link.seconds(nbytes / 2)
+        if pairwise <= bruck:
+            return self._message(pairwise, remote * self.host.send_cost(block))
+        return self._message(bruck, rounds * self.host.send_cost(nbytes / 2))
+
+    def sendrecv(self, nbytes: float, peers: Sequence[int] = ()) -> Message:
+        """Every rank sends one message: to `peers[rank]`, or by default over `link`."""
+        pairs = [(rank, peer) for rank, peer in enumerate(peers) if rank != peer]
+        link = self.machine.link(pairs, self.nodes) if peers else self.link
+        return self._message(link.seconds(nbytes), self.host.send_cost(nbytes) * bool(self.nodes))
+
+    def _message(self, seconds: float, cpu: float) -> Message:
+        with_polling = cpu + self.host.polling_load * seconds
+        return Message(seconds, min(with_polling, self.cores * seconds) if cpu else 0.0)
 
 
-def ranks(machine: Machine, size: int, each: int, host: Host = ENOUGH) -> Ranks:
-    """Return `size` ranks, `each` to a node."""
-    nodes: Any = links.on_nodes(size, each)
-    each = min(size, each)
+def make_cluster(machine: Machine, size: int, per_node: int, host: Host = UNLIMITED) -> Cluster:
+    nodes, per_node = links.on_nodes(size, per_node), min(size, per_node)
     if host.cores == inf:
-        return Ranks(size, each, nodes, machine, links.prices(machine, size, nodes))
-    carried = replace(
-        machine, inter=Link(host.start, host.carry), adapters=max(each, machine.adapters)
-    )
-    slower = max(1.0, each / host.cores)  # ranks that copy and add up share the cores
-    # a network is as fast as cores feed it
-    fed = host.carry * machine.adapters / host.cores
-    machine = replace(
-        machine,
-        gamma=slower * machine.gamma,
-        intra=machine.intra._replace(beta=slower * machine.intra.beta),
-        inter=machine.inter._replace(beta=max(machine.inter.beta, fed)),
-    )
-    return Ranks(
-        size,
-        each,
-        nodes,
-        machine,
-        links.prices(machine, size, nodes),
-        links.prices(carried, size, nodes),
-        host.cores / each,
-        host,
-    )
+        return Cluster(size, per_node, nodes, machine, links.prices(machine, size, nodes))
+    cpu_link = Link(host.cpu_per_message, host.cpu_per_byte)
+    cpu = replace(machine, inter=cpu_link, adapters=max(per_node, machine.adapters))
+    slowdown = max(1.0, per_node / host.cores)  # ranks that copy and reduce share the cores
+    # The network is at most as fast as the cores can feed it.
+    beta = max(machine.inter.beta, host.cpu_per_byte * machine.adapters / host.cores)
+    intra = machine.intra._replace(beta=slowdown * machine.intra.beta)
+    inter = machine.inter._replace(beta=beta)
+    machine = replace(machine, gamma=slowdown * machine.gamma, intra=intra, inter=inter)
+    cost, cpu_cost = links.prices(machine, size, nodes), links.prices(cpu, size, nodes)
+    return Cluster(size, per_node, nodes, machine, cost, cpu_cost, host.cores / per_node, host)
 
 
-def given(text: str) -> Machine:
-    """Return the Machine whose nodes are linked as `text` says: "10 Gbit/s, 50 us".
-
-    Within a node it is the default one. Raises UsageError.
-    """
-    found = LINKS.fullmatch(text)
-    numbers = (
-        [
-            float(word) if word.replace(".", "", 1).isdigit() else 0.0
-            for word in (found[1], found[4])
-        ]
-        if found
-        else [0.0]
-    )
-    if found is None or not all(numbers):
-        raise UsageError(
-            f"--links={text!r}: give what a link carries, and how long a short "
-            "message takes, as '10 Gbit/s, 50 us'"
-        )
-    rate = numbers[0] * SCALES[found[2].upper()] / (1 if found[3] == "B" else 8)
-    return replace(DEFAULT, inter=Link(numbers[1] * SECONDS[found[5].lower()], 1 / rate))
+def parse_links(text: str) -> Machine:
+    """Return the default Machine with an inter-node link such as "10 Gbit/s, 50 us"."""
+    match = LINKS.fullmatch(text)
+    if not (match and float(match[1]) and float(match[4])):
+        raise UsageError(f"--links={text!r}: give bandwidth and latency, as '10 Gbit/s, 50 us'")
+    rate = float(match[1]) * SCALES[match[2].upper()] / (1 if match[3] == "B" else 8)
+    return replace(DEFAULT, inter=Link(float(match[4]) * SECONDS[match[5].lower()], 1 / rate))

@@ -2,7 +2,7 @@
 
 A CSV file: `#` lines say where it comes from, then the columns name, nbytes, forward, backward; a
 row for each parameter, or layer, from the input to the output, in seconds. A row of 0 bytes only
-takes time. `profiles/` holds some; of others give the path. Spreadsheets' habits: see `sheet`.
+takes time. `profiles/` holds some; of others give the path. Spreadsheets' habits: see `csv_reader`.
 """
 
 import csv
@@ -88,7 +88,7 @@ def read(name):
             config.check_choice("--profile", name, names())
     try:
         text = textfile.read(path)
-        return Profile(path.stem, csv_reader.notes(text), _layers(text))
+        return Profile(path.stem, csv_reader.comments(text), _layers(text))
     except OSError as error:
         raise UsageError(f"--profile={name!r}: {error.strerror}; give a file, or one of "
                          + ", ".join(names())) from None

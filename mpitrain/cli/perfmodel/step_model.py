@@ -1,161 +1,326 @@
-"""Steps: how long one takes under each method.
+"""Predicts the time of a training step under each schedule, compressor and synchronizer.
 
-Plain gradients are on the clock of `mpitrain simulate step`, compressed ones on that of `overlap`.
-While ranks train by themselves nothing travels but what was sent when they met, see `apart`.
+Dense steps are simulated by `clock`, all others on an `event_clock.Clock`. Shared arguments:
+
+    speed   bytes per second that a rank can encode, reduce and decode
+    ahead   seconds of encoding that do not delay the next layer; 0 if the CPU runs the layers too
+    ends    bucket boundaries, counted in gradients as they become ready; None picks the best
 """
 
-from __future__ import annotations
-
-from collections.abc import Sequence
-from functools import partial
-from math import inf
+from collections.abc import Callable, Sequence
+from math import ceil, inf
 from typing import Any, NamedTuple
 
-from mpitrain.cli.perfmodel import apart, clock, overlap
-from mpitrain.cli.perfmodel.event_clock import Message
-from mpitrain.cli.perfmodel.message_cost import Exchange, exchange
-from mpitrain.cli.perfmodel.network import Ranks
-from mpitrain.cli.perfmodel.network import ranks as on
+from mpitrain.cli.common.method_spec import Options
+from mpitrain.cli.perfmodel import clock
+from mpitrain.cli.perfmodel.event_clock import Clock, Message, Transfer
+from mpitrain.cli.perfmodel.message_cost import Exchange, dense_exchange, exchange_for
+from mpitrain.cli.perfmodel.network import UNLIMITED, Cluster, Host, make_cluster
+from mpitrain.cli.perfmodel.profiles import Profile
+from mpitrain.compressors import ExchangeSteps, Request
+from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.stats import Meter
+from mpitrain.gradients import arena
+from mpitrain.gradients.bucket_assignment import prices, trials
 from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, Stale, topology
 from mpitrain.synchronizers.averaging import period_from_timing
+from mpitrain.synchronizers.replica import PART_BYTES
 
-DRAWN = 4  # exchanges that stand for gossip whose peers are drawn
+ROUNDS = 4  # synchronization rounds until the step time is steady
+RANDOM_EXCHANGES = 4  # sampled for gossip with random peers
+Ends = Sequence[int] | None
 
 
 class Step(NamedTuple):
-    """What a step takes, and what a rank sends in it."""
-
     seconds: float
-    sent: float  # bytes
+    sent: float  # bytes per rank
 
 
-class Moved(NamedTuple):
-    """All gradients or parameters, sent at once, seconds of computing, and bytes sent."""
+class ModelTransfer(NamedTuple):
+    """The cost of averaging all gradients or parameters at once."""
 
     message: Message
-    work: float
+    codec_seconds: float
     sent: float
 
 
-def plain(
-    profile: Any, schedule: str, ranks: Ranks, ahead: float = 0.0, ends: Sequence[int] | None = None
+class Period(NamedTuple):
+    """Each of `fragments` parts is sent once in `every` steps, and applied `delay` steps later."""
+
+    every: int
+    delay: int = 0
+    fragments: int = 1
+
+
+def dense_step(
+    profile: Profile, schedule: str, cluster: Cluster, ahead: float = 0.0, ends: Ends = None
 ) -> Step:
-    """Return a step whose gradients travel as they are. ahead, ends: see `overlap.step`."""
-    sent = 2 * ranks.share * profile.nbytes
-    seconds = clock.step(profile, schedule, ranks.price, ends).seconds
-    if ranks.cores == inf:
-        return Step(seconds, sent)
-    # what cores take from wait-free steps, they take from others
-    alone = clock.step(profile, "wait_free", ranks.price, ends).seconds
-    made = Exchange(
-        lambda count: 4 * count,
-        (partial(ranks.message, "all_reduce"),),
-        lambda nbytes: 2 * ranks.share * nbytes,
-    )
-    shared = overlap.step(profile, made, inf, ahead, ranks.cores, ranks.host, ends)
-    return Step(seconds * max(1.0, shared / alone), sent)
+    """Predict a step with uncompressed gradients."""
+    dense = dense_exchange(cluster)
+    seconds = clock.step(profile, schedule, cluster.cost, ends).seconds
+    if cluster.cores < inf:  # every schedule is assumed to slow down as much as wait_free does
+        unlimited = clock.step(profile, "wait_free", cluster.cost, ends).seconds
+        limited = pipelined_seconds(profile, dense, inf, ahead, cluster.cores, cluster.host, ends)
+        seconds *= max(1.0, limited / unlimited)
+    return Step(seconds, dense.volume * profile.nbytes)
 
 
-def step(
-    profile: Any,
-    options: dict[str, Any],
-    ranks: Ranks,
+def method_step(
+    profile: Profile,
+    options: Options,
+    cluster: Cluster,
     speed: float,
     ahead: float = 0.0,
-    ends: Sequence[int] | None = None,
+    ends: Ends = None,
 ) -> Step:
-    """Return a step with the compressor and the synchronizer in `options`.
-
-    speed: bytes a second for whose mean a rank can compute, see `known`. ahead, ends: see
-    `overlap.step`.
-    """
-    code, synchronizer = options.get("compressor"), options.get("synchronizer")
+    """Predict a step with the compressor and the synchronizer in `options`."""
+    compressor, synchronizer = options.get("compressor"), options.get("synchronizer")
     if synchronizer is not None:
-        return _apart(profile, synchronizer, code, ranks, speed)
-    made = exchange(code, profile.nbytes // 4, ranks)
-    if made is None:
-        return plain(profile, "wait_free", ranks, ahead, ends)
-    return Step(
-        overlap.step(profile, made, speed / ranks.hindered, ahead, ranks.cores, ranks.host, ends),
-        made.sent(_packed(profile, made)),
-    )
+        return _local_step(profile, synchronizer, compressor, cluster, speed)
+    exchange = exchange_for(compressor, profile.nbytes // 4, cluster)
+    if exchange is None:
+        return dense_step(profile, "wait_free", cluster, ahead, ends)
+    speed /= cluster.encode_slowdown
+    seconds = pipelined_seconds(profile, exchange, speed, ahead, cluster.cores, cluster.host, ends)
+    return Step(seconds, exchange.volume * _encoded_bytes(profile, exchange))
 
 
-def _apart(profile: Any, synchronizer: Any, code: Any, ranks: Ranks, speed: float) -> Step:
-    """Return a step between meetings, with its share of one."""
-    computing = profile.forward + profile.backward
-    if hasattr(synchronizer, "check"):
-        synchronizer.check(ranks.size, code)
-    if isinstance(synchronizer, Gossip):
-        return _mixed(profile, synchronizer, code, ranks, speed)
-    near = Step(computing, 0.0)
-    if getattr(synchronizer, "between", "ranks") == "nodes":
-        if ranks.each > 1:
-            near = plain(profile, "wait_free", on(ranks.machine, ranks.each, ranks.each))
-        if ranks.each == ranks.size:
-            return near
-    moved = _at_once(profile, code, ranks, speed)
-    if isinstance(synchronizer, ASP):  # what travels is the sum of up to `age` updates
-        seconds = max(near.seconds + moved.work, moved.message.seconds / synchronizer.age)
-        return Step(seconds, moved.sent / max(1.0, moved.message.seconds / seconds))
-    turns = _round(synchronizer)
-    if getattr(synchronizer, "waiting", None):
-        turns = turns._replace(
-            every=period_from_timing(
-                moved.message.seconds + moved.work, near.seconds, synchronizer.waiting
-            )
-        )
-    return Step(
-        apart.averaged(near.seconds, turns, moved.message, moved.work, ranks),
-        near.sent + moved.sent / turns.every,
-    )
-
-
-def _round(synchronizer: Any) -> apart.Round:
-    if isinstance(synchronizer, Stale):
-        return apart.Round(1, 1)
+def with_straggler(
+    predict: Callable[[Profile], Step], profile: Profile, synchronizer: Any, size: int, slow: float
+) -> Step:
+    """Predict the time for `size` batches if one rank computes `slow` times as long."""
+    if slow == 1:
+        return predict(profile)
+    straggler = predict(slow_down(profile, slow))
+    if not getattr(synchronizer, "own_pace", False):
+        return straggler
+    usual = predict(profile)
+    ratio = straggler.seconds / usual.seconds
     if isinstance(synchronizer, Backup):
-        return apart.Round(1)
-    if isinstance(synchronizer, SSP):  # more make up for slow ranks, not for a slow network
-        return apart.Round(1, min(1, synchronizer.bound))
-    delay = getattr(synchronizer, "delay", 0)
-    return apart.Round(
-        synchronizer.every,
-        synchronizer.every if delay is None else delay,
-        getattr(synchronizer, "fragments", 1),
-    )
+        if ratio <= 1 + synchronizer.grace:
+            return straggler
+        # A late gradient is dropped, or waits for the end of the current step.
+        ratio = inf if synchronizer.late == "drop" else ceil(ratio)
+    return Step(usual.seconds * size / (size - 1 + 1 / ratio), usual.sent)
 
 
-def _at_once(profile: Any, code: Any, ranks: Ranks, speed: float) -> Moved:
-    made = exchange(code, profile.nbytes // 4, ranks) if code is not None else None
-    work = profile.nbytes / speed
-    if made is None:
-        return Moved(
-            ranks.message("all_reduce", profile.nbytes), work, 2 * ranks.share * profile.nbytes
+def slow_down(profile: Profile, factor: float) -> Profile:
+    return profile.stretched(factor, factor)
+
+
+class Encoder:
+    """Runs buckets through the real Pipeline, with equal CPU work before and after each phase.
+
+    As in training, a completed message waits until another bucket is full or backward ends.
+    """
+
+    def __init__(self, exchange: Exchange, speed: float, cores: float = inf) -> None:
+        self.clock = Clock(cores)
+        self._exchange, self._speed = exchange, speed
+        channels: list[Any] = [self.clock] * len(exchange.phases)
+        self._pipeline = Pipeline(channels, Meter(1))
+
+    def launch(self, nbytes: int) -> None:
+        self._pipeline.begin(self._phases(nbytes), "")
+
+    def finish(self) -> float:
+        self._pipeline.wait_all()
+        return self.clock.now
+
+    def _phases(self, nbytes: int) -> ExchangeSteps:
+        work = nbytes / self._speed / (len(self._exchange.phases) + 1)
+        self.clock.compute(work)
+        for phase in self._exchange.phases:
+            message: Any = phase(self._exchange.length(nbytes // 4))
+            yield Request("all_reduce", message)
+            self.clock.compute(work)
+
+
+def pipelined_seconds(
+    profile: Profile,
+    exchange: Exchange,
+    speed: float,
+    ahead: float = 0.0,
+    cores: float = inf,
+    host: Host = UNLIMITED,
+    ends: Ends = None,
+) -> float:
+    """Return the time of a step whose buckets are encoded and sent during backward."""
+    if not ends:
+        plans = _bucket_plans(profile, exchange, speed)
+        return min(
+            pipelined_seconds(profile, exchange, speed, ahead, cores, host, p) for p in plans
         )
-    nbytes = _packed(profile, made)
-    return Moved(made.all(nbytes), work, made.sent(nbytes))
+    encoder, layer_end, nbytes, count = Encoder(exchange, speed, cores), 0.0, 0, 0
+    for layer in reversed(profile.layers):
+        layer_end = max(layer_end, encoder.clock.now - ahead) + layer.backward
+        encoder.clock.compute(host.program_load * layer.backward)
+        encoder.clock.wait_until(layer_end)
+        if layer.nbytes:
+            encoder.clock.compute(layer.nbytes / host.copy_rate)  # into its bucket
+            nbytes, count = nbytes + layer.nbytes, count + 1
+            if count in ends:
+                encoder.launch(nbytes)
+                nbytes = 0
+    return profile.forward + encoder.finish()
 
 
-def _packed(profile: Any, made: Exchange) -> float:
-    """Return the bytes of all messages."""
-    return sum(made.length(layer.nbytes // 4) for layer in profile.layers if layer.nbytes)
+def _bucket_plans(profile: Profile, exchange: Exchange, speed: float) -> set[tuple[int, ...]]:
+    """Return the bucket boundaries that autotuning would try."""
+
+    def cost(nbytes: int) -> float:  # with as many buckets in flight as autotuning measures
+        count = prices.WINDOW if nbytes <= prices.SHORT else 1
+        encoder = Encoder(exchange, speed)
+        for _ in range(count):
+            encoder.launch(nbytes)
+        return encoder.finish() / count
+
+    ready, nbytes, _ = profile.gradients()
+    largest = max(prices.SIZES[0], prices.longest(profile.nbytes, inf))
+    costs = {size: cost(size) for size in prices.SIZES if size <= largest}
+    curves = [prices.Curve(prices.rising(costs))]
+    default = arena.cut([""] * len(nbytes), nbytes, arena.BUCKET_BYTES, arena.EDGE_BYTES)
+    plans = {trials.planned("wait_free", ready, nbytes, curves, n) for n in (0, trials.EXTRA)}
+    return plans | {tuple(members[-1] + 1 for members in default)}
 
 
-def _mixed(profile: Any, gossip: Gossip, code: Any, ranks: Ranks, speed: float) -> Step:
-    """Return a step of ranks that send messages to a few others."""
-    numbers = range(gossip.period(ranks.size) or DRAWN)
-    exchanges = [
-        topology.matchings(gossip.edges(ranks.size, number), ranks.size) for number in numbers
-    ]
-    nbytes = profile.nbytes if code is None else code.length(profile.nbytes // 4)
-    seconds = apart.mixed(
-        profile.forward + profile.backward,
-        gossip.every,
-        gossip.overlap,
-        [[ranks.swapped(turn.to, nbytes) for turn in turns] for turns in exchanges],
-        profile.nbytes,
-        profile.nbytes / speed,
-        ranks,
-    )
-    return Step(seconds, sum(map(len, exchanges)) * nbytes / len(numbers) / gossip.every)
+def _encoded_bytes(profile: Profile, exchange: Exchange) -> float:
+    return sum(exchange.length(layer.nbytes // 4) for layer in profile.layers if layer.nbytes)
+
+
+def _local_step(
+    profile: Profile, synchronizer: Any, compressor: Any, cluster: Cluster, speed: float
+) -> Step:
+    """Predict a local step plus its share of one synchronization."""
+    if hasattr(synchronizer, "check"):
+        synchronizer.check(cluster.size, compressor)
+    if isinstance(synchronizer, Gossip):
+        return _gossip_step(profile, synchronizer, compressor, cluster, speed)
+    local = Step(profile.forward + profile.backward, 0.0)
+    if getattr(synchronizer, "between", "ranks") == "nodes":
+        if cluster.per_node > 1:
+            node = make_cluster(cluster.machine, cluster.per_node, cluster.per_node)
+            local = dense_step(profile, "wait_free", node)
+        if cluster.per_node == cluster.size:
+            return local
+    message, work, sent = _model_transfer(profile, compressor, cluster, speed)
+    if isinstance(synchronizer, ASP):  # one message carries the sum of up to `age` updates
+        seconds = max(local.seconds + work, message.seconds / synchronizer.age)
+        return Step(seconds, sent / max(1.0, message.seconds / seconds))
+    period = _period(synchronizer)
+    if getattr(synchronizer, "waiting", None):
+        every = period_from_timing(message.seconds + work, local.seconds, synchronizer.waiting)
+        period = period._replace(every=every)
+    seconds = averaging_seconds(local.seconds, period, message, work, cluster)
+    return Step(seconds, local.sent + sent / period.every)
+
+
+def _period(synchronizer: Any) -> Period:
+    if isinstance(synchronizer, Stale):
+        return Period(1, 1)
+    if isinstance(synchronizer, Backup):
+        return Period(1)
+    if isinstance(synchronizer, SSP):  # a larger bound absorbs stragglers, not a slow network
+        return Period(1, min(1, synchronizer.bound))
+    every, delay = synchronizer.every, getattr(synchronizer, "delay", 0)
+    return Period(every, every if delay is None else delay, getattr(synchronizer, "fragments", 1))
+
+
+def _model_transfer(
+    profile: Profile, compressor: Any, cluster: Cluster, speed: float
+) -> ModelTransfer:
+    compressed = exchange_for(compressor, profile.nbytes // 4, cluster)
+    exchange = compressed or dense_exchange(cluster)
+    nbytes = _encoded_bytes(profile, compressed) if compressed else profile.nbytes
+    phases = [phase(nbytes) for phase in exchange.phases]
+    message = Message(sum(p.seconds for p in phases), sum(p.cpu_seconds for p in phases))
+    return ModelTransfer(message, profile.nbytes / speed, exchange.volume * nbytes)
+
+
+def averaging_seconds(
+    local: float, period: Period, message: Message, work: float, cluster: Cluster
+) -> float:
+    """Return the mean step time of periodic averaging, given that of a `local` step.
+
+    `message` and the CPU seconds `work` are for the whole model. Half the work precedes the send.
+    """
+    clock, half, start = Clock(cluster.cores), work / period.fragments / 2, 0.0
+    due: dict[int, Transfer] = {}  # by the step after which it is applied
+
+    def apply(step: int) -> None:
+        if step in due:
+            due.pop(step).wait()
+            clock.compute(half)
+
+    for step in range(1, ROUNDS * period.every + 1):
+        _train(clock, local, cluster.host)
+        apply(step)
+        if step % (period.every // period.fragments) == 0:
+            clock.compute(half)
+            due[step + period.delay] = _send_part(clock, message, period.fragments)
+            apply(step)
+        if step == (ROUNDS - 1) * period.every:
+            start = clock.now
+    return (clock.now - start) / period.every
+
+
+def _gossip_step(
+    profile: Profile, gossip: Gossip, compressor: Any, cluster: Cluster, speed: float
+) -> Step:
+    size, count = cluster.size, gossip.period(cluster.size) or RANDOM_EXCHANGES
+    nbytes = profile.nbytes if compressor is None else compressor.length(profile.nbytes // 4)
+    matchings = [topology.matchings(gossip.edges(size, index), size) for index in range(count)]
+    exchanges = [[cluster.sendrecv(nbytes, pairs.to) for pairs in each] for each in matchings]
+    local, work = profile.forward + profile.backward, profile.nbytes / speed
+    every, overlap = gossip.every, gossip.overlap
+    seconds = gossip_seconds(local, every, overlap, exchanges, profile.nbytes, work, cluster)
+    return Step(seconds, sum(map(len, exchanges)) * nbytes / count / every)
+
+
+def gossip_seconds(
+    local: float,
+    every: int,
+    overlap: bool,
+    exchanges: Sequence[Sequence[Message]],
+    nbytes: int,
+    work: float,
+    cluster: Cluster,
+) -> float:
+    """Return the mean step time of gossip, which sends and mixes the model in parts.
+
+    `work` is the CPU time with one peer: a quarter each to read, copy, add and write the model.
+    """
+    clock, start, parts = Clock(cluster.cores), 0.0, ceil(nbytes / PART_BYTES)
+    in_flight: list[Transfer] = []
+
+    def mix() -> None:
+        for transfer in in_flight:
+            transfer.wait()
+            clock.compute(work / parts / 4)
+        clock.compute(work / 4 if in_flight else 0.0)
+        in_flight.clear()
+
+    for _ in range(ROUNDS):
+        start = clock.now
+        for messages in exchanges:
+            for _ in range(every):
+                _train(clock, local, cluster.host)
+            mix()
+            clock.compute(work / 4)
+            for message in messages:
+                for _ in range(parts):
+                    clock.compute(work / parts / 4)
+                    in_flight.append(_send_part(clock, message, parts))
+            if not overlap:
+                mix()
+    return (clock.now - start) / every / len(exchanges)
+
+
+def _send_part(clock: Clock, message: Message, parts: int) -> Transfer:
+    return clock.all_reduce(Message(message.seconds / parts, message.cpu_seconds / parts))
+
+
+def _train(clock: Clock, seconds: float, host: Host) -> None:
+    end = clock.now + seconds
+    clock.compute(host.program_load * seconds)
+    clock.wait_until(end)

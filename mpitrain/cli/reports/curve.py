@@ -1,28 +1,15 @@
-"""The loss over the steps of a run, drawn with letters. Pure.
-
-loss
-5.55 |*
-     |*
-     | **
-2.11 |   ************
-     step 1 .. 600
-"""
-
-from __future__ import annotations
+"""Draws a metric over the steps of a run as a text plot."""
 
 import math
-import statistics
 from collections.abc import Mapping
+from statistics import fmean
 
 WIDTH, HEIGHT = 60, 10
-STEEP = 20.0  # from the lowest to the highest value so many times: then on a logarithmic scale
+LOG_RATIO = 20.0  # of the highest to the lowest value, above which the scale is logarithmic
 
 
 def draw(name: str, values: Mapping[int, float]) -> list[str]:
-    """Return the lines of a drawing of `values` by step: the mean of those that share a column.
-
-    What is not finite is left out; [] if fewer than two steps are left.
-    """
+    """Plot the finite `values` by step, averaged per column. Return [] for fewer than two."""
     points = {step: value for step, value in values.items() if math.isfinite(value)}
     if len(points) < 2:
         return []
@@ -30,19 +17,16 @@ def draw(name: str, values: Mapping[int, float]) -> list[str]:
     columns: dict[int, list[float]] = {}
     for step, value in points.items():
         columns.setdefault((step - first) * (WIDTH - 1) // (last - first), []).append(value)
-    means = {column: statistics.fmean(shared) for column, shared in columns.items()}
+    means = {x: fmean(column) for x, column in columns.items()}
     low, high = min(means.values()), max(means.values())
-    steep = low > 0 and high > STEEP * low
-    scale = math.log if steep else float
-    rise = scale(high) - scale(low) or 1.0
-    rows = {
-        column: round((scale(mean) - scale(low)) / rise * (HEIGHT - 1))
-        for column, mean in means.items()
-    }
+    logarithmic = low > 0 and high > LOG_RATIO * low
+    scale = math.log if logarithmic else float
+    span = scale(high) - scale(low) or 1.0
+    ys = {x: round((scale(mean) - scale(low)) / span * (HEIGHT - 1)) for x, mean in means.items()}
     labels = {0: f"{low:.4g}", HEIGHT - 1: f"{high:.4g}"} if high > low else {0: f"{low:.4g}"}
-    room = max(map(len, labels.values()))
-    lines = [f"{name}{', on a logarithmic scale' * steep}, over steps {first} to {last}"]
-    for row in reversed(range(HEIGHT if high > low else 1)):
-        marks = "".join("*" if rows.get(column) == row else " " for column in range(WIDTH))
-        lines.append(f"{labels.get(row, ''):>{room}} |{marks.rstrip()}")
+    margin = max(map(len, labels.values()))
+    lines = [f"{name}{', on a logarithmic scale' * logarithmic}, over steps {first} to {last}"]
+    for y in reversed(range(HEIGHT if high > low else 1)):
+        marks = "".join("*" if ys.get(x) == y else " " for x in range(WIDTH))
+        lines.append(f"{labels.get(y, ''):>{margin}} |{marks.rstrip()}")
     return lines

@@ -12,6 +12,7 @@ import statistics
 from pathlib import Path
 
 from mpitrain.cli.common.args import Parser
+from mpitrain.cli.common.format import format_table
 from mpitrain.cli.launcher import why
 from mpitrain.cli.reports import curve, read
 from mpitrain.cli.reports.steps import splits
@@ -172,12 +173,11 @@ def moved(ranks):
         return []
     hosts = len({rank.host for rank in ranks})
     found = traffic(ranks[0], hosts)
-    lines = ["", f"communication of rank {ranks[0].rank}", f"{'channel':22} {'collective':15} "
-             f"{'through':16} {'algorithm':22} {'calls':>7} {'MB':>9} {'GB/s':>7}"]
-    for one in found[:SHOWN]:
-        rate = f"{one.nbytes / one.seconds / 1e9:7.3f}" if one.seconds else f"{'':7}"
-        lines.append(f"{one.lane:22} {one.collective:15} {one.link:16} {one.algorithm[:22]:22} "
-                     f"{one.operations:7} {one.nbytes / 1e6:9.2f} {rate}")
+    rows = [(*one[:5], f"{one.nbytes / 1e6:.2f}",
+             f"{one.nbytes / one.seconds / 1e9:.3f}" if one.seconds else "")
+            for one in found[:SHOWN]]
+    head = "channel", "collective", "through", "algorithm", "calls", "MB", "GB/s"
+    lines = ["", f"communication of rank {ranks[0].rank}", format_table([head, *rows], "<<<<")]
     rest = found[SHOWN:]
     if rest:
         lines.append(f"and {len(rest)} more rows, {sum(one.nbytes for one in rest) / 1e6:.2f} MB")

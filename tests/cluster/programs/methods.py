@@ -20,7 +20,7 @@ import torch  # noqa: E402
 import mpitrain as mt  # noqa: E402
 from mpitrain.cli.bench import peers  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
-from mpitrain.cli.compare.text_task import Text  # noqa: E402
+from mpitrain.cli.compare.tasks import Text  # noqa: E402
 
 STEPS = 20
 

@@ -27,8 +27,8 @@ import numpy
 import torch
 
 import mpitrain as mt
-from mpitrain.cli.advise import speeds
-from mpitrain.cli.advise.calibration import BUCKET
+from mpitrain.cli.advise import calibration
+from mpitrain.cli.advise.calibration import BUCKET_BYTES
 from mpitrain.cli.bench import models, ways
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.perfmodel import constants, network, profiles, step_model
@@ -93,7 +93,7 @@ def trained(comm, profile, name, count, rounds):
     """
     way = ways.Way(name, *models.replay(profile, comm.rank), begin={})
     way.optimizer = mt.DistributedOptimizer(way.optimizer, way.model, comm, schedule="wait_free",
-                                            bucket_bytes=BUCKET, **options(name))
+                                            bucket_bytes=BUCKET_BYTES, **options(name))
     for _ in range(TIMES):
         way.step()
     moments = []
@@ -108,7 +108,7 @@ def trained(comm, profile, name, count, rounds):
 def streams(comm, lane):
     """Return the seconds of a short all-reduce and of a bucket's, and a rank's CPU time in each."""
     short, start = stream(comm, lane, SHORT, SECONDS / 2)
-    long, work = stream(comm, lane, BUCKET, SECONDS)
+    long, work = stream(comm, lane, BUCKET_BYTES, SECONDS)
     return {"short": short, "start": start, "long": long, "work": work}
 
 
@@ -165,7 +165,9 @@ def packs(comm, name, profile):
     comm.barrier()
     if not options(name):
         return {}
-    return {"pack": 1 / speeds.here([name], profile, comm.size).rate(name, comm.size)}
+    return {
+        "pack": 1 / calibration.measure_speeds([name], profile, comm.size).rate(name, comm.size)
+    }
 
 
 def options(name):
@@ -183,28 +185,34 @@ def table(found):
         lines.append(f"{name:<40} {1e3 * predicted:9.0f} {1e3 * median:9.0f} "
                      f"{100 * (predicted / median - 1):+4.0f} % {1e3 * min(taken):6.0f} .. "
                      f"{1e3 * max(taken):<6.0f} {8e-9 / link.beta:6.2f} {1e6 * link.alpha:6.0f}"
-                     f"  {1e9 * tcp['carry']:.2f}")
+                     f"  {1e9 * tcp['cpu_per_byte']:.2f}")
     return "\n".join(lines)
 
 
 def placed(found, link, **host):
-    """Return the Ranks of a measurement, were their nodes linked so."""
+    """Return the Cluster of a measurement, were their nodes linked so."""
     size, each = found["size"], found["each"]
-    return network.ranks(replace(DEFAULT, inter=link), size, each, network.Host(
-        found["cores"] * each / size, polls=constants.POLLS, **host))
+    return network.make_cluster(replace(DEFAULT, inter=link), size, each, network.Host(
+        found["cores"] * each / size, polling_load=constants.POLLING_LOAD, **host))
 
 
 def fitted(found, gauged):
     """Return the Link, and what TCP costs a Host, with which all-reduces take what they took."""
     def message(nbytes, alpha, beta=0.0, **tcp):
-        return placed(found, Link(alpha, beta), **tcp).message("all_reduce", nbytes)
+        return placed(found, Link(alpha, beta), **tcp).collective("all_reduce", nbytes)
     alpha = solved(lambda alpha: message(SHORT, alpha).seconds, gauged["short"])
-    beta = solved(lambda beta: message(BUCKET, alpha, beta).seconds, gauged["long"])
-    start = solved(lambda start: message(SHORT, alpha, start=start).work,
+    beta = solved(lambda beta: message(BUCKET_BYTES, alpha, beta).seconds, gauged["long"])
+    start = solved(lambda start: message(SHORT, alpha, cpu_per_message=start).cpu_seconds,
                    min(gauged["start"], 0.99 * gauged["short"] * found["cores"] / found["size"]))
-    carry = solved(lambda carry: message(BUCKET, alpha, beta, start=start, carry=carry).work,
-                   gauged["work"])
-    return Link(alpha, beta), {"start": start, "carry": carry}
+    carry = solved(
+        lambda carry: (
+            message(
+                BUCKET_BYTES, alpha, beta, cpu_per_message=start, cpu_per_byte=carry
+            ).cpu_seconds
+        ),
+        gauged["work"],
+    )
+    return Link(alpha, beta), {"cpu_per_message": start, "cpu_per_byte": carry}
 
 
 def solved(rising, value):
@@ -223,15 +231,15 @@ def seconds(found, name, gauged, link, tcp):
     profile = profile._replace(layers=(profiles.Layer("update", 0, update, 0.0), *profile.layers))
     if "synchronizer" in options(name):
         busy = gauged["forward"] + gauged["backward"] + gauged["update"]
-        ranks = placed(found, link, **tcp, busy=busy / (profile.forward + profile.backward))
+        ranks = placed(found, link, **tcp, program_load=busy / (profile.forward + profile.backward))
     else:  # what a replay computes is to write its gradients, and to copy them
-        ranks = placed(found, link, **tcp, copy=profile.nbytes / gauged["backward"])
+        ranks = placed(found, link, **tcp, copy_rate=profile.nbytes / gauged["backward"])
     _, nbytes, _ = profile.gradients()
-    ends = [members[-1] + 1 for members in arena.cut([""] * len(nbytes), nbytes, BUCKET,
+    ends = [members[-1] + 1 for members in arena.cut([""] * len(nbytes), nbytes, BUCKET_BYTES,
                                                      arena.EDGE_BYTES)]
     if name == "wait_free":
-        return step_model.plain(profile, name, ranks, models.AHEAD, ends).seconds
-    return step_model.step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD,
+        return step_model.dense_step(profile, name, ranks, models.AHEAD, ends).seconds
+    return step_model.method_step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD,
                            ends).seconds
 
 

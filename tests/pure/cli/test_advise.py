@@ -10,11 +10,11 @@ import mpitrain as mt  # noqa: E402
 from mpitrain import trace  # noqa: E402
 from mpitrain.cli import main  # noqa: E402
 from mpitrain.cli.advise import trace_profile  # noqa: E402
+from mpitrain.cli.advise.calibration import Speeds  # noqa: E402
 from mpitrain.cli.advise.main import METHODS  # noqa: E402
-from mpitrain.cli.advise.ranking import PLAIN, arguments, best, rows  # noqa: E402
-from mpitrain.cli.advise.speeds import Speeds  # noqa: E402
+from mpitrain.cli.advise.ranking import BASELINE, as_arguments, best, predict_rows  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
-from mpitrain.cli.perfmodel import clock, constants, network, overlap, profiles, step_model  # noqa: E402
+from mpitrain.cli.perfmodel import clock, constants, network, profiles, step_model  # noqa: E402
 from mpitrain.cli.perfmodel.event_clock import Message  # noqa: E402
 from mpitrain.cli.perfmodel.message_cost import Exchange  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
@@ -36,11 +36,11 @@ INT8 = COUNT / 256 * (4 + 256)
 def far(size=4):
     """Return ranks on nodes of their own."""
     free = Link(0.0, BETA)
-    return network.ranks(Machine(free, free, 0.0), size, 1)
+    return network.make_cluster(Machine(free, free, 0.0), size, 1)
 
 
 def step(method, size=4, profile=ONE):
-    return step_model.step(profile, method_spec.options(method), far(size), SPEED)
+    return step_model.method_step(profile, method_spec.options(method), far(size), SPEED)
 
 
 COMPUTING = FORWARD + BACKWARD
@@ -79,22 +79,21 @@ def test_what_has_arrived_waits_until_the_thread_that_trains_comes_by():
         bucket 1              p mmmm     p  mmmm         p
         bucket 2                            p     mmmm      p  mmmm p
     """
-    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.004),) * 2,
-                    lambda nbytes: nbytes)
+    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.004),) * 2, 1)
     two = Profile("two", "", (Layer("1", 3000, 0.005, 0.010), Layer("2", 3000, 0.005, 0.010)))
-    beside, same = (overlap._step(two, (1, 2), made, speed=1e6, ahead=ahead)
+    beside, same = (step_model.pipelined_seconds(two, made, 1e6, ahead, ends=(1, 2))
                     for ahead in (0.020, 0.0))
     assert beside == pytest.approx(0.010 + 0.036)
     assert same == pytest.approx(0.010 + 0.037)  # the second layer begins 1 ms later
 
 
 def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
-    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.0),), lambda nbytes: nbytes)
+    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.0),), 1)
     layers = tuple(Layer(str(n), 1 << 20, 0.010, 0.010) for n in range(20))
     many, sent = Profile("many", "", layers), 20 << 20
     for packing in (0.05, 0.4):
-        alone = overlap.step(many, made, sent / packing)
-        beside = overlap.step(many, made, sent / packing, ahead=0.1)
+        alone = step_model.pipelined_seconds(many, made, sent / packing)
+        beside = step_model.pipelined_seconds(many, made, sent / packing, ahead=0.1)
         assert alone == pytest.approx(0.4 + packing)
         assert max(0.4, 0.2 + packing) <= beside <= max(0.4, 0.2 + packing) + 0.05
 
@@ -121,13 +120,17 @@ def test_the_bytes_are_those_that_training_counts(method):
 
 
 def test_messages_longer_than_the_gradients_travel_as_they_are():
-    assert step("top_k", 99) != step_model.plain(ONE, "wait_free", far(99))
-    assert step("top_k", 101) == step_model.plain(ONE, "wait_free", far(101))
+    assert step("top_k", 99) != step_model.dense_step(ONE, "wait_free", far(99))
+    assert step("top_k", 101) == step_model.dense_step(ONE, "wait_free", far(101))
 
 
 def usual(words, profile="bert_base", size=16, each=1):
     methods = {method: method_spec.options(method) for method in method_spec.split(METHODS)}
-    return rows(profiles.read(profile), methods, network.ranks(network.given(words), size, each))
+    return predict_rows(
+        profiles.read(profile),
+        methods,
+        network.make_cluster(network.parse_links(words), size, each),
+    )
 
 
 @pytest.mark.parametrize("nbytes", [4, 1284])
@@ -139,7 +142,7 @@ def test_a_model_shorter_than_what_prices_are_measured_with_has_a_step(nbytes):
 
 def test_schedules_take_what_the_simulator_says():
     found = usual("10 Gbit/s, 50 us")
-    price = network.ranks(network.given("10 Gbit/s, 50 us"), 16, 1).price
+    price = network.make_cluster(network.parse_links("10 Gbit/s, 50 us"), 16, 1).cost
     for row in found[:4]:
         said = clock.step(profiles.read("bert_base"), row.arguments.split('"')[1], price)
         assert row.seconds == said.seconds
@@ -151,11 +154,11 @@ def test_a_faster_network_never_asks_for_more_compression(profile):
     taken = [best(usual(f"{rate} Gbit/s, 20 us", profile))
              for rate in (0.1, 0.5, 1, 3, 10, 30, 200, 2000)]
     assert [row.sent for row in taken] == sorted(row.sent for row in taken)
-    assert taken[0].arguments != PLAIN == taken[-1].arguments
+    assert taken[0].arguments != BASELINE == taken[-1].arguments
 
 
 def test_one_node_needs_nothing_and_a_slow_network_a_method():
-    assert best(usual("1 Gbit/s, 50 us", "resnet50", 8, each=8)).arguments == PLAIN
+    assert best(usual("1 Gbit/s, 50 us", "resnet50", 8, each=8)).arguments == BASELINE
     taken = best(usual("1 Gbit/s, 50 us", "resnet50")).arguments
     assert "compressor" in taken or "synchronizer" in taken
 
@@ -163,9 +166,11 @@ def test_one_node_needs_nothing_and_a_slow_network_a_method():
 def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
     words = ("ssp", "asp", "backup(grace=0)", "backup(late='drop')")
     methods = {method: method_spec.options(method) for method in words}
-    ranks = network.ranks(network.given("100 Gbit/s, 1 us"), 4, 1)
-    alike, found = ([row.seconds for row in rows(profiles.read("six"), methods, ranks, FAST, slow)]
-                    for slow in (1.0, 3.0))
+    ranks = network.make_cluster(network.parse_links("100 Gbit/s, 1 us"), 4, 1)
+    alike, found = (
+        [row.seconds for row in predict_rows(profiles.read("six"), methods, ranks, FAST, slow)]
+        for slow in (1.0, 3.0)
+    )
     times = [late / usual for late, usual in zip(found, alike, strict=True)]
     assert times[0] == pytest.approx(3, rel=0.05) and times[4] == pytest.approx(3, rel=0.05)
     assert times[5:] == pytest.approx([4 / (3 + 1 / 3), 4 / (3 + 1 / 3), 4 / 3], rel=1e-9)
@@ -180,7 +185,7 @@ def test_what_is_to_be_pasted_stands_for_the_method():
     every = [*constants.COMPRESSORS, *constants.SYNCHRONIZERS, "top_k(share=0.05)",
              "diloco(every=10)+power_sgd(4)"]
     for method in every:
-        given = eval(f"dict({arguments(method)})", {"mt": mt})
+        given = eval(f"dict({as_arguments(method)})", {"mt": mt})
         wanted = method_spec.options(method)
         for option, value in given.items():
             made = {"compressor": mt.compressors, "synchronizer": mt.synchronizers}[option].made
@@ -207,7 +212,7 @@ def test_mistakes_are_said_in_a_line(words, said, capsys):
 def test_units_of_bits_and_bytes_are_told_apart():
     for text in ("8 Gbit/s, 50 us", "1 GB/s, 0.05 ms", "8Gbps,50us", "8000 Mb/s, 50000 ns",
                  "8 gbit/s, 50 \u00b5s", "1 gB/S, 50 \u03bcs"):
-        assert network.given(text).inter == pytest.approx((50e-6, 1e-9))
+        assert network.parse_links(text).inter == pytest.approx((50e-6, 1e-9))
 
 
 def test_a_model_without_numbers_or_times(tmp_path, capsys):
@@ -242,7 +247,7 @@ def traced_run(folder, buckets, lane="world buckets", collective="all_reduce"):
                                      [(0.4, 1 << 20), (0.4001, 1 << 21)]])
 def test_a_trace_becomes_a_profile(tmp_path, buckets):
     traced_run(tmp_path, buckets)
-    found = trace_profile.profile(str(tmp_path))
+    found = trace_profile.from_trace(str(tmp_path))
     assert found.nbytes == 4 * (3 << 20)
     assert (found.forward, found.backward) == pytest.approx((0.3 + 0.2, 0.4), abs=1e-5)
     ready, nbytes, _ = found.gradients()
@@ -254,24 +259,26 @@ def test_a_trace_becomes_a_profile(tmp_path, buckets):
 def test_a_trace_without_plain_gradients_is_refused(tmp_path, buckets, lane):
     traced_run(tmp_path, buckets, lane)
     with pytest.raises(UsageError, match="simulate measure"):
-        trace_profile.profile(str(tmp_path))
+        trace_profile.from_trace(str(tmp_path))
 
 
 def test_the_folder_of_a_run_will_do_and_halves_count_once(tmp_path):
     traced_run(tmp_path / "trace", [(0.4, 1 << 20)], collective="reduce_scatter")
-    assert trace_profile.profile(str(tmp_path)).nbytes == 4 << 20
+    assert trace_profile.from_trace(str(tmp_path)).nbytes == 4 << 20
 
 
 def test_rounds_between_nodes_pay_for_both_networks():
     home, away = Link(0.0, 1e-10), Link(0.0, BETA)
-    spread = network.ranks(Machine(home, away, 0.0), 8, 2)
+    spread = network.make_cluster(Machine(home, away, 0.0), 8, 2)
     method = method_spec.options("local_sgd(every=4, between='nodes')")
-    flat = step_model.step(ONE, method_spec.options("local_sgd(every=4)"), spread, SPEED)
-    found = step_model.step(ONE, method, spread, SPEED)
+    flat = step_model.method_step(ONE, method_spec.options("local_sgd(every=4)"), spread, SPEED)
+    found = step_model.method_step(ONE, method, spread, SPEED)
     assert found.seconds - flat.seconds == pytest.approx(DENSE * 1e-10, rel=1e-2)
     assert found.sent - flat.sent == pytest.approx(DENSE)
-    alone = network.ranks(Machine(home, away, 0.0), 2, 2)
-    assert step_model.step(ONE, method, alone, SPEED) == step_model.plain(ONE, "wait_free", alone)
+    alone = network.make_cluster(Machine(home, away, 0.0), 2, 2)
+    assert step_model.method_step(ONE, method, alone, SPEED) == step_model.dense_step(
+        ONE, "wait_free", alone
+    )
 
 
 def test_a_table_of_tune_is_a_network(tmp_path, capsys):

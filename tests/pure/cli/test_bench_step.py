@@ -108,10 +108,10 @@ def test_the_models_of_the_command_line_are_those_there_are():
 def test_pauses_that_change_ranks_are_made_up_for_by_who_may_be_ahead():
     """By hand: two ranks, of which one and then the other takes 3 in place of 1."""
     steps = [[1, 3, 1, 3], [3, 1, 3, 1]]
-    assert [stragglers.seconds_of(steps, ahead) for ahead in (0, 1, 4)] == [12, 8, 8]
-    assert [stragglers.seconds_of([[1] * 6, [3] * 6], ahead) for ahead in (0, 2, 9)] == [18] * 3
-    some = stragglers.read("0.25:40")
-    late = [stragglers.expected(some, 4, 0.01, 50, ahead) for ahead in (0, 1, 3, 50)]
+    assert [stragglers.makespan(steps, ahead) for ahead in (0, 1, 4)] == [12, 8, 8]
+    assert [stragglers.makespan([[1] * 6, [3] * 6], ahead) for ahead in (0, 2, 9)] == [18] * 3
+    some = stragglers.parse_pauses("0.25:40")
+    late = [stragglers.expected_seconds(some, 4, 0.01, 50, ahead) for ahead in (0, 1, 3, 50)]
     assert late == sorted(late, reverse=True)
     assert late[0] == pytest.approx(0.01 + 0.04 * (1 - 0.75 ** 4), rel=0.1)
     assert late[-1] > 0.01 + 0.04 * 0.25
@@ -120,7 +120,7 @@ def test_pauses_that_change_ranks_are_made_up_for_by_who_may_be_ahead():
 @pytest.mark.parametrize("text", ["0.2", "2:50", "a:b", "0.2:-1", "nan:1"])
 def test_pauses_that_cannot_be_are_refused(text):
     with pytest.raises(UsageError, match="0.2:50"):
-        stragglers.read(text)
+        stragglers.parse_pauses(text)
 
 
 def test_a_way_to_another_model_is_found():

@@ -15,8 +15,8 @@ from mpitrain.cli import main  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
 from mpitrain.cli.compare import main as command  # noqa: E402
 from mpitrain.cli.compare import plots, pool, step_time  # noqa: E402
-from mpitrain.cli.compare.digits_task import Digits  # noqa: E402
-from mpitrain.cli.compare.train import lesson, trained  # noqa: E402
+from mpitrain.cli.compare.tasks import Digits  # noqa: E402
+from mpitrain.cli.compare.train import train_rank, train_ranks  # noqa: E402
 from mpitrain.cli.perfmodel import constants  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.comm import threaded  # noqa: E402
@@ -36,11 +36,11 @@ def pictures(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn.datasets", module)
 
 
-def test_pictures_are_learnt_and_told_right():
+def test_digits_are_learnt_and_classified():
     task = Digits(8, 2)
-    assert task.quality(task.model(0))[1] < 0.5
-    run = trained(task, {}, 2, 60, 0, task.rate)
-    assert run.accuracy > 0.95 and run.quality < 0.3 and len(run.losses) == 60
+    assert task.evaluate(task.model(0))[1] < 0.5
+    run = train_ranks(task, {}, 2, 60, 0, task.rate)
+    assert run.accuracy > 0.95 and run.final_loss < 0.3 and len(run.losses) == 60
 
 
 @pytest.mark.parametrize("synchronizer", ["bsp", ASP(age=2)], ids=repr)
@@ -51,7 +51,7 @@ def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatc
         assert seconds == 7
         if synchronizer != "bsp" and calls[2] > 1:  # before the first step nobody goes on alone
             until(lambda: sum(calls[:2]) >= min(2 * 7 * calls[2], 3 * 20 - calls[2]))
-    monkeypatch.setattr(sys.modules[trained.__module__], "time", SimpleNamespace(
+    monkeypatch.setattr(sys.modules[train_ranks.__module__], "time", SimpleNamespace(
         perf_counter=lambda: calls[2], sleep=sleep))
 
     class Counted(Digits):
@@ -59,7 +59,7 @@ def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatc
             calls[rank] += 1
             return super().loss(model, seed, step, rank)
     task = Counted(8, 3)
-    run = trained(task, {"synchronizer": synchronizer}, 3, 20, 0, task.rate, slow=8)
+    run = train_ranks(task, {"synchronizer": synchronizer}, 3, 20, 0, task.rate, slow=8)
     assert len(run.losses) == len(run.sent) == 20
     assert calls == [20, 20, 20] if synchronizer == "bsp" else calls[2] < 15
 
@@ -68,7 +68,7 @@ def test_the_time_of_a_step_is_that_of_its_closed_form():
     one = Profile("one", "", (Layer("one", 1 << 22, 0.01, 0.02),))
     methods = {name: method_spec.options(name)
                for name in ("dense", "local_sgd(every=8)", "threshold")}
-    found = step_time.seconds(["800 Mbit/s, 1 ns"], one, methods, 4, 1)["800 Mbit/s, 1 ns"]
+    found = step_time.predict(["800 Mbit/s, 1 ns"], one, methods, 4, 1)["800 Mbit/s, 1 ns"]
     wire = 1.5 * (1 << 22) * 1e-8
     meeting = (1 << 22) / constants.SYNCHRONIZERS["local_sgd"].speed / 1e9
     assert found == pytest.approx([0.03 + wire, 0.03 + (wire + meeting) / 8, float("nan")],
@@ -77,7 +77,7 @@ def test_the_time_of_a_step_is_that_of_its_closed_form():
 
 def test_the_model_that_is_trained_is_timed():
     task = Digits(8, 1)
-    found = step_time.profile("", task)
+    found = step_time.get_profile("", task)
     assert found.nbytes == sum(4 * p.numel() for p in task.model(0).parameters())
     assert found.forward > 0 < found.backward
 
@@ -100,12 +100,12 @@ def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
                                     "gossip"])
 def test_what_is_done_for_speed_changes_no_bit(method):
     task, options = Digits(8, 3), method_spec.options(method)
-    run = trained(task, options, 3, 12, 5, task.rate)
+    run = train_ranks(task, options, 3, 12, 5, task.rate)
     models = [task.model(5) for _ in range(3)]
-    plain = threaded.run(3, lambda comm: lesson(comm, models[comm.rank], task, options, 12, 5,
+    plain = threaded.run(3, lambda comm: train_rank(comm, models[comm.rank], task, options, 12, 5,
                                                 task.rate))
     assert run.losses == [sum(step) / 3 for step in zip(*(each[0] for each in plain), strict=True)]
-    assert (run.quality, run.accuracy) == task.quality(models[0])
+    assert (run.final_loss, run.accuracy) == task.evaluate(models[0])
     assert run.sent == plain[0][1]
 
 
@@ -113,7 +113,7 @@ def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
     words = ["compare", "--methods", "dense,int8", "-n", "2", "--steps", "3", "--seeds", "1",
              "--width", "16", "--context", "16", "--runs"]
     assert main([*words, str(tmp_path / "one")]) == 0
-    monkeypatch.setattr(pool, "WORTH", 0)
+    monkeypatch.setattr(pool, "MIN_WORK", 0)
     monkeypatch.setattr(pool.launch, "cores", lambda: 2)
     assert main([*words, str(tmp_path / "two")]) == 0
     one, two = (sorted((tmp_path / name).read_text().splitlines()) for name in ("one", "two"))
@@ -126,19 +126,19 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
     def train(run):
         if len(made) == 2:
             raise KeyboardInterrupt
-        made.append(trained(Digits(8, 2), {}, 2, run["steps"], run["seed"], 0.01))
+        made.append(train_ranks(Digits(8, 2), {}, 2, run["steps"], run["seed"], 0.01))
         return made[-1]
     monkeypatch.setattr(command, "train", train)
     words = ["compare", "--task", "digits", "--methods", "dense", "-n", "2", "--steps", "2",
              "--runs", str(tmp_path / "runs")]
     assert main(words) == 130
-    assert "goes on from there" in capsys.readouterr().err
+    assert "the same command resumes" in capsys.readouterr().err
     assert len((tmp_path / "runs").read_text().splitlines()) == 2
 
 
 def test_many_methods_are_drawn_as_a_table(tmp_path):
     pytest.importorskip("matplotlib")
-    methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.FEW))
+    methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.COLORS))
     assert main(["compare", "--task", "digits", "--methods", f"dense,{methods}", "-n", "1..2",
                  "--steps", "1", "--seeds", "1", "--plot", str(tmp_path / "a.svg")]) == 0
     assert "Blue: better than dense" in (tmp_path / "a.svg").read_text()
@@ -147,7 +147,7 @@ def test_many_methods_are_drawn_as_a_table(tmp_path):
 def test_names_beside_lines_do_not_overlap():
     found = plots.spread([0.0, 0.01, 0.5, 0.99, 1.0, 1.0])
     gaps = [after - before for before, after in zip(found, found[1:], strict=False)]
-    assert min(gaps) > plots.APART - 1e-9 and found[-1] <= 1.0
+    assert min(gaps) > plots.LABEL_GAP - 1e-9 and found[-1] <= 1.0
 
 
 @pytest.mark.parametrize("words, said", [

@@ -71,10 +71,10 @@ def test_the_profile_has_each_layer_with_its_times(measured, capsys):
 
 
 @pytest.mark.parametrize("words, said", [
-    (["mine.csv", "train.py", "2"], "'train.py' ended after 2 steps of its optimizer; 4 are"),
+    (["mine.csv", "train.py", "2"], "'train.py' ended after 2 optimizer steps; at least 4 are"),
     (["train.py", "100"], "ends in .csv"), (["nowhere/mine.csv", "train.py", "9"], "nowhere"),
     (["mine.csv", "trian.py", "9"], "'trian.py': no such script"),
-    (["mine.csv", "--steps", "4", "train.py", "9"], "options stand before the file")])
+    (["mine.csv", "--steps", "4", "train.py", "9"], "put options before the file")])
 def test_without_steps_or_a_file_it_says_what_is_missing(measured, capsys, words, said):
     assert measured(*words) == 2
     assert said in capsys.readouterr().err
