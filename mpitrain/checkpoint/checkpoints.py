@@ -118,8 +118,8 @@ class Checkpoints:
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state, "streams": self._streams}
         if not blocking and self.mode == "collective":
-            raise UsageError("blocking=False: the processes that write then know no MPI, which "
-                             "mode='collective' needs")
+            raise UsageError("blocking=False cannot be used with mode='collective', because the "
+                             "background writer processes have no MPI; use mode='shared'")
         if not blocking:
             return self._hand_over(step, parts)
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
@@ -204,8 +204,9 @@ class Checkpoints:
                  if other > step and name not in damaged}
         if found - self._beyond:
             self._beyond |= found
-            LOG.warning("%s holds step %d of another run, which load() would take, not step %d: "
-                        "give each run a directory of its own", self._directory.path, max(found),
+            LOG.warning("%s holds step %d of another run, which load() would choose instead of "
+                        "step %d: give each run its own "
+                        "directory", self._directory.path, max(found),
                         step)
 
     def _hand_over(self, step, parts):
@@ -238,8 +239,8 @@ class Checkpoints:
         seconds = time.monotonic() - begun
         self.waited += seconds
         if step is not None and seconds > SLOW and self._comm.rank == 0:
-            LOG.warning("the save of step %d waited %.1f s for that of step %d: they follow each "
-                        "other faster than the disk takes them", step, seconds, task.step)
+            LOG.warning("the save of step %d waited %.1f s for the save of step %d: the disk "
+                        "cannot keep up, so save less often", step, seconds, task.step)
         error = next((reply for reply in replies if reply), None)
         if error:
             if self._comm.rank == 0:

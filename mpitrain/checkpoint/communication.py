@@ -57,22 +57,22 @@ def restore(comm, reader, optimizer):
         optimizer.resume_plan(document.get("plan"))
     if not hasattr(optimizer, "load_communication_state"):
         if rows and comm.rank == 0:
-            LOG.warning("%s holds what each rank kept back of its gradients (%s): this optimizer "
-                        "does not take it", reader.index.name, rows[0])
+            LOG.warning("%s holds per-rank error-feedback state (%s), which this optimizer cannot "
+                        "load", reader.index.name, rows[0])
         kept = _kept(reader, document) if comm.rank == 0 else ()
         if kept:
-            LOG.warning("%s holds what was kept of %s, and this optimizer does not take it: wrap "
-                        "it in DistributedOptimizer, with the compressor and synchronizer of the "
-                        "run that was saved", reader.index.name, ", ".join(kept))
+            LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
+                        "cannot load: wrap it in DistributedOptimizer, with the compressor and "
+                        "synchronizer of the saved run", reader.index.name, ", ".join(kept))
         return
     if rows and comm.rank == 0 and comm.size != saved:
-        LOG.warning("what %d ranks kept back of their gradients is spread evenly over %d", saved,
+        LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
                     comm.size)
     state = _read(reader, lambda stored: row_of(reader, stored, comm.rank, comm.size))
     if state is not None:
         dropped = optimizer.load_communication_state(state)
         if dropped and comm.rank == 0:
-            LOG.warning("%s holds what this run does not go on with, and drops: %s",
+            LOG.warning("%s holds state that this run does not use, so it is dropped: %s",
                         reader.index.name, "; ".join(dropped))
 
 

@@ -28,7 +28,8 @@ def to_safetensors(index, out):
         model = _model(reader)
         for name, stored in model.items():
             if stored.dtype not in SAFETENSORS:
-                raise UsageError(f"safetensors has no {stored.dtype}, which {name!r} is")
+                raise UsageError(f"{name!r} has dtype {stored.dtype}, which safetensors does not "
+                                 "support; export with --torch")
             header[name] = {"dtype": SAFETENSORS[stored.dtype], "shape": list(stored.shape),
                             "data_offsets": [at, at + stored.nbytes]}
             at += stored.nbytes
@@ -62,7 +63,8 @@ def _model(reader):
         return {name: reader.stored(value["$tensor"]) for name, value in document.items()
                 if "$tensor" in value}
     except (TypeError, AttributeError) as error:
-        raise Damaged(f"{reader.index.name}: its model is no list of tensors") from error
+        raise Damaged(f"{reader.index.name}: its model document is not a list of "
+                      "tensors") from error
 
 
 def rewrite(index, out, size, mode):

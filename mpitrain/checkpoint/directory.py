@@ -72,10 +72,10 @@ class Directory:
         for name in os.listdir(self.path):
             replaced = re.fullmatch(rf"\.tmp-.*-(step-\d+\.h5){re.escape(files.REPLACED)}", name)
             if replaced and not os.path.exists(self.file(replaced[1])):
-                LOG.warning("restoring %s: the save that replaced it did not end", replaced[1])
+                LOG.warning("restoring %s: the save that replaced it did not finish", replaced[1])
                 os.rename(self.file(name), self.file(replaced[1]))
             elif name.startswith(".tmp-") and self._dead(name, now):
-                LOG.info("removing %s, left by a save that did not end", name)
+                LOG.info("removing %s, left by a save that did not finish", name)
                 files.remove(self.file(name))
 
     def _dead(self, name, now):

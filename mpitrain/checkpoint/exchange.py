@@ -52,7 +52,8 @@ def ask(job, what):
         if not os.path.isdir(job.directory):
             raise SaveFailed(f"the directory is gone: {job.directory!r}")
         if time.monotonic() > deadline:
-            raise SaveFailed(f"no news of {what} for {PATIENCE:g} s")
+            raise SaveFailed(f"timed out after {PATIENCE:g} s waiting for {what} from another "
+                             "writer")
         time.sleep(pause)
         pause = min(2 * pause, 0.1)
 

@@ -134,7 +134,7 @@ def index(path):
         if error_number(error) not in (None, *DAMAGE):
             raise
         text = " ".join(str(error).split())
-        raise Damaged(f"{os.path.basename(path)} is no readable checkpoint: {text}") from error
+        raise Damaged(f"{os.path.basename(path)} is not a readable checkpoint: {text}") from error
 
 
 def _head(file, path):
@@ -154,7 +154,7 @@ def _table(file, path):
     """Return a table of /integrity, in one dimension and without anything HDF5 would follow."""
     table = _plain(file, path)
     if table.ndim != 1 or any(field.hasobject for field, *_ in table.dtype.fields.values()):
-        raise Damaged(f"/{path} is no plain table")
+        raise Damaged(f"/{path} is not a plain table")
     if table.size > MOST_DATASETS:
         raise Damaged(f"/{path} has {table.size} rows; at most {MOST_DATASETS} are read")
     return table

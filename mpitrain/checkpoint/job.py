@@ -110,7 +110,7 @@ def write_integrity(path, made, sums):
         files.write_at(descriptor, seal.to_bytes(4, "little"), made["seal_at"])
         files.sync(descriptor)
         if os.fstat(descriptor).st_size < made["bytes"]:
-            raise OSError(None, "the file is shorter than it was laid out", path)
+            raise OSError(None, "the file is shorter than its layout requires", path)
     finally:
         os.close(descriptor)
 

@@ -36,11 +36,11 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None):
                 on_all(comm, lambda index=index: verify_blocks(
                     index, comm.rank, comm.size, spare(comm.local_size)), Unreadable)
             if index.step != step:
-                raise Damaged(f"{name}: it says that it is the checkpoint of step {index.step}")
+                raise Damaged(f"{name}: its contents are those of step {index.step}")
         except Damaged as error:
             skipped.append((name, str(error)))
             if comm.rank == 0:
-                LOG.warning("passing over a damaged checkpoint: %s", error)
+                LOG.warning("skipping a damaged checkpoint: %s", error)
                 directory.record("damaged", name, why=str(error))
             continue
         return index
@@ -80,7 +80,7 @@ def check(reader, parts, own=(), comm=None):
         raise Mismatch(f"{reader.index.path} does not fit: {error}; if it is another run's, give "
                        "each run a directory of its own") from error
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
-        raise Damaged(f"{name}: its documents make no sense: {described(error)}") from error
+        raise Damaged(f"{name}: its metadata is malformed: {described(error)}") from error
 
 
 def _check_part(reader, part, value, model, comm):
@@ -115,7 +115,7 @@ def _check_part(reader, part, value, model, comm):
         if hasattr(value, "check_state_dict"):
             value.check_state_dict(state)
     if part == "extra" and not isinstance(tree, dict):
-        raise Damaged(f"{reader.index.name}: extra is no dict")
+        raise Damaged(f"{reader.index.name}: extra is not a dict")
 
 
 def _own_state(comm, reader, path, of_rank_0):
@@ -145,7 +145,7 @@ def check_model(reader, document, model):
             raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
         path = document[name].get("$tensor") if isinstance(document[name], dict) else None
         if (path is None) == hasattr(value, "data_ptr"):
-            raise Mismatch(f"{name!r} is a tensor in one, and not in the other")
+            raise Mismatch(f"{name!r} is a tensor in only one of the checkpoint and the model")
         if path is None:
             decode(document[name], reader.outline)
             continue
@@ -223,10 +223,11 @@ def _restore_generators(comm, reader, own=()):
     for name, stream in dict(own).items():
         state = states.get(rng.path_of(name).removeprefix("/rng/"))
         if state is None:
-            LOG.warning("%s holds no stream %r: it stays as it is", reader.index.name, name)
+            LOG.warning("%s holds no state for generator %r, which stays "
+                        "unchanged", reader.index.name, name)
         else:
             stream.restore(state if comm.rank < saved else streams.of_new_rank(name, state, seed))
     if comm.rank == 0 and comm.size != saved:
-        LOG.warning("%s was saved on %d ranks and is continued on %d: tensors and data position "
-                    "are exact, sums and random numbers are not those of an unbroken run",
+        LOG.warning("%s was saved on %d ranks and resumes on %d: tensors and data position are "
+                    "exact, but rounding and random numbers differ from an uninterrupted run",
                     reader.index.name, saved, comm.size)

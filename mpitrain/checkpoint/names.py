@@ -47,7 +47,8 @@ def parameter_names(model):
 def group_names(optimizer, model):
     """Return, for each parameter group, the names of its parameters."""
     if model is None:
-        raise UsageError("optimizer= needs model=: its state is kept by the model's names")
+        raise UsageError("optimizer= needs model=: its state is saved under the model's parameter "
+                         "names")
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(f"optimizer={optimizer!r:.60}: give one torch optimizer; save another one "
                          "in a Checkpoints of its own directory")
@@ -58,7 +59,7 @@ def group_names(optimizer, model):
         for place, parameter in enumerate(group["params"]):
             if id(parameter) not in names:
                 raise UsageError(f"parameter {place} of group {number} of the optimizer, of shape "
-                                 f"{tuple(parameter.shape)}, is no parameter of the model")
+                                 f"{tuple(parameter.shape)}, is not a parameter of the model")
         groups.append([names[id(parameter)] for parameter in group["params"]])
     return groups
 
@@ -84,7 +85,8 @@ def optimizer_state(optimizer, model):
         groups.append({**options, "params": called})
     unknown = [key for key in state["state"] if key not in names]
     if unknown:
-        raise UsageError(f"the optimizer keeps state under {unknown[0]!r}, which is no parameter")
+        raise UsageError(f"the optimizer keeps state under {unknown[0]!r}, which is not a "
+                         "parameter")
     return {"class": _class_of(optimizer), "groups": groups,
             # in the order of the parameters: that of the updates may differ from rank to rank
             "state": {name: state["state"][key] for key, name in names.items()
@@ -111,7 +113,8 @@ def check_optimizer(saved, optimizer, model):
     known = {name for names in mine for name in names}
     for name, slots in saved["state"].items():
         if name not in known or not isinstance(slots, dict):
-            raise Mismatch(f"the optimizer held state of {name!r}, which is none of its parameters")
+            raise Mismatch(f"the saved optimizer has state for {name!r}, which this one does not "
+                           "optimize")
 
 
 def load_optimizer(saved, optimizer, model):

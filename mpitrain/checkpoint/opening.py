@@ -103,7 +103,7 @@ def _files(path, head, listing):
     if not 0 < block <= LARGEST_BLOCK:
         raise Damaged(f"it has blocks of {block} bytes")
     if bool(shards) != (head != path) or not 0 <= shards <= MOST_SHARDS:
-        raise Damaged(f"its index speaks of {shards} shards")
+        raise Damaged(f"its index lists {shards} shards")
     return [os.path.join(path, shard_name(rank)) for rank in range(shards)] or [path]
 
 
@@ -112,7 +112,7 @@ def _datasets(listing, sizes):
     pieces = [[] for _ in listing["tensors"]]
     for number, *piece in listing["pieces"]:
         if not 0 <= number < len(pieces):
-            raise Damaged(f"its pieces speak of dataset {number} of {len(pieces)}")
+            raise Damaged(f"its table of pieces refers to dataset {number} of {len(pieces)}")
         pieces[number].append(tuple(piece))
     datasets = {}
     for row, found in zip(listing["tensors"], pieces, strict=True):
@@ -133,7 +133,7 @@ def _checked(row, pieces, sizes):
     shape = tuple(int(extent) for extent in text.split(",") if extent.isdigit())
     if dtype == "text":
         if shape or nbytes > LARGEST_TEXT:
-            raise Damaged(f"{path} is no single text of at most {LARGEST_TEXT} bytes")
+            raise Damaged(f"{path} is not a single string of at most {LARGEST_TEXT} bytes")
     elif dtype not in DTYPES or ",".join(map(str, shape)) != text:
         raise Damaged(f"{path} has the unknown dtype {dtype!r} or shape {text!r}")
     else:
@@ -151,7 +151,7 @@ def _checked(row, pieces, sizes):
             raise Damaged(f"bytes {lo} to {hi} of {path} are not where its table says")
         at = hi
     if at != nbytes:
-        raise Damaged(f"bytes {at} to {nbytes} of {path} are nowhere")
+        raise Damaged(f"bytes {at} to {nbytes} of {path} are missing")
     return Stored(path, dtype, shape, nbytes, row_nbytes, first_block, tuple(pieces))
 
 
@@ -174,8 +174,8 @@ def _check_seal(path, listing):
     finally:
         os.close(descriptor)
     if found != int.from_bytes(seal, "little"):
-        raise Damaged("the seal over its checksums does not agree: the save did not end, or the "
-                      "file was changed since")
+        raise Damaged("the seal over its checksums does not match: the save did not finish, or the "
+                      "file was changed afterwards")
 
 
 class Lister:

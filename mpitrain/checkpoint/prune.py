@@ -109,7 +109,8 @@ class Pruner:
         try:
             yield
         except (OSError, CheckpointError) as error:
-            LOG.warning("%s is saved, but tidying up failed: %s", name, described(error))
+            LOG.warning("%s is saved, but removing old checkpoints failed: "
+                        "%s", name, described(error))
             self.directory.record("untidy", name, why=described(error))
 
     def _newest(self, upto):

@@ -97,7 +97,7 @@ class Reader:
         try:
             return json.loads(buffer)
         except (ValueError, RecursionError) as error:
-            raise Damaged(f"{self.index.name}: the document {part} is no JSON") from error
+            raise Damaged(f"{self.index.name}: the document {part} is not valid JSON") from error
 
     def tree(self, part):
         """Return the part as it was saved, with new tensors."""

@@ -23,8 +23,8 @@ ROOM = 1 << 14  # bytes of a numpy generator's state: the longest, MT19937's, ta
 def stream(name, generator, known):
     """Return the stream of `generator`; raises UsageError for a name or kind that cannot be."""
     if not isinstance(name, str) or not name or name in rng.NAMES or name in known:
-        raise UsageError(f"name={name!r}: give text that names no stream yet; "
-                         f"{', '.join(rng.NAMES)} are saved unasked")
+        raise UsageError(f"name={name!r}: give a string that no other generator uses; "
+                         f"{', '.join(rng.NAMES)} are saved automatically")
     for kind, of in ((torch.Generator, Torch), (numpy.random.Generator, Numpy),
                      (random.Random, Python)):
         if isinstance(generator, kind):
@@ -93,7 +93,7 @@ def check(reader, own):
             was, now = (json.loads(state)["bit_generator"]
                         for state in (reader.row(stored.path, 0), mine))
             if was != now:
-                raise Mismatch(f"the stream {name!r} was {was} and is {now}")
+                raise Mismatch(f"the generator {name!r} was {was} and is {now}")
 
 
 def of_new_rank(name, state, seed):

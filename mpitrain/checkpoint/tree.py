@@ -73,7 +73,7 @@ def decode(value, tensor_at):
     if len(value) != 1 or not tag.startswith("$"):
         return {key: decode(item, tensor_at) for key, item in value.items()}
     if tag not in _DECODERS:
-        raise Damaged(f"the document holds the unknown mark {tag!r}")
+        raise Damaged(f"the document holds the unknown tag {tag!r}")
     return _DECODERS[tag](value[tag], tensor_at)
 
 

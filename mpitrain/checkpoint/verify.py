@@ -58,7 +58,7 @@ def _compare(reader, table, stored, lo, hi, direct):
         if one != other:
             start = lo + number * block
             raise Damaged(f"{reader.index.name}: bytes {start} to {min(start + block, hi)} of "
-                          f"{stored.path} do not agree with their checksum")
+                          f"{stored.path} do not match their checksum")
 
 
 def _sums(reader, stored, lo, hi, block, direct):

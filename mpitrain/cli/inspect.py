@@ -23,7 +23,7 @@ from mpitrain.errors import CheckpointError, Damaged, Unreadable, UsageError
 def main(argv):
     """Run one subcommand; return its exit code: 1 where something is damaged or differs."""
     if not argv or argv[0] in ("-h", "--help"):
-        print("usage: mpitrain ckpt COMMAND ...   (mpitrain ckpt COMMAND -h tells more)")
+        print("usage: mpitrain ckpt COMMAND ...   (see mpitrain ckpt COMMAND -h)")
         for name, command in COMMANDS.items():
             print(f"  {name:<8} {command.__doc__.splitlines()[0]}")
         return 0 if argv else 2
@@ -58,9 +58,9 @@ def ls(argv):
 
 
 def show(argv):
-    """Show what a checkpoint holds: its parts, its tensors, what is not a tensor."""
+    """Show the parts, tensors and metadata of a checkpoint."""
     parser = _parser("show", show, "checkpoint")
-    parser.add_argument("--json", action="store_true", help="everything, for programs")
+    parser.add_argument("--json", action="store_true", help="print everything as JSON")
     arguments = parser.parse_args(argv)
     index = opened(arguments.checkpoint)
     with Reader(index) as reader:
@@ -94,7 +94,8 @@ def show(argv):
 def verify(argv):
     """Check the metadata of checkpoints, or with --full every byte; exit code 1 if one fails."""
     parser = _parser("verify", verify, "checkpoint", nargs="+")
-    parser.add_argument("--full", action="store_true", help="also read the data, past the cache")
+    parser.add_argument("--full", action="store_true", help="also read and check all data, "
+                                                            "bypassing the page cache")
     arguments = parser.parse_args(argv)
     damaged = 0
     for path in arguments.checkpoint:
@@ -123,17 +124,18 @@ def diff(argv):
     for line in differences(opened(arguments.a), opened(arguments.b)):
         print(line)
         found += 1
-    print(f"{found} differences" if found else "the same but for provenance")
+    print(f"{found} differences" if found else "identical except for provenance")
     return 1 if found else 0
 
 
 def prune(argv):
-    """Remove old checkpoints: all but the newest --keep, pinned ones, and two that verify."""
+    """Remove old checkpoints, except the newest --keep, pinned ones, and two that verify."""
     parser = _parser("prune", prune, "directory")
-    parser.add_argument("--keep", type=_positive, default=3, metavar="N")
+    parser.add_argument("--keep", type=_positive, default=3, metavar="N",
+                        help="number of newest checkpoints to keep (default: 3)")
     parser.add_argument("--keep-every", type=_positive, metavar="N",
-                        help="keep also the steps that are multiples of N")
-    parser.add_argument("--dry-run", action="store_true", help="only say what would go")
+                        help="also keep the steps that are multiples of N")
+    parser.add_argument("--dry-run", action="store_true", help="only list what would be removed")
     arguments = parser.parse_args(argv)
     pruner = Pruner(Directory(existing(arguments.directory)), arguments.keep, arguments.keep_every)
     gone = pruner.victims() if arguments.dry_run else pruner.prune()
@@ -145,10 +147,10 @@ def prune(argv):
 
 
 def pin(argv):
-    """Keep the checkpoint of a step from being pruned, or no longer with --off."""
+    """Protect the checkpoint of a step from pruning; --off removes the protection."""
     parser = _parser("pin", pin, "directory")
     parser.add_argument("step", type=int, metavar="STEP")
-    parser.add_argument("--off", action="store_true", help="let it be pruned again")
+    parser.add_argument("--off", action="store_true", help="unpin the checkpoint")
     arguments = parser.parse_args(argv)
     directory = Directory(existing(arguments.directory))
     known = [str(step) for step, _ in directory.checkpoints()]
@@ -164,7 +166,7 @@ def export(argv):
     """Write the model's tensors as a file of another format: --safetensors OUT or --torch OUT."""
     parser = _parser("export", export, "checkpoint")
     target = parser.add_mutually_exclusive_group(required=True)
-    target.add_argument("--safetensors", metavar="OUT")
+    target.add_argument("--safetensors", metavar="OUT", help="a safetensors file")
     target.add_argument("--torch", metavar="OUT", help="a state_dict, for torch.load")
     arguments = parser.parse_args(argv)
     from mpitrain.checkpoint import convert as conversion
@@ -183,9 +185,11 @@ def export(argv):
 def convert(argv):
     """Rewrite a checkpoint as if N ranks had saved it, or in the other mode."""
     parser = _parser("convert", convert, "checkpoint")
-    parser.add_argument("out", metavar="DIRECTORY", help="where the new checkpoint goes")
-    parser.add_argument("--world", type=_positive, metavar="N", help="default: as it is")
-    parser.add_argument("--mode", choices=("shared", "sharded"), default="shared")
+    parser.add_argument("out", metavar="DIRECTORY", help="directory for the new checkpoint")
+    parser.add_argument("--world", type=_positive, metavar="N", help="number of ranks (default: "
+                                                                     "unchanged)")
+    parser.add_argument("--mode", choices=("shared", "sharded"), default="shared",
+                        help="one shared file (default), or a directory of shards")
     arguments = parser.parse_args(argv)
     from mpitrain.checkpoint import convert as conversion
 
@@ -267,5 +271,7 @@ def _parser(name, command, operand, nargs=None):
     parser = argparse.ArgumentParser(prog=f"mpitrain ckpt {name}",
                                      description=command.__doc__.splitlines()[0])
     parser.add_argument(operand, nargs=nargs, metavar=(
-        "DIRECTORY" if operand == "directory" else "CHECKPOINT"))
+        "DIRECTORY" if operand == "directory" else "CHECKPOINT"),
+        help="a directory of checkpoints" if operand == "directory" else
+        "a checkpoint, or a directory of checkpoints")
     return parser

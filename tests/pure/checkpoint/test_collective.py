@@ -63,5 +63,5 @@ def test_an_h5py_without_mpi_is_refused_on_all_ranks(tmp_path, monkeypatch):
 def test_a_collective_save_cannot_be_left_to_processes_without_mpi(tmp_path, monkeypatch):
     monkeypatch.setattr(collective, "refuse", lambda comm: None)
     checkpoints = Checkpoints(tmp_path, mode="collective")
-    with pytest.raises(UsageError, match="know no MPI"):
+    with pytest.raises(UsageError, match="have no MPI"):
         checkpoints.save(1, model=torch.nn.Linear(1, 1), blocking=False)

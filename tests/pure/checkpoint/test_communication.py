@@ -131,7 +131,7 @@ def test_an_optimizer_without_place_for_them_goes_on_with_a_warning(tmp_path, ca
         optimizer.taken = None
         return optimizer
     assert load(tmp_path, 1, make) == [None]
-    assert "this optimizer does not take it" in caplog.text
+    assert "which this optimizer cannot load" in caplog.text
 
 
 def test_a_file_without_them_is_loaded_and_nothing_given(tmp_path):

@@ -232,7 +232,7 @@ def test_generators_that_would_read_beyond_their_memory_are_refused(tmp_path, so
 
 def test_a_file_that_lies_about_its_step_is_damaged(tmp_path, sound):
     shutil.copy(sound, tmp_path / "step-00000009.h5")
-    with pytest.raises(Damaged, match="it says that it is the checkpoint of step 3"):
+    with pytest.raises(Damaged, match="its contents are those of step 3"):
         together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(**parts()))
 
 

@@ -59,7 +59,8 @@ def test_a_new_run_in_a_used_directory_loses_nothing_and_is_told(tmp_path, caplo
     for step in (100, 200, 300, 400):
         saved(tmp_path, Run(), step, keep=2)
     assert steps_in(tmp_path) == [300, 400, 1000, 2000, 3000]
-    assert "holds step 3000 of another run, which load() would take, not step 100" in caplog.text
+    assert ("holds step 3000 of another run, "
+            "which load() would choose instead of step 100") in caplog.text
     caplog.clear()
     saved(tmp_path, Run(), 3001, keep=2)
     assert steps_in(tmp_path) == [3000, 3001] and "another run" not in caplog.text

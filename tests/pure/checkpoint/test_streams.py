@@ -77,7 +77,7 @@ def test_a_stream_that_was_not_saved_stays_as_it_is_with_a_warning(tmp_path, cap
     together(1, lambda comm: Checkpoints(tmp_path, comm=comm).save(
         1, data=Sampler(100, 1, comm=comm)))
     assert loaded(tmp_path, 1) == run(tmp_path, 1, 70, lambda checkpoints, parts: None)
-    assert "holds no stream 'py': it stays as it is" in caplog.text
+    assert "holds no state for generator 'py', which stays unchanged" in caplog.text
 
 
 def test_a_stream_of_another_kind_is_refused(tmp_path):
@@ -87,13 +87,13 @@ def test_a_stream_of_another_kind_is_refused(tmp_path):
         checkpoints = Checkpoints(tmp_path, comm=comm)
         checkpoints.add_stream("PCG64", numpy.random.Generator(numpy.random.SFC64(1)))
         checkpoints.load(data=Sampler(100, 1, comm=comm))
-    with pytest.raises(Mismatch, match="the stream 'PCG64' was PCG64 and is SFC64"):
+    with pytest.raises(Mismatch, match="the generator 'PCG64' was PCG64 and is SFC64"):
         together(1, program)
 
 
 @pytest.mark.parametrize("name, generator, words", [
-    ("numpy", random.Random(), "names no stream yet"), ("", random.Random(), "give text"),
-    (3, random.Random(), "give text"), ("x", 5, "generator=int: give a torch.Generator")])
+    ("numpy", random.Random(), "no other generator uses"), ("", random.Random(), "give a string"),
+    (3, random.Random(), "give a string"), ("x", 5, "generator=int: give a torch.Generator")])
 def test_what_cannot_be_a_stream_is_a_usage_error(tmp_path, name, generator, words):
     with pytest.raises(UsageError, match=words):
         Checkpoints(tmp_path).add_stream(name, generator)

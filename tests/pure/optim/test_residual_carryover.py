@@ -185,7 +185,7 @@ def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplo
     with caplog.at_level(logging.WARNING, "mpitrain.checkpoint"):
         run(2, lambda comm: program(comm, after, True))
     told = [record.getMessage() for record in caplog.records]
-    assert told == ["step-00000004.h5 holds what this run does not go on with, and drops: "
+    assert told == ["step-00000004.h5 holds state that this run does not use, so it is dropped: "
                     + "; ".join(dropped)] * bool(dropped)
 
 
@@ -203,7 +203,7 @@ def test_a_plain_optimizer_says_that_it_takes_nothing(code, tells, tmp_path, cap
         mt.Checkpoints(tmp_path, comm=comm).load(model=net, optimizer=sgd(net.parameters()))
     run(2, save)
     run(2, load)
-    assert ["what was kept of gradients, and this optimizer does not take it" in record.getMessage()
+    assert ["state (gradients), which this optimizer cannot load" in record.getMessage()
             for record in caplog.records] == [True] * tells
 
 
