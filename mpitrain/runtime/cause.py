@@ -162,11 +162,10 @@ def _death(rank, processes, told):
     host = _host(rank, processes) or (told.host if told else "")
     code = (128 + told.signal if told.signal else told.code) if told else 0
     if told is None or told.rank != rank:
-        return Cause(rank, host, "ended without a word, the first to: it was killed, or left by "
+        return Cause(rank, host, "exited silently before the others: it was killed, or called "
                      "MPI_Abort or os._exit()", "", code)
     if not told.signal:
-        return Cause(rank, host, f"left by os._exit({code})",
-                     "", code)
+        return Cause(rank, host, f"called os._exit({code})", "", code)
     known = told.signal in set(signal.Signals)
     name = signal.Signals(told.signal).name if known else "signal"
     hint = _HINTS.get(told.signal, "")

@@ -67,7 +67,7 @@ def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(
     culprit = job.hurt(1)
     at = job.rows("step")[-1]["step"]
     host = culprit["host"]
-    named = job.until_said(rf"mpitrain launch: rank 1 of 2 on {host} .*(SIGKILL|without a word)")
+    named = job.until_said(rf"mpitrain launch: rank 1 of 2 on {host} .*(SIGKILL|exited silently)")
     again = job.until(lambda: len(job.rows("start")) > 1, "to train again")
     job.wait("COMPLETED")
     assert re.fullmatch(r"node\d", host) and named < NAMED

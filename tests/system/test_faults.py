@@ -35,13 +35,13 @@ def last_line(output):
 
 # fault: what the last line must say of it. "rank 1" is the culprit in all of them.
 ENDS = {
-    "kill": r"rank 1 of 3 .*(SIGKILL|ended without a word).*last seen: rank 1 .*faults.py",
+    "kill": r"rank 1 of 3 .*(SIGKILL|exited silently).*last seen: rank 1 .*faults.py",
     "stop": r"not arrived: rank 1.*not heard of for \d+ s",
     "raise": r"rank 1 of 3 .*ValueError: a bad batch",
     "exit": r"rank 1 of 3 .*exit code 3",
     "stuck": r"not arrived: rank 1.*not heard of for \d+ s",
     "busy-stop": r"not arrived: rank 1;.*a long think.*its process is stopped",
-    "busy-kill": r"rank 1 of 3 .*(SIGKILL|ended without a word).*last seen: rank 1 .*a long think",
+    "busy-kill": r"rank 1 of 3 .*(SIGKILL|exited silently).*last seen: rank 1 .*a long think",
 }
 
 
@@ -189,7 +189,7 @@ def test_a_kill_at_a_random_moment_never_hangs_and_never_sums_wrong(algorithm, t
     output, _ = process.communicate(timeout=LIMIT)
     assert "wrong sum" not in output
     assert process.returncode != 0
-    assert re.search(r"rank 1 of 3 .*(SIGKILL|ended without a word)|rank 1 .*gone",
+    assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)|rank 1 .*gone",
                      last_line(output)), output[-3000:]
 
 

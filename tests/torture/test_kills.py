@@ -91,7 +91,7 @@ def test_a_rank_that_dies_in_a_call_is_named_and_nobody_is_left(case, tmp_path):
     assert "a wrong number" not in told.values(), told
     if not case.alone:
         assert code != 0, output
-        assert re.search(rf"rank {case.victim} of \d.*(SIGKILL|ended without a word)",
+        assert re.search(rf"rank {case.victim} of \d.*(SIGKILL|exited silently)",
                          output.strip().splitlines()[-1]), output[-3000:]
         return
     assert set(told) == set(range(case.ranks)) - {case.victim}, (told, output[-3000:])

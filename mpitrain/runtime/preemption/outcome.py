@@ -173,7 +173,7 @@ def worth_another(outcome, began, step):
     if outcome.verdict != REQUEUE or len(recent) <= RESTARTS or any(b != step for b in recent):
         return outcome
     return Outcome(STOP, f"no step after {step} was saved in {RESTARTS} restarts; the last time: "
-                   f"{outcome.why or 'no reason known'}; when it is mended, remove the file "
+                   f"{outcome.why or 'no reason known'}; after fixing the cause, remove the file "
                    f"{STARTS!r} from the run directory")
 
 

@@ -125,12 +125,12 @@ def test_a_signal_told_of_another_rank_is_not_laid_on_the_first_to_die():
     told = cause.said(MPICH_KILL, PROCESSES)  # of rank 2: killed by mpiexec itself, afterwards
     first = cause.first_cause({}, {1: Death(1.0), 2: Death(1.1)}, set(), PROCESSES, told)
     assert first.rank == 1
-    assert "ended without a word" in first.line(4)
+    assert "exited silently" in first.line(4)
 
 
 @pytest.mark.parametrize("death, words, code", [
     (Death(1.0, signal=9), "was ended by SIGKILL (9)", 137),
-    (Death(1.0, code=3), "left by os._exit(3)", 3)])
+    (Death(1.0, code=3), "called os._exit(3)", 3)])
 def test_what_the_launcher_saw_itself_goes_before_what_mpiexec_says(death, words, code):
     told = cause.said(MPICH_KILL, PROCESSES)
     first = cause.first_cause({}, {1: death, 2: Death(1.1, signal=9)}, set(), PROCESSES, told)
