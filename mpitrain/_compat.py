@@ -367,6 +367,8 @@ RENAMED = {
     "updates.proven": "Proven=CheckedUpdate REHEARSAL=FIRST_TRIAL_STEPS REPEAT=LATER_TRIAL_STEPS",
     "updates.structure": "meet=any_aliased objection=static_objection places_of=addresses",
     # runtime
+    "relay": "LONGEST=MAX_REQUEST PARTS=SPLIT_PREFIX",
+    "workers": "UNSENT=PICKLING_ERRORS",
     "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
     "leftovers": "note=record",

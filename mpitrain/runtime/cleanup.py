@@ -1,11 +1,8 @@
-"""Files of a rank on its node that go at its regular end; those of a killed one go by the launcher.
+"""Lets the launcher remove the files that a killed rank leaves on the launcher's node.
 
-    made.R in the run directory   names what rank R has: the memory that its MPI shares with others,
-                                  and the folder in which its worker processes meet
-    /dev/shm/sem.mp-ID-...        semaphores of worker processes: ID is the name of the launch
-
-So it is known whose a file is, whatever else this user runs here. Files on other nodes than the
-launcher's are left to the batch system.
+Each rank lists its MPI shared-memory files and its multiprocessing directory in made.RANK in the
+run directory, and semaphores carry the name of the launch, so other jobs' files are never touched.
+Files on other nodes are left to the batch system.
 """
 
 import contextlib
@@ -19,39 +16,37 @@ from collections.abc import Container
 from pathlib import Path
 
 SHARED = "/dev/shm"
-# in /proc/PID/maps: inode and path of what MPICH, Open MPI and UCX share, if it has a name still
+# In /proc/PID/maps: the inode and path of a file of MPICH, Open MPI or UCX that is not unlinked.
 _MAPPED = re.compile(rf" (\d+) +({SHARED}/(?:mpich_|\w+_segment\.|ucx_)\S+)$", re.MULTILINE)
 
 
 def name_semaphores(launch: str) -> None:
-    """Let the semaphores that this process and its workers make carry the name of the launch."""
     settings = getattr(multiprocessing.process.current_process(), "_config", {})  # undocumented
     settings["semprefix"] = f"/mp-{launch}"
 
 
 def record(run_dir: str, rank: int) -> None:
-    """Leave made.R, or write it anew. Local; call it when MPI has begun, too."""
-    if multiprocessing.process.parent_process():  # a worker: what it has, its rank has made
+    """Write made.RANK. Call it again after MPI_Init."""
+    if multiprocessing.process.parent_process():  # a worker only inherits its rank's files
         return
-    files = {multiprocessing.util.get_temp_dir(): 0}
+    files = {multiprocessing.util.get_temp_dir(): 0}  # path: inode, or 0 for a directory
     with contextlib.suppress(OSError):  # a system without /proc
-        files |= {
-            path: int(inode) for inode, path in _MAPPED.findall(Path("/proc/self/maps").read_text())
-        }
-    made = Path(run_dir, f".made.{rank}")
+        mapped = _MAPPED.findall(Path("/proc/self/maps").read_text())
+        files |= {path: int(inode) for inode, path in mapped}
+    temporary = Path(run_dir, f".made.{rank}")
     with contextlib.suppress(OSError):
-        made.write_text(json.dumps({"host": os.uname().nodename, "files": files}))
-        made.replace(made.with_name(f"made.{rank}"))
+        temporary.write_text(json.dumps({"host": os.uname().nodename, "files": files}))
+        temporary.replace(temporary.with_name(f"made.{rank}"))
 
 
 def remove(run_dir: str | Path, launch: str, ended: Container[int]) -> None:
-    """Remove what ranks of this host have left that are gone, but not those that `ended` well."""
-    for record in Path(run_dir).glob("made.*"):
+    """Remove the files of this host's ranks, except of those that have `ended` normally."""
+    for listing in Path(run_dir).glob("made.*"):
         with contextlib.suppress(OSError, ValueError, KeyError):
-            made = json.loads(record.read_text())
-            if int(record.suffix[1:]) in ended or made["host"] != os.uname().nodename:
+            entry = json.loads(listing.read_text())
+            if int(listing.suffix[1:]) in ended or entry["host"] != os.uname().nodename:
                 continue
-            for path, inode in made["files"].items():
+            for path, inode in entry["files"].items():
                 if not inode:
                     shutil.rmtree(path, ignore_errors=True)
                 elif os.path.exists(path) and os.stat(path).st_ino == inode:

@@ -10,8 +10,8 @@ from typing import NoReturn
 
 UNGUARDED_EXIT_CODE = 79  # of a worker process that runs the main program again
 MAIN_GUARD_HINT = (
-    "a worker process started by forkserver or spawn (of a DataLoader, say) imports the "
-    "program again: put what it does below `if __name__ == '__main__':`"
+    "a worker process started by forkserver or spawn (such as a DataLoader's) imports the "
+    "program again: put the main code under `if __name__ == '__main__':`"
 )
 _failure_handler: Callable[[Exception], NoReturn] | None = None
 _unfinalized_handler: Callable[[BaseException | None], None] | None = None

@@ -1,11 +1,9 @@
-"""Prepare a launched rank for worker processes, such as those of a DataLoader.
+"""Prepares a launched rank for worker processes, such as those of a DataLoader.
 
 Where a fork after MPI_Init is safe, Python's start method is left alone. Elsewhere the default is a
 forkserver. Its workers receive their arguments as a pickle; functions and classes that have no
 importable name, such as lambdas, are then sent by value with cloudpickle.
 """
-
-from __future__ import annotations
 
 import importlib
 import inspect
@@ -26,10 +24,10 @@ from mpitrain.errors import UsageError
 from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle
 from mpitrain.utils import rdma
 
-LONGEST_FOLDER = 75  # bytes: a socket's path has 107, and what is appended takes 32
-UNSENT = (pickle.PicklingError, AttributeError, TypeError)  # what pickling raises
+MAX_TEMP_DIR = 75  # bytes: a socket's path may have 107, and multiprocessing appends 32
+PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError)
 FUNCTIONS = (types.FunctionType, staticmethod, classmethod)
-_plain = reduction.dump
+_standard_dump = reduction.dump
 _notice = ""  # printed when the first worker starts
 
 
@@ -38,13 +36,12 @@ def prepare(launch_name: str | None) -> None:
     global _notice
     if launch_name:
         cleanup.name_semaphores(launch_name)
-    usual = tempfile.gettempdir()
-    if len(os.fsencode(usual)) > LONGEST_FOLDER:  # of a job's own on some sites
+    temp_dir = tempfile.gettempdir()
+    if len(os.fsencode(temp_dir)) > MAX_TEMP_DIR:  # some sites give each job a long one
         tempfile.tempdir = "/tmp"
-        multiprocessing.util.get_temp_dir()  # it is made once, for sockets
-        tempfile.tempdir = usual
-    used: Any = reduction
-    used.dump = _dump  # only spawn and forkserver call it, whoever has chosen them
+        multiprocessing.util.get_temp_dir()  # created once, and then cached
+        tempfile.tempdir = temp_dir
+    vars(reduction)["dump"] = _dump  # only spawn and forkserver call it
     if hazard := rdma.fork_hazard():
         _default_to_forkserver()
         if launch.identity().rank == 0:
@@ -66,39 +63,34 @@ def _default_to_forkserver() -> None:
 def explain(error: BaseException) -> BaseException:
     """Return the error to report: a UsageError if loader workers ran the program again."""
     loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if any(
-        getattr(worker, "exitcode", None) == exit_hooks.UNGUARDED_EXIT_CODE
-        for loader in loaders
-        for worker in getattr(loader, "_workers", None) or ()
-    ):
+    workers = [worker for loader in loaders for worker in getattr(loader, "_workers", None) or ()]
+    if exit_hooks.UNGUARDED_EXIT_CODE in (getattr(worker, "exitcode", None) for worker in workers):
         return UsageError(exit_hooks.MAIN_GUARD_HINT).with_traceback(error.__traceback__)
     return error
 
 
 def _dump(value: Any, file: Any, protocol: int | None = None) -> None:
-    """Pickle as multiprocessing does, and by value what that can't."""
+    """Pickle as multiprocessing does, and fall back to cloudpickle."""
     global _notice
     if _notice:
         mpi_lifecycle.warn(0, _notice)
         _notice = ""
     buffer = io.BytesIO()
     try:
-        _plain(value, buffer, protocol)
-    except UNSENT as error:
+        _standard_dump(value, buffer, protocol)
+    except PICKLING_ERRORS as error:
         buffer = io.BytesIO()
-        _by_value(value, buffer, protocol, error)
+        _dump_by_value(value, buffer, protocol, error)
     file.write(buffer.getbuffer())
 
 
-def _by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> None:
-    sent = f"a worker process (of a DataLoader, say) can't be sent what it needs: {error}"
+def _dump_by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> None:
+    problem = f"cannot pickle the arguments of a worker process (such as a DataLoader's): {error}"
     try:
         cloudpickle: Any = importlib.import_module("cloudpickle")
     except ImportError:
-        raise UsageError(
-            f"{sent}; install cloudpickle (pip install cloudpickle), which can send "
-            "functions and classes from within others"
-        ) from None
+        remedy = "install cloudpickle (pip install cloudpickle) to send local functions and classes"
+        raise UsageError(f"{problem}; {remedy}") from None
 
     class Pickler(cloudpickle.Pickler):
         dispatch_table = {
@@ -106,22 +98,20 @@ def _by_value(value: Any, file: Any, protocol: int | None, error: Exception) -> 
             **reduction.ForkingPickler(io.BytesIO()).dispatch_table,
         }
 
-        def reducer_override(self, one: Any) -> Any:
-            if _has_name(one):
+        def reducer_override(self, obj: Any) -> Any:
+            if _is_importable(obj):
                 return NotImplemented
-            if isinstance(one, types.FunctionType):
-                name = one.__globals__.get("__name__", "")
-                if getattr(sys.modules.get(name), "__dict__", None) is one.__globals__:
-                    self.globals_ref.setdefault(id(one.__globals__), _ModuleGlobals(name))
-            return super().reducer_override(one)
+            if isinstance(obj, types.FunctionType):
+                name = obj.__globals__.get("__name__", "")
+                if getattr(sys.modules.get(name), "__dict__", None) is obj.__globals__:
+                    self.globals_ref.setdefault(id(obj.__globals__), _ModuleGlobals(name))
+            return super().reducer_override(obj)
 
     try:
         Pickler(file, protocol).dump(value)
-    except UNSENT as other:
-        raise UsageError(
-            f"{sent if str(other) == str(error) else f'{sent}; {other}'}; let the "
-            "worker make that itself, when it needs it first"
-        ) from other
+    except PICKLING_ERRORS as other:
+        problem += "" if str(other) == str(error) else f"; {other}"
+        raise UsageError(f"{problem}; create that object in the worker, on first use") from other
 
 
 class _ModuleGlobals:
@@ -143,18 +133,15 @@ def _globals_of(name: str) -> dict[str, Any]:
     module = importlib.import_module(name)
     if name == "__main__":  # multiprocessing's holds only a copy of the script's globals
         values = list(vars(module).values())
-        members = [
-            member for value in values if isinstance(value, type) for member in vars(value).values()
-        ]
-        for value in (*values, *members):
+        values += [item for cls in values if isinstance(cls, type) for item in vars(cls).values()]
+        for value in values:
             function = inspect.unwrap(value) if type(value) in FUNCTIONS else None
             if isinstance(function, types.FunctionType) and function.__module__ == "__mp_main__":
                 return function.__globals__
     return vars(module)
 
 
-def _has_name(value: Any) -> bool:
-    """Say whether the worker finds a function or class where it was defined."""
+def _is_importable(value: Any) -> bool:
     if not isinstance(value, (type, types.FunctionType)):
         return False
     found: Any = sys.modules.get(value.__module__)

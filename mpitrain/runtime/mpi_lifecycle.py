@@ -44,18 +44,10 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
         return f"MPI_Init has not returned after {waited:g} s; {cause}"
 
     warn_after = min(environment.warn_after, seconds)
-    with (
-        _after(warn_after, lambda: warn(rank, explain(warn_after))),
-        _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)),
-    ):
-        _call(
-            MPI,
-            "MPI_Init_thread",
-            None,
-            None,
-            getattr(MPI, f"THREAD_{level.upper()}"),
-            ctypes.byref(ctypes.c_int()),
-        )
+    required, provided = getattr(MPI, f"THREAD_{level.upper()}"), ctypes.c_int()
+    with _after(warn_after, lambda: warn(rank, explain(warn_after))):
+        with _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
+            _call(MPI, "MPI_Init_thread", None, None, required, ctypes.byref(provided))
     before_finalize(MPI, lambda: _await_all(MPI, False))
 
 
@@ -78,13 +70,10 @@ def create_group(parent: Any, ranks: list[int]) -> Any:
 
 
 def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, bool], None]) -> None:
-    """Call MPI_Finalize on all ranks, with a deadline that starts when all have arrived.
+    """Call MPI_Finalize on all ranks, with a deadline that starts when all have called it.
 
     A rank may work on for hours after `mpitrain.shutdown()`, and must not be ended for that.
-
-    Args:
-        failed: whether this rank's program has failed.
-        on_timeout: called in another thread, with the seconds and whether any rank has failed.
+    `on_timeout` runs in another thread, with the seconds and whether any rank has `failed`.
     """
     any_failed, seconds = _await_all(MPI, failed), config.environment().finalize_timeout
     if any_failed is None:
@@ -102,12 +91,9 @@ def _await_all(MPI: ModuleType, failed: bool) -> bool | None:
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, _failed, MPI.MAX)
     seconds, start = config.environment().timeout, time.monotonic()
     while not request.Test():
-        if time.monotonic() - start > seconds:  # a rank whose MPI mpi4py has started never comes
-            warn(
-                MPI.COMM_WORLD.Get_rank(),
-                f"another rank still runs {seconds:g} s after this one "
-                "has finished; waiting for it in MPI_Finalize, without a deadline",
-            )
+        if time.monotonic() - start > seconds:  # a rank initialized by mpi4py never calls this
+            late = f"another rank still runs {seconds:g} s after this one has finished"
+            warn(MPI.COMM_WORLD.rank, f"{late}; waiting for it in MPI_Finalize, without a deadline")
             return None
         time.sleep(0.001)
     return bool(_failed[0])
@@ -138,11 +124,9 @@ def drain_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # no open file
             stream.flush()
-            while (
-                not stream.seekable()
-                and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero
-                and time.monotonic() < deadline
-            ):
+            while not stream.seekable() and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero:
+                if time.monotonic() >= deadline:
+                    break
                 time.sleep(0.005)
 
 

@@ -1,11 +1,8 @@
-"""Long values on their way from MPICH to Slurm's PMI server, which reads 1024 bytes of a request.
+"""A proxy that splits MPICH's long values for Slurm's PMI server, which reads only 1024 bytes.
 
-MPICH tells other nodes its address and what lies behind it in memory, 4096 bytes in all. Zeros it
-writes briefly, text it does not: then Slurm cuts a request in two, and MPI_Init fails, now and then
-or always, in a program that has read much text. So a process beside each rank passes on all that
-both say, long values in parts.
-
-    install()   before MPI begins; does nothing unless `srun --mpi=pmi2` has started this process
+MPICH publishes 4096 bytes: its address and whatever follows it in memory. Zeros are compressed but
+text is not, so in a program that has read much text Slurm truncates the request and MPI_Init fails.
+This file also runs as a script, one process per rank, and may import only the standard library.
 """
 
 import contextlib
@@ -18,28 +15,24 @@ import subprocess
 import sys
 from collections.abc import Mapping, MutableMapping
 
-LONGEST = 1000  # bytes of a request: Slurm takes 1024 (MAX_READLINE in its plugin mpi/pmi2)
-PARTS = b"parts:"  # a value that begins so is the first of several; MPICH's are of hex digits
+MAX_REQUEST = 1000  # bytes of a request: Slurm takes 1024 (MAX_READLINE in its plugin mpi/pmi2)
+SPLIT_PREFIX = b"parts:"  # marks the first part; MPICH's own values are hex digits
 _installed: list[subprocess.Popen[bytes]] = []
 
 
 def install(variables: Mapping[str, str] = os.environ) -> None:
-    """Put a relay between this process and Slurm's PMI server. Local."""
+    """Start the proxy, if `srun --mpi=pmi2` has started this process. Call it before MPI_Init."""
     if _installed or "PMI_JOBID" not in variables:  # which Hydra does not set
         return
     slurm = int(variables.get("PMI_FD", -1))
-    if not _is_socket(slurm):  # a process that a rank has started: it has only the variables
+    if not _is_socket(slurm):  # a child of a rank inherits only the variables
         return
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        _installed.append(
-            subprocess.Popen(
-                [sys.executable, "-I", "-S", __file__],
-                stdin=theirs.fileno(),
-                stdout=slurm,
-                stderr=subprocess.DEVNULL,
-            )
-        )
+        argv = [sys.executable, "-I", "-S", __file__]
+        stdin = theirs.fileno()
+        proxy = subprocess.Popen(argv, stdin=stdin, stdout=slurm, stderr=subprocess.DEVNULL)
+        _installed.append(proxy)
         os.dup2(ours.fileno(), slurm)
 
 
@@ -58,60 +51,55 @@ def _is_socket(descriptor: int) -> bool:
 
 
 def relay(rank: socket.socket, server: socket.socket) -> None:
-    """Pass on what the two say to each other until one of them ends."""
+    """Forward messages in both directions until either side closes."""
     while True:
-        for speaker in select.select([rank, server], [], [])[0]:
-            said = speaker.recv(65536)
-            if not said:
+        for source in select.select([rank, server], [], [])[0]:
+            if not (data := source.recv(65536)):
                 return
-            if speaker is server:
-                rank.sendall(said)
-            elif said.startswith(b"cmd=get "):
-                rank.sendall(_get(server, said))
-            elif said.startswith(b"cmd=put "):
-                rank.sendall(_put(server, _whole(rank, said)))
+            if source is server:
+                rank.sendall(data)
+            elif data.startswith(b"cmd=get "):
+                rank.sendall(_get(server, data))
+            elif data.startswith(b"cmd=put "):
+                rank.sendall(_put(server, _read_line(rank, data)))
             else:
-                server.sendall(said)
+                server.sendall(data)
 
 
 def _put(server: socket.socket, request: bytes) -> bytes:
     """Store a value, in parts if it is long; return the server's answer."""
-    if len(request) <= LONGEST:
-        return _ask(server, request)
+    if len(request) <= MAX_REQUEST:
+        return _request(server, request)
     head, value = request[:-1].split(b" value=", 1)
-    size = LONGEST - len(head) - 30
+    size = MAX_REQUEST - len(head) - 30
     count = -(-len(value) // size)
     for part in reversed(range(1, count)):
-        _ask(server, b"%b+%d value=%b\n" % (head, part, value[part * size : (part + 1) * size]))
-    return _ask(server, b"%b value=%b%d:%b\n" % (head, PARTS, count, value[:size]))
+        _request(server, b"%b+%d value=%b\n" % (head, part, value[part * size : (part + 1) * size]))
+    return _request(server, b"%b value=%b%d:%b\n" % (head, SPLIT_PREFIX, count, value[:size]))
 
 
 def _get(server: socket.socket, request: bytes) -> bytes:
     """Return the server's answer to a request for a value, with all its parts."""
-    head, found, value = _ask(server, request).partition(b" value=")
-    if not value.startswith(PARTS):
+    head, found, value = _request(server, request).partition(b" value=")
+    if not value.startswith(SPLIT_PREFIX):
         return head + found + value
-    count, first = value.removeprefix(PARTS).split(b":", 1)
-    rest = [
-        _ask(server, b"%b+%d\n" % (request[:-1], part)).partition(b" value=")[2]
-        for part in range(1, int(count))
-    ]
+    count, first = value.removeprefix(SPLIT_PREFIX).split(b":", 1)
+    answers = [_request(server, b"%b+%d\n" % (request[:-1], part)) for part in range(1, int(count))]
+    rest = [answer.partition(b" value=")[2] for answer in answers]
     return head + found + b"".join(part[:-1] for part in [first, *rest]) + b"\n"
 
 
-def _ask(server: socket.socket, request: bytes) -> bytes:
+def _request(server: socket.socket, request: bytes) -> bytes:
     server.sendall(request)
-    return _whole(server, b"")
+    return _read_line(server, b"")
 
 
-def _whole(speaker: socket.socket, said: bytes) -> bytes:
-    """Return what is said with all that belongs to its line."""
-    while not said.endswith(b"\n"):
-        more = speaker.recv(65536)
-        if not more:
+def _read_line(source: socket.socket, data: bytes) -> bytes:
+    while not data.endswith(b"\n"):
+        if not (more := source.recv(65536)):
             raise EOFError
-        said += more
-    return said
+        data += more
+    return data
 
 
 if __name__ == "__main__":

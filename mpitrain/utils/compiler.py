@@ -1,4 +1,4 @@
-"""Deprecated: kept so that programs which import it still run. torch._dynamo is torch's own."""
+"""Deprecated; exists only so that programs that import it still run."""
 
 import importlib
 from collections.abc import Callable

@@ -1,56 +1,49 @@
-"""Fused: many tensors as few flat ones, so that few messages carry them; and back.
+"""Packs tensors into a few flat ones for communication, and unpacks them.
 
-Of tensors that repeat their memory (`expand`) each element travels once, and is written once.
+Memory that a tensor repeats (`expand`, `unfold`) is sent and written only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import torch
+from torch import Tensor
 
-FUSED_BYTES = 32 << 20  # of one flat tensor: bounds the memory beside the model
+FUSED_BYTES = 32 << 20  # per flat tensor, which limits the extra memory
 
 
-def buckets(tensors: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+def buckets(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """Yield lists of tensors of one dtype and device, of at most FUSED_BYTES or a single tensor."""
-    filling: dict[Any, list[torch.Tensor]] = {}
+    open_buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
     for tensor in tensors:
-        kind = (tensor.dtype, tensor.device)
-        part = filling.setdefault(kind, [])
-        if part and sum(t.nbytes for t in part) + tensor.nbytes > FUSED_BYTES:
-            yield part
-            part = filling[kind] = []
-        part.append(tensor)
-    yield from filling.values()
+        key = (tensor.dtype, tensor.device)
+        bucket = open_buckets.setdefault(key, [])
+        if bucket and sum(t.nbytes for t in bucket) + tensor.nbytes > FUSED_BYTES:
+            yield bucket
+            bucket = open_buckets[key] = []
+        bucket.append(tensor)
+    yield from open_buckets.values()
 
 
-def join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Return the values of tensors of one dtype and device, flat."""
+def join(tensors: Iterable[Tensor]) -> Tensor:
+    """Concatenate tensors of one dtype and device into a flat one."""
     return torch.cat([memory_of(tensor).reshape(-1) for tensor in tensors])
 
 
-def split(
-    flat: torch.Tensor, tensors: Iterable[torch.Tensor]
-) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield (what to write to, its values in `flat`) for each of the tensors that were joined."""
+def split(flat: Tensor, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield (destination, its values in `flat`) for each of the tensors given to `join`."""
     offset = 0
     for tensor in tensors:
         memory = memory_of(tensor)
-        count = memory.numel()
-        yield memory, flat[offset : offset + count].view(memory.shape)
-        offset += count
+        yield memory, flat[offset : offset + memory.numel()].view(memory.shape)
+        offset += memory.numel()
 
 
-def memory_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor of the same memory in which no element is there twice."""
+def memory_of(tensor: Tensor) -> Tensor:
+    """Return a view of the memory of `tensor` that has each element once."""
     tensor = tensor.detach()
-    sizes, strides = tensor.shape, tensor.stride()
-    if 0 in strides:  # expanded: one of each row that is repeated
-        tensor = tensor[tuple(slice(None if stride else 1) for stride in strides)]
-        sizes, strides = tensor.shape, tensor.stride()
-    reach = sum((size - 1) * stride for size, stride in zip(sizes, strides, strict=True)) + 1
-    if 0 < reach < tensor.numel():  # windows that overlap: all that they look at
-        return tensor.as_strided((reach,), (1,))
+    if 0 in tensor.stride():  # expanded
+        tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
+    extent = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1
+    if 0 < extent < tensor.numel():  # overlapping windows
+        return tensor.as_strided((extent,), (1,))
     return tensor

@@ -1,4 +1,4 @@
-"""A file in memory, without a name: for bytes that another process maps, or C code writes."""
+"""Anonymous in-memory files, for bytes that another process maps or that C code writes."""
 
 import ctypes
 import os
@@ -7,13 +7,9 @@ CLOSE_ON_EXEC = 1
 
 
 def create(name: str) -> int:
-    """Return the descriptor of a new, empty one; `name` is what /proc shows. Raises OSError.
-
-    The C library is asked: os.memfd_create is missing from a Python that was built for an older
-    one, as conda-forge's is.
-    """
-    file = int(ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), CLOSE_ON_EXEC))
-    if file < 0:
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error))
-    return file
+    """Return the descriptor of an empty file that /proc shows as `name`. Raises OSError."""
+    # os.memfd_create is missing from a Python built for an old libc, such as conda-forge's
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), CLOSE_ON_EXEC)
+    if descriptor < 0:
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    return descriptor

@@ -52,11 +52,8 @@ class Traffic(NamedTuple):
 
 def active_ports(devices: Path | None = None) -> dict[str, Path]:
     """Return the sysfs directory of each active port, by a name such as "mlx5_0:1"."""
-    ports = {}
-    for port in sorted((devices or DEVICES).glob("*/ports/*")):
-        if "ACTIVE" in _read(port / "state"):
-            ports[f"{port.parts[-3]}:{port.name}"] = port
-    return ports
+    ports = sorted((devices or DEVICES).glob("*/ports/*"))
+    return {f"{p.parts[-3]}:{p.name}": p for p in ports if "ACTIVE" in _read(p / "state")}
 
 
 def measure(send: Callable[[], object], nbytes: int) -> Traffic:
@@ -81,7 +78,7 @@ def low_memlock() -> str:
     limit, ports = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1], active_ports()
     if not ports or limit == resource.RLIM_INFINITY or limit >= MIN_MEMLOCK:
         return ""
-    capabilities = _read(Path("/proc/self/status")).partition("CapEff:")[2].split()
+    capabilities = _read("/proc/self/status").partition("CapEff:")[2].split()
     if capabilities and int(capabilities[0], 16) >> CAP_IPC_LOCK & 1:
         return ""
     return (
@@ -97,7 +94,7 @@ def memlock_warning() -> str:
 
 
 def fork_hazard() -> str:
-    """Say why a fork after MPI_Init is unsafe on this node; "" if it is safe.
+    """Return why a fork after MPI_Init is unsafe on this node; "" if it is safe.
 
     A fork makes pages copy-on-write. The parent's next write then moves it to a new page while the
     network card goes on using the pinned old one, which corrupts data silently. RDMAV_FORK_SAFE and
@@ -122,7 +119,7 @@ def inherit_pinned_memory() -> None:
     """
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
-    for line in _read(Path("/proc/self/maps")).splitlines():
+    for line in _read("/proc/self/maps").splitlines():
         if " /dev/" not in line or " /dev/shm/" in line:  # a device's own memory stays as it is
             start, end = (int(address, 16) for address in line.split()[0].split("-"))
             madvise(start, end - start, MADV_DOFORK)
@@ -134,10 +131,8 @@ def _kernel_copies_on_fork() -> bool:
     except OSError:
         return False
     try:
-        return (
-            hasattr(verbs, "ibv_is_fork_initialized")
-            and verbs.ibv_is_fork_initialized() == IBV_FORK_UNNEEDED
-        )
+        query = getattr(verbs, "ibv_is_fork_initialized", None)
+        return query is not None and query() == IBV_FORK_UNNEEDED
     finally:  # an MPI with its own copy of the library would otherwise get this one
         ctypes.CDLL(None).dlclose(ctypes.c_void_p(verbs._handle))
 
@@ -158,11 +153,8 @@ def _rdma_bytes() -> int | None:
 
 
 def _tcp_segments() -> int:
-    rows = [
-        line.split()
-        for line in _read(Path("/proc/net/snmp")).splitlines()
-        if line.startswith("Tcp:")
-    ]
+    lines = _read("/proc/net/snmp").splitlines()
+    rows = [line.split() for line in lines if line.startswith("Tcp:")]
     return int(dict(zip(*rows, strict=False)).get("OutSegs", 0))
 
 
@@ -171,8 +163,8 @@ def _count(path: Path) -> int | None:
     return int(text) if text.isdigit() and int(text) != 0xFFFFFFFF else None  # 32 bits saturate
 
 
-def _read(path: Path) -> str:
+def _read(path: str | Path) -> str:
     try:
-        return path.read_text(errors="replace")
+        return Path(path).read_text(errors="replace")
     except OSError:
         return ""

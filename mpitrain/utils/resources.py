@@ -1,32 +1,28 @@
-"""Where jobs/ is: here, in the repository, or inside the installed package, which has a copy.
-
-The example program, its configuration, the templates and profiles of `mpitrain submit` are named
-as in the repository, jobs/train_text.py, wherever a command is typed.
-"""
+"""Finds the files of jobs/: in the working directory, the installed package or the repository."""
 
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1]
-COPIES = (PACKAGE / "jobs", PACKAGE.parent / "jobs")  # an installation's, a repository's
+COPIES = (PACKAGE / "jobs", PACKAGE.parent / "jobs")  # installed, or in a checkout
 JOBS = "jobs"
 
 
 def templates() -> Path | None:
-    """Return the folder jobs/ that holds the templates, None if there is none."""
-    return next((place for place in (Path(JOBS), *COPIES) if (place / "parts").is_dir()), None)
+    """Return the jobs/ folder that holds the templates of `mpitrain submit`, or None."""
+    return next((folder for folder in (Path(JOBS), *COPIES) if (folder / "parts").is_dir()), None)
 
 
 def find(path: str) -> str | None:
-    """Return `path` if it is a file, else that of the copy of a jobs/..., else None."""
+    """Return `path` if it is a file, else the packaged copy of a path in jobs/, else None."""
     if Path(path).is_file():
         return path
     first, _, rest = path.removeprefix("./").partition("/")
-    copies = [str(place / rest) for place in COPIES if first == JOBS and (place / rest).is_file()]
-    return copies[0] if copies else None
+    copies = [folder / rest for folder in COPIES if first == JOBS]
+    return next((str(copy) for copy in copies if copy.is_file()), None)
 
 
 def how_to_build() -> str:
-    """Say what compiles the native part: in a repository, or for an installed package."""
+    """Return the instruction for compiling the native library."""
     if (PACKAGE.parent / "native" / "build.py").is_file():
         return "run `make native`"
-    return "install mpitrain anew, with pip's --force-reinstall --no-deps"
+    return "reinstall mpitrain with pip's --force-reinstall --no-deps"

@@ -87,7 +87,7 @@ def test_a_worker_that_runs_the_program_again_is_told_how_to_guard_it(environ):
     assert ended.returncode != 0
     *others, last = ended.stderr.splitlines()
     assert last.startswith("mpitrain launch: rank "), ended
-    assert "put what it does below `if __name__ == '__main__':`" in last
+    assert "put the main code under `if __name__ == '__main__':`" in last
     assert len(others) < 9 and "Traceback" not in ended.stderr  # Python may warn of semaphores
 
 

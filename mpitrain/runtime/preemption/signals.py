@@ -1,8 +1,8 @@
-"""Deliver a request to stop as a signal to programs that do not poll for it.
+"""Delivers a request to stop as a signal to programs that do not poll for it.
 
 The launcher and the batch scripts only write files into the run directory. A thread in each rank
 turns them into signals, which works on any node and with any mpiexec. The mpiexecs' own forwarding
-does not serve: it also hits DataLoader workers, and a SIGTERM is followed by SIGKILL in seconds.
+is unsuitable: it also hits DataLoader workers, and a SIGTERM is followed by SIGKILL in seconds.
 """
 
 import contextlib
@@ -17,9 +17,9 @@ from mpitrain.errors import PeerFailed
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
 
-WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # a batch system's, before the time limit
-DEFER_SECONDS = 1.0  # that a signal waits for the main thread to return from a collective
-RELEASE_SECONDS = 3.0  # that collectives may go on after another rank has stopped
+WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # sent by a batch system before the time limit
+DEFER_SECONDS = 1.0  # how long a signal waits for the main thread to return from a collective
+RELEASE_SECONDS = 3.0  # how long collectives may continue after another rank has stopped
 _engines: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -29,13 +29,13 @@ class Polling:
     def __init__(self) -> None:
         self.possible = False  # it has a DistributedOptimizer, and may poll only once an epoch
         self.active = False  # it has read `stop_requested`, or made an Ending
-        self._heeded = False
+        self._recorded = False
 
     def read(self, stop: bool) -> bool:
         """Record that the program reads the flag `stop`, and return it."""
         self.active = True
-        if stop and not self._heeded and launch.launched():
-            self._heeded = True
+        if stop and not self._recorded and launch.launched():
+            self._recorded = True
             outcome.note(launch.launched(), outcome.HEEDED, outcome.POLLED)
         return stop
 
@@ -44,7 +44,7 @@ polling = Polling()
 
 
 def watch_engine(engine: Any) -> None:
-    """Tell the Forwarder of a progress engine, in whose calls the program may be waiting."""
+    """Register a progress engine in whose calls the program may be waiting."""
     _engines.add(engine)
 
 
@@ -53,7 +53,7 @@ def period(size: int) -> float:
     return min(2.0, max(0.25, size / 1000))
 
 
-def choose(number: int) -> int | None:
+def _choose_signal(number: int) -> int | None:
     """Return the signal to send for a request by signal `number`, None if it has no handler."""
     for candidate in (number, signal.SIGTERM) if number in WARNINGS else (number,):
         handler = signal.getsignal(candidate)
@@ -63,22 +63,20 @@ def choose(number: int) -> int | None:
 
 
 class Forwarder:
-    """The thread that sends this process the signals recorded in `run_dir`. size: of the job."""
+    """A thread that sends this process the signals recorded in `run_dir`, for `size` ranks."""
 
     def __init__(self, run_dir: str, size: int) -> None:
         self.sent = False  # whether the program has got a signal
         self._run_dir = run_dir
         self._period = period(size)
         self._done: set[tuple[int | None, int]] = set()  # the arguments of `_deliver`, once sent
-        self._waited = 0.0  # seconds in collectives, without a break, after a rank has stopped
+        self._waited = 0.0  # consecutive seconds in collectives after a rank has stopped
         self._closed = threading.Event()
 
     def start(self) -> None:
-        """Start the thread."""
         threading.Thread(target=self._watch, name="mpitrain signals", daemon=True).start()
 
     def close(self) -> None:
-        """Send no more signals."""
         self._closed.set()
 
     def _watch(self) -> None:
@@ -88,9 +86,9 @@ class Forwarder:
                 continue
             received = outcome.signals(self._run_dir)
             implied = signal.SIGUSR1 if request.verdict == outcome.REQUEUE else signal.SIGTERM
-            for position, number in enumerate(received) if received else [(None, implied)]:
-                if (position, number) not in self._done:
-                    self._deliver(position, number)
+            for index, number in enumerate(received) if received else [(None, implied)]:
+                if (index, number) not in self._done:
+                    self._deliver(index, number)
             self._release_waits()
 
     def _release_waits(self) -> None:
@@ -105,19 +103,18 @@ class Forwarder:
             for engine in busy:
                 engine.verdict = engine.verdict or PeerFailed(left)
 
-    def _deliver(self, position: int | None, number: int) -> None:
+    def _deliver(self, index: int | None, number: int) -> None:
         """Send one request. Without a handler it stays pending: the program may install one.
 
-        Args:
-            position: among the signals that the launcher has got; None for a request by file.
+        `index` counts the signals that the launcher has received; None is a request by file.
         """
-        if choose(number) is not None:
+        if _choose_signal(number) is not None:
             outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
-            if self._wait_for_others() and (chosen := choose(number)) is not None:
-                self._done.add((position, number))
+            if self._wait_for_others() and (chosen := _choose_signal(number)) is not None:
+                self._done.add((index, number))
                 self._send(chosen)
         elif (
-            position is not None
+            index is not None
             and number not in WARNINGS
             and signal.getsignal(number) == signal.SIG_DFL
             and self._wait_for_others()
@@ -129,23 +126,23 @@ class Forwarder:
     def _send(self, number: int) -> None:
         """Send the signal between two collectives, where a handler runs with gloo.
 
-        Inside one, a handler that communicates would wait for its own thread. A wait that lasts is
+        Inside one, a handler that communicates would wait for its own thread. A long wait is
         interrupted nevertheless: the rank that it waits for may have stopped.
         """
-        seats = [engine.seat for engine in list(_engines)]
+        locks = [engine.seat for engine in list(_engines)]
         main, once = threading.main_thread().ident, threading.Lock()
         interrupts = signal.getsignal(number) is signal.default_int_handler
         deadline = time.monotonic() + (0.0 if interrupts else DEFER_SECONDS)
 
         def attempt() -> None:
-            inside = time.monotonic() < deadline and any(seat.is_inside(main) for seat in seats)
+            inside = time.monotonic() < deadline and any(lock.is_inside(main) for lock in locks)
             if not inside and not self._closed.is_set() and once.acquire(blocking=False):
                 os.kill(os.getpid(), number)
 
         self.sent = True
         attempt()
-        for seat in seats:
-            seat.put_off.append(attempt)  # which the next collective calls before it begins
+        for lock in locks:
+            lock.put_off.append(attempt)  # which the next collective calls before it begins
         while not once.locked() and not self._closed.wait(0.001):
             attempt()
 

@@ -65,7 +65,7 @@ def test_a_worker_runs_what_a_forked_one_would(tmp_path):
 
 
 def test_what_cannot_travel_is_named_with_a_remedy(monkeypatch):
-    with pytest.raises(UsageError, match=r"'_thread.lock'.*; let the worker make that itself"):
+    with pytest.raises(UsageError, match=r"'_thread.lock'.*; create that object in the worker"):
         sent(threading.Lock())
     monkeypatch.setitem(sys.modules, "cloudpickle", None)  # as if it were not installed
     with pytest.raises(UsageError, match=r"<lambda>.*; install cloudpickle"):

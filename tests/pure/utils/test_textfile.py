@@ -65,7 +65,7 @@ def test_however_it_was_saved_it_means_the_same(tmp_path, what, how):
 def test_what_is_no_text_is_said_to_be_none(tmp_path, what):
     path = tmp_path / "picture.txt"
     path.write_bytes(bytes(range(256)) * 20)
-    with pytest.raises(UsageError, match="is no text"):
+    with pytest.raises(UsageError, match="is not a text file"):
         READERS[what][1](path)
 
 

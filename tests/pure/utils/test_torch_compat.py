@@ -116,9 +116,10 @@ MAKE = {
     "loop over a DataLoader": loader,
     "compiled module": compiled,
     "module": lambda: torch.nn.Linear(1, 1),
+    "module with hooks": lambda: torch.nn.Linear(1, 1),
     "scaler": lambda: torch.amp.GradScaler("cpu"),
     "record of torch's profiler": lambda: torch.autograd.profiler.record_function("any"),
-    "module of meeting places": lambda: sys.modules["torch.distributed.rendezvous"],
+    "rendezvous module": lambda: sys.modules["torch.distributed.rendezvous"],
     "view": lambda: torch.ones(2)[:1],
 }
 
