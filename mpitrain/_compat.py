@@ -21,7 +21,8 @@ MOVED = {
     "backend.lengths": "backend.ops",
     "backend.messages": "backend.p2p",
     "backend.moved": "backend.ops",
-    "backend.records": "backend.profiler",
+    "backend.records": "backend.work",
+    "backend.reductions": "backend.ops",
     "backend.summed": "backend.ops",
     "backend.way": "backend.context",
     "backend.works": "backend.work",
@@ -164,6 +165,7 @@ MOVED = {
     "gradients.untouched": "gradients.reducer_state",
     "phases": "gradients.phases",
     # horovod
+    "horovod.calls": "horovod.negotiation",
     "horovod.rounds": "horovod.negotiation",
     "horovod.sets": "horovod.process_sets",
     "horovod.verbs": "horovod.mpi_ops",
@@ -242,7 +244,7 @@ RENAMED = {
     "backend.moved": "KINDS=MPI_TYPES",
     "backend.records": "Shown=ProfiledWork recorded=profiled",
     "backend.reductions": "BITS=BITWISE WORDS=OP_NAMES movable=as_supported",
-    "backend.way": "Way=GroupContext",
+    "backend.way": "Way=Context",
     "backend.works": "Act=AsyncWork Done=CompletedWork Failed=FailedTensor "
     "Follower=CallbackThread follow=schedule together=combine_works",
     # checkpoint

@@ -7,21 +7,21 @@ from typing import Any
 import numpy
 from torch.distributed import DistBackendError
 
-from mpitrain.backend.context import GroupContext
+from mpitrain.backend.context import Context
 from mpitrain.backend.work import DONE, AsyncWork
 
 POLL_SECONDS = 0.0005
 TAG = 30001  # of monitored barriers, on the internal channel
 
 
-def barrier(ctx: GroupContext, opts: Any) -> AsyncWork:
+def barrier(ctx: Context, opts: Any) -> AsyncWork:
     if opts.asyncOp or ctx.timeout_of(opts) is not None:
         return ctx.wrap(opts, ctx.start_barrier(), [])
     ctx.barrier()
     return DONE
 
 
-def monitored_barrier(ctx: GroupContext, timeout: Any, wait_all_ranks: bool) -> None:
+def monitored_barrier(ctx: Context, timeout: Any, wait_all_ranks: bool) -> None:
     """Wait for all ranks; at the timeout raise on those that have called it.
 
     Rank 0 names the first missing rank, or all with `wait_all_ranks`. Calls are numbered, so the
@@ -42,7 +42,7 @@ def monitored_barrier(ctx: GroupContext, timeout: Any, wait_all_ranks: bool) -> 
         )
 
 
-def _check_attendance(ctx: GroupContext, deadline: float, seconds: float, wait_all: bool) -> None:
+def _check_attendance(ctx: Context, deadline: float, seconds: float, wait_all: bool) -> None:
     if not seconds > 0:
         raise DistBackendError(f"Rank 0 timed out in monitoredBarrier after {seconds * 1000:g} ms")
     missing: list[int] = []
@@ -58,7 +58,7 @@ def _check_attendance(ctx: GroupContext, deadline: float, seconds: float, wait_a
         )
 
 
-def _receive(ctx: GroupContext, rank: int, deadline: float) -> numpy.ndarray | None:
+def _receive(ctx: Context, rank: int, deadline: float) -> numpy.ndarray | None:
     """Return the message of `rank` for the current call, or None at the deadline."""
     pending = ctx.barriers.pending
     while True:

@@ -17,7 +17,7 @@ from mpitrain.executors.runners.spans import span_of
 from mpitrain.utils.torch_compat import called_from_checkpoint
 
 
-class GroupContext:
+class Context:
     """What the operations of a group share. `seconds` is its timeout, None for the engine's."""
 
     def __init__(self, rank_set: RankSet, seconds: float | None) -> None:

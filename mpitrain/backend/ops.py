@@ -4,16 +4,16 @@ Tensors may be strided and of any dtype. Arguments are checked before anything i
 engine has no algorithm, the MPI library's collective is used.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from mpi4py import MPI
 from torch import Tensor
+from torch.distributed import ReduceOp
 
-from mpitrain.backend.context import GroupContext
-from mpitrain.backend.reductions import BITWISE, Reduction, as_supported, reduction
+from mpitrain.backend.context import Context
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.all_to_all import Blocks, Direct, beats_library
@@ -22,12 +22,78 @@ from mpitrain.executors.runners.spans import check_one
 
 T = TypeVar("T")
 Tensors = Sequence[Tensor]
+Lists = Sequence[Tensors]
+Splits = Sequence[int]  # rows per rank; empty for equal chunks
 Bounds = tuple[int, ...]  # where each rank's chunk of a flat tensor starts, and the last one ends
 # by the size of an element
 MPI_TYPES = {1: MPI.BYTE, 2: MPI.INT16_T, 4: MPI.INT32_T, 8: MPI.INT64_T, 16: MPI.C_DOUBLE_COMPLEX}
+OP_NAMES = {
+    hash(ReduceOp.SUM): "sum",
+    hash(ReduceOp.AVG): "mean",
+    hash(ReduceOp.PRODUCT): "prod",
+    hash(ReduceOp.MIN): "min",
+    hash(ReduceOp.MAX): "max",
+    hash(ReduceOp.BAND): "and",
+    hash(ReduceOp.BOR): "or",
+    hash(ReduceOp.BXOR): "xor",
+    hash(ReduceOp.PREMUL_SUM): "premul",
+}
+BITWISE = {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
+# Dtypes that the engine lacks are moved as one of the same size, and reduced in a wider one.
+_FLOAT8 = torch.float8_e4m3fn, torch.float8_e4m3fnuz, torch.float8_e5m2, torch.float8_e5m2fnuz
+SAME_SIZE = {torch.uint16: torch.int16, torch.uint32: torch.int32, torch.uint64: torch.int64}
+SAME_SIZE |= dict.fromkeys(_FLOAT8, torch.uint8)
+WIDER = {torch.uint16: torch.int32, torch.uint32: torch.int64, torch.uint64: torch.int64}
+WIDER |= dict.fromkeys(_FLOAT8, torch.float32)
 
 
-def all_reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+class Reduction(NamedTuple):
+    """An engine operator, with the local steps before and after it."""
+
+    op: str
+    before: Callable[[Tensor], Tensor] | None = None  # returns the operand
+    after: Callable[[Tensor], Any] | None = None  # changes the result in place
+
+    @property
+    def plain(self) -> bool:
+        """Whether the engine's operator is all that is needed."""
+        return self.before is None and self.after is None and self.op not in BITWISE
+
+    def operand(self, x: Tensor) -> Tensor:
+        return x if self.before is None else self.before(x)
+
+    def store(self, result: Tensor, output: Tensor) -> None:
+        if self.after is not None:
+            self.after(result)
+        if result is not output:
+            output.copy_(result.view_as(output))
+
+
+def reduction(op: Any, dtype: torch.dtype, size: int) -> Reduction:
+    """Return how `size` ranks reduce tensors of `dtype` with torch's `op`."""
+    name, wide = OP_NAMES[hash(op)], WIDER.get(dtype, dtype)
+    integral = not (dtype.is_floating_point or dtype.is_complex)
+    if name in BITWISE:
+        if not integral:
+            raise UsageError(f"{op} of {dtype}: bitwise operators need an integer dtype")
+        return Reduction(name)
+    if name == "premul":
+        factor = op.__getstate__()[1]
+        return Reduction("sum", lambda x: (x.to(wide) * factor).to(wide))
+    if dtype is torch.uint64 and name in ("min", "max"):
+        raise UsageError(f"{op} of {dtype}: convert to int64 first, if the values fit")
+    widen = (lambda x: x.to(wide)) if dtype in WIDER else None
+    if name == "mean" and integral:
+        return Reduction("sum", widen, lambda x: x.div_(size, rounding_mode="trunc"))
+    return Reduction(name, widen)
+
+
+def as_supported(x: Tensor) -> Tensor:
+    """Return `x`, or a view of it with a dtype that the engine can move."""
+    return x.view(SAME_SIZE[x.dtype]) if x.dtype in SAME_SIZE else x
+
+
+def all_reduce(ctx: Context, tensors: Tensors, opts: Any) -> AsyncWork:
     how = reduction(opts.reduceOp, tensors[0].dtype, ctx.size)
     if len(tensors) > 1:
         if how.plain and len({x.dtype for x in tensors}) == 1:
@@ -45,7 +111,7 @@ def all_reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
 
 
 def _bitwise_reduce(
-    ctx: GroupContext, output: Tensor, source: Tensor, chunk: slice, op: str, opts: Any
+    ctx: Context, output: Tensor, source: Tensor, chunk: slice, op: str, opts: Any
 ) -> AsyncWork:
     """Gather all ranks' values and reduce `chunk` locally: the engine has no bitwise operators."""
     gathered = source.new_empty((ctx.size, source.numel()))
@@ -60,7 +126,7 @@ def _bitwise_reduce(
     return ctx.wrap(opts, ctx.start(opts, "all_gather", as_supported(gathered)), [output], finish)
 
 
-def _sparse_all_reduce(ctx: GroupContext, x: Tensor, how: Reduction, opts: Any) -> AsyncWork:
+def _sparse_all_reduce(ctx: Context, x: Tensor, how: Reduction, opts: Any) -> AsyncWork:
     """Gather all indices and values. Always blocks, because the sizes must be known first."""
     if how.op not in ("sum", "mean") or not how.plain:
         raise UsageError(f"{opts.reduceOp} of a sparse tensor: only SUM and AVG are supported")
@@ -83,7 +149,7 @@ def _sparse_all_reduce(ctx: GroupContext, x: Tensor, how: Reduction, opts: Any) 
     return AsyncWork([], [x])
 
 
-def reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+def reduce(ctx: Context, tensors: Tensors, opts: Any) -> AsyncWork:
     x, root = single(tensors), opts.rootRank
     target = x if ctx.rank == root else x.clone()  # the other ranks keep their values
     how = reduction(opts.reduceOp, x.dtype, ctx.size)
@@ -94,9 +160,7 @@ def reduce(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
     return ctx.wrap(opts, work, [x], (lambda: how.store(operand, x)) if target is x else None)
 
 
-def reduce_scatter_single(
-    ctx: GroupContext, output: Tensor, source: Tensor, opts: Any
-) -> AsyncWork:
+def reduce_scatter_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
     if source.numel() != output.numel() * ctx.size or source.dtype != output.dtype:
         raise UsageError(
             f"reduce_scatter: the input has {_describe(source)}; for an output of "
@@ -105,29 +169,25 @@ def reduce_scatter_single(
     return _reduce_scatter(ctx, output, _flat_input("reduce_scatter", source), None, opts)
 
 
-def reduce_scatter(
-    ctx: GroupContext, outputs: Tensors, sources: Sequence[Tensors], opts: Any
-) -> AsyncWork:
+def reduce_scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncWork:
     output, chunks = single(outputs), single(sources)
     check_list(ctx, chunks, "input")
     if chunks[ctx.rank].numel() != output.numel():
-        raise UsageError(
-            f"reduce_scatter: the output has {output.numel()} elements, and this "
-            f"rank's input {chunks[ctx.rank].numel()}"
-        )
+        sizes = f"{output.numel()} elements, and this rank's input {chunks[ctx.rank].numel()}"
+        raise UsageError(f"reduce_scatter: the output has {sizes}")
     flat = torch.cat([_flat_input("reduce_scatter", chunk) for chunk in chunks])
     return _reduce_scatter(ctx, output, flat, bounds_of(chunks), opts)
 
 
 def reduce_scatter_coalesced(
-    ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any
+    ctx: Context, outputs: Tensors, sources: Tensors, opts: Any
 ) -> AsyncWork:
     works = [reduce_scatter_single(ctx, *pair, opts) for pair in zip(outputs, sources, strict=True)]
     return combine_works(works, list(outputs))
 
 
 def _reduce_scatter(
-    ctx: GroupContext, output: Tensor, flat: Tensor, bounds: Bounds | None, opts: Any
+    ctx: Context, output: Tensor, flat: Tensor, bounds: Bounds | None, opts: Any
 ) -> AsyncWork:
     """Without `bounds`, the chunks are equal and `flat` is the program's: it must not change."""
     how = reduction(opts.reduceOp, flat.dtype, ctx.size)
@@ -142,12 +202,12 @@ def _reduce_scatter(
     return ctx.wrap(opts, work, [output], lambda: how.store(operand[chunk], output))
 
 
-def broadcast(ctx: GroupContext, tensors: Tensors, opts: Any) -> AsyncWork:
+def broadcast(ctx: Context, tensors: Tensors, opts: Any) -> AsyncWork:
     x = single(tensors)
     return ctx.wrap(opts, ctx.start(opts, "broadcast", as_supported(x), root=opts.rootRank), [x])
 
 
-def all_gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
+def all_gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
     if output.numel() != source.numel() * ctx.size or source.dtype != output.dtype:
         raise UsageError(
             f"all_gather: the output has {_describe(output)}; for an input of "
@@ -162,9 +222,7 @@ def all_gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: A
     return ctx.wrap(opts, ctx.start(opts, "all_gather", as_supported(buffer)), [output], finish)
 
 
-def all_gather(
-    ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any
-) -> AsyncWork:
+def all_gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWork:
     """Gather tensors that may differ in length."""
     chunks, source = single(outputs), single(sources)
     check_list(ctx, chunks, "output")
@@ -181,21 +239,19 @@ def all_gather(
 
 
 def all_gather_single_coalesced(
-    ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any
+    ctx: Context, outputs: Tensors, sources: Tensors, opts: Any
 ) -> AsyncWork:
     works = [all_gather_single(ctx, *pair, opts) for pair in zip(outputs, sources, strict=True)]
     return combine_works(works, list(outputs))
 
 
-def all_gather_coalesced(
-    ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any
-) -> AsyncWork:
+def all_gather_coalesced(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWork:
     """Fill outputs[r][i] with rank r's sources[i]."""
     works = [all_gather(ctx, [[r[i] for r in outputs]], [x], opts) for i, x in enumerate(sources)]
     return combine_works(works, list(outputs))
 
 
-def gather(ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts: Any) -> AsyncWork:
+def gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWork:
     source, root = _flat_input("gather", single(sources)).contiguous(), root_of(ctx, opts)
     label = f"gather {dtype_name(source)} x {source.numel()} to rank {root}"
     send = _message(source)
@@ -211,7 +267,7 @@ def gather(ctx: GroupContext, outputs: Sequence[Tensors], sources: Tensors, opts
     return ctx.wrap(opts, work, list(chunks), lambda: copy_chunks(flat, bounds, chunks))
 
 
-def gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
+def gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
     if ctx.rank != root_of(ctx, opts):
         return gather(ctx, [], [source], opts)
     if output.numel() != source.numel() * ctx.size:
@@ -222,9 +278,7 @@ def gather_single(ctx: GroupContext, output: Tensor, source: Tensor, opts: Any) 
     return gather(ctx, [list(output.view(ctx.size, source.numel()))], [source], opts)
 
 
-def scatter(
-    ctx: GroupContext, outputs: Tensors, sources: Sequence[Tensors], opts: Any
-) -> AsyncWork:
+def scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncWork:
     output, root = single(outputs), root_of(ctx, opts)
     _check_storage("scatter", output)
     buffer, finish = _output_buffer(output)
@@ -240,21 +294,16 @@ def scatter(
 
 
 def all_to_all_single(
-    ctx: GroupContext,
-    output: Tensor,
-    source: Tensor,
-    output_splits: Sequence[int],
-    input_splits: Sequence[int],
-    opts: Any,
+    ctx: Context, output: Tensor, source: Tensor, out_splits: Splits, in_splits: Splits, opts: Any
 ) -> AsyncWork:
-    sent = row_bounds(ctx, source, input_splits, "input")
-    received = row_bounds(ctx, output, output_splits, "output")
+    sent = row_bounds(ctx, source, in_splits, "input")
+    received = row_bounds(ctx, output, out_splits, "output")
     buffer, finish = _output_buffer(output)
     flat = _flat_input("all_to_all", source).contiguous()
     return ctx.wrap(opts, _all_to_all(ctx, buffer, flat, received, sent, opts), [output], finish)
 
 
-def all_to_all(ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
+def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
     check_list(ctx, outputs, "output")
     check_list(ctx, sources, "input")
     bounds = bounds_of(outputs)
@@ -265,7 +314,7 @@ def all_to_all(ctx: GroupContext, outputs: Tensors, sources: Tensors, opts: Any)
 
 
 def _all_to_all(
-    ctx: GroupContext, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
+    ctx: Context, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
 ) -> Work:
     _check_storage("all_to_all", output)
     own_sent, own_received = counts(sent)[ctx.rank], counts(received)[ctx.rank]
@@ -294,13 +343,13 @@ def single(per_device: Sequence[T]) -> T:
     return per_device[0]
 
 
-def root_of(ctx: GroupContext, opts: Any) -> int:
+def root_of(ctx: Context, opts: Any) -> int:
     if not 0 <= opts.rootRank < ctx.size:
         raise UsageError(f"root={opts.rootRank}: give a rank from 0 to {ctx.size - 1}")
     return opts.rootRank
 
 
-def check_list(ctx: GroupContext, chunks: Tensors, what: str) -> None:
+def check_list(ctx: Context, chunks: Tensors, what: str) -> None:
     if len(chunks) != ctx.size:
         raise UsageError(f"the {what} list has {len(chunks)} tensors; there are {ctx.size} ranks")
 
@@ -313,8 +362,7 @@ def counts(bounds: Bounds) -> list[int]:
     return [stop - start for start, stop in pairwise(bounds)]
 
 
-def row_bounds(ctx: GroupContext, x: Tensor, splits: Sequence[int], what: str) -> Bounds:
-    """Return the bounds for `splits` rows per rank, or for equal chunks if it is empty."""
+def row_bounds(ctx: Context, x: Tensor, splits: Splits, what: str) -> Bounds:
     rows = x.shape[0] if x.dim() else 1
     sizes = splits or [rows // ctx.size] * ctx.size
     if len(sizes) != ctx.size or min(sizes) < 0 or sum(sizes) != rows:

@@ -13,17 +13,15 @@ import torch.distributed.distributed_c10d as c10d
 from mpitrain.backend import ops
 from mpitrain.backend.barriers import barrier, monitored_barrier
 from mpitrain.backend.c10d import arguments_of
-from mpitrain.backend.context import GroupContext
+from mpitrain.backend.context import Context
 from mpitrain.backend.members import RankSet
 from mpitrain.backend.p2p import AnySourceWork
-from mpitrain.backend.profiler import profiled
-from mpitrain.backend.reductions import OP_NAMES
-from mpitrain.backend.work import DONE, AsyncWork, CompletedWork, Future, as_torch, combine_works
+from mpitrain.backend.work import DONE, AsyncWork, as_torch, combine_works, profiled
 from mpitrain.errors import Error, UsageError
 from mpitrain.utils import torch_compat
 
 # An all-reduce with these needs no conversion, and can take the fast path.
-FAST_OPS = {key: name for key, name in OP_NAMES.items() if name in ("sum", "min", "max", "prod")}
+FAST_OPS = {key: op for key, op in ops.OP_NAMES.items() if op in ("sum", "min", "max", "prod")}
 FAST_DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.bool}
 FAST_DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8}
 _REDUCE_SCATTER, _ALL_GATHER = c10d.ReduceScatterOptions, c10d.AllgatherOptions
@@ -58,7 +56,7 @@ class Group(torch_compat.ProcessGroup):
         super().__init__(rank_set.comm.rank, rank_set.comm.size)
         self.rank_set = rank_set
         self._name, self._label, self._description = name, "", "undefined"
-        self._ctx = GroupContext(rank_set, seconds)
+        self._ctx = Context(rank_set, seconds)
         self._coalesced: list[AsyncWork] | None = None
 
     def allreduce(self, tensors: Any, opts: Any = None, **kwargs: Any) -> AsyncWork:
@@ -196,4 +194,4 @@ for _names, _row in METHODS.items():
         _add_method(_name, *_row)
 
 # DDP's C++ calls these while a compiled model runs, where dynamo would compile them too.
-torch_compat.skip_methods(Group, AsyncWork, CompletedWork, Future)
+torch_compat.skip_methods(Group)

@@ -1,4 +1,4 @@
-"""The Work and Future objects that asynchronous torch.distributed operations return.
+"""The Work and Future objects of torch.distributed operations, and their profiler ranges.
 
 `wait` drives the engine in the calling thread. For futures a callback thread does the waiting, in
 the order in which they were requested and callbacks were attached. Callbacks thus run in the same
@@ -8,14 +8,14 @@ order on all ranks, and may run collectives of their own, on a separate channel.
 import contextlib
 import queue
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
 import torch
 from torch.distributed import DistBackendError
 
-from mpitrain.errors import Error, Timeout
+from mpitrain.errors import Error, Timeout, UsageError
 from mpitrain.utils import torch_compat
 
 Finish = Callable[[], object] | None  # puts the result in place when the operation has completed
@@ -28,6 +28,17 @@ def as_torch(error: Error) -> Error:
         return error
     prefix = "the timeout of an operation has passed: " if isinstance(error, Timeout) else ""
     return _backend_error(type(error), f"{prefix}{error}")
+
+
+@contextlib.contextmanager
+def translate_errors() -> Iterator[None]:
+    """Apply `as_torch` to any failure in the block, except a UsageError."""
+    try:
+        yield
+    except (UsageError, DistBackendError):
+        raise
+    except Error as error:
+        raise as_torch(error) from error
 
 
 def _backend_error(base: type[Error], message: str) -> Error:
@@ -111,7 +122,47 @@ class CompletedWork(torch_compat.Work):
         return []
 
 
-DONE: AsyncWork = CompletedWork()  # type: ignore[assignment]
+DONE: Any = CompletedWork()
+
+
+def profiled(name: str, inputs: object, start: Callable[[], AsyncWork]) -> AsyncWork:
+    """Return start(), recorded as `name` with the shapes of the tensors in `inputs`."""
+    record = torch_compat.begin_record(name, torch_compat.tree_leaves(inputs))
+    work, recorded = start(), threading.Event()
+    completed: torch.futures.Future[None] = torch.futures.Future()
+    torch_compat.end_record(record, completed)  # carries the profiler's state to the other thread
+
+    def end() -> None:
+        with contextlib.suppress(Exception):  # the program's own wait raises it
+            work.wait()
+        completed.set_result(None)
+        recorded.set()
+
+    schedule(end)
+    return ProfiledWork(work, recorded)
+
+
+class ProfiledWork(AsyncWork):
+    """An operation that completes only when the profiler has recorded its end."""
+
+    def __init__(self, work: AsyncWork, recorded: threading.Event) -> None:
+        super().__init__([], work.result())
+        self._work, self._recorded = work, recorded
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        self._work.wait(timeout)
+        return self._recorded.wait()
+
+    def is_completed(self) -> bool:
+        return self._work.is_completed() and self._recorded.is_set()
+
+    def exception(self) -> BaseException | None:
+        return self._work.exception()
+
+    def source_rank(self) -> int:
+        return self._work.source_rank()
+
+    _source_rank = source_rank
 
 
 class Future(torch.futures.Future):  # type: ignore[type-arg]
@@ -171,9 +222,8 @@ class FailedTensor(torch.Tensor):
         return failed
 
     @classmethod
-    def __torch_dispatch__(cls, _: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        leaves = torch_compat.tree_leaves((args, kwargs))
-        error = next(x.error for x in leaves if isinstance(x, cls))
+    def __torch_dispatch__(cls, *call: Any, **kw: Any) -> Any:
+        error = next(x.error for x in torch_compat.tree_leaves((call, kw)) if isinstance(x, cls))
         if isinstance(error, RuntimeError):
             raise error
         raise RuntimeError(f"{type(error).__name__}: {error}") from error  # the class gloo raises
@@ -206,3 +256,6 @@ def schedule(task: Callable[[], None], work: AsyncWork | None = None) -> None:
     if not _callback_thread:
         _callback_thread.append(CallbackThread())
     _callback_thread[0].tasks.put(task)
+
+
+torch_compat.skip_methods(AsyncWork, CompletedWork, Future)  # as for Group: DDP calls them

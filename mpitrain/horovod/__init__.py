@@ -5,9 +5,10 @@ Replace `import horovod.torch as hvd` by `import mpitrain.horovod as hvd`.
 
 from types import ModuleType as _Module
 
+from torch.distributed import DistBackendError as _BackendError
+
 from mpitrain.batch_norm import SyncBatchNorm as SyncBatchNorm
 from mpitrain.horovod.compression import Compression as Compression
-from mpitrain.horovod.exceptions import HorovodInternalError as HorovodInternalError
 from mpitrain.horovod.mpi_ops import Adasum as Adasum
 from mpitrain.horovod.mpi_ops import Average as Average
 from mpitrain.horovod.mpi_ops import Max as Max
@@ -71,4 +72,5 @@ from mpitrain.horovod.state import broadcast_object as broadcast_object
 from mpitrain.horovod.state import broadcast_optimizer_state as broadcast_optimizer_state
 from mpitrain.horovod.state import broadcast_parameters as broadcast_parameters
 
+HorovodInternalError = _BackendError  # a RuntimeError, which process groups raise already
 __all__ = [name for name in dir() if name[0] != "_" and not isinstance(globals()[name], _Module)]

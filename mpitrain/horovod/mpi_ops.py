@@ -11,9 +11,8 @@ import torch
 from torch import Tensor
 
 from mpitrain.errors import UsageError
-from mpitrain.horovod.calls import OPS
 from mpitrain.horovod.compression import Compression
-from mpitrain.horovod.negotiation import Handle, Request
+from mpitrain.horovod.negotiation import OPS, Handle, Request
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
 
@@ -126,9 +125,8 @@ def sparse_allreduce_async(
     values = allgather_async(local.values(), name and f"{name} (values)", process_set)
 
     def wait() -> Tensor:
-        total = torch.sparse_coo_tensor(
-            synchronize(rows).t(), synchronize(values), local.shape, check_invariants=False
-        ).coalesce()
+        gathered = synchronize(rows).t(), synchronize(values)
+        total = torch.sparse_coo_tensor(*gathered, local.shape, check_invariants=False).coalesce()
         return total if op == Sum else total / process_set.size()
 
     return wait

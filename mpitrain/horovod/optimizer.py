@@ -42,22 +42,18 @@ def DistributedOptimizer(
     """
     if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")
-    if gradient_predivide_factor != 1.0 and op != mpi_ops.Average:
-        raise UsageError(
-            f"gradient_predivide_factor={gradient_predivide_factor!r} is part of an "
-            f"average, and op is {op!r}"
-        )
+    if (factor := gradient_predivide_factor) != 1.0 and op != mpi_ops.Average:
+        raise UsageError(f"gradient_predivide_factor={factor!r} is part of an average; op={op!r}")
     if not backward_passes_per_step > 0:
         raise UsageError(f"backward_passes_per_step={backward_passes_per_step!r}: at least 1")
-    _check_names(optimizer, named_parameters)
+    if named_parameters is not None:
+        _check_names(optimizer, list(named_parameters))
     base = type(optimizer)
     mixin = AdasumMixin if op == mpi_ops.Adasum else DistributedMixin
     wrapped: Any = object.__new__(type(base.__name__, (mixin, base), {}))
     wrapped.__dict__.update(optimizer.__dict__)
     wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the original's step
-    wrapped._reducer = GradientReducer(
-        compression, op, gradient_predivide_factor, sparse_as_dense, process_set
-    )
+    wrapped._reducer = GradientReducer(compression, op, factor, sparse_as_dense, process_set)
     wrapped.backward_passes_per_step = backward_passes_per_step
     return wrapped
 
@@ -66,20 +62,14 @@ def trainable_params(groups: Iterable[Mapping[str, Any]]) -> list[Any]:
     return [p for group in groups for p in group["params"] if p.requires_grad]
 
 
-def _check_names(optimizer: torch.optim.Optimizer, named: Any) -> None:
-    if named is None:
-        return
-    named = list(named)
+def _check_names(optimizer: torch.optim.Optimizer, named: list[Any]) -> None:
     if any(not isinstance(item, tuple) for item in named):
-        raise UsageError(
-            "named_parameters: give pairs of name and parameter, as model.named_parameters() does"
-        )
+        raise UsageError("named_parameters: give (name, parameter) pairs: model.named_parameters()")
     duplicates = [name for name, count in Counter(name for name, _ in named).items() if count > 1]
     if duplicates:
         raise UsageError(f"named_parameters has {duplicates[0]!r} twice")
     params = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    missing = params - {id(p) for _, p in named}
-    if missing:
+    if missing := params - {id(p) for _, p in named}:
         raise UsageError(f"named_parameters lacks {len(missing)} of the optimizer's parameters")
 
 
@@ -87,22 +77,13 @@ class GradientReducer:
     """Reduces the gradients of one optimizer over a process set."""
 
     def __init__(
-        self,
-        compression: Any,
-        op: str,
-        predivide: float,
-        sparse_as_dense: bool,
-        process_set: ProcessSet,
+        self, compression: Any, op: str, predivide: float, as_dense: bool, process_set: ProcessSet
     ) -> None:
         self.skip = False  # inside `skip_synchronize`
         self.op, self.process_set = op, process_set
-        self._compression, self._sparse_as_dense = compression, sparse_as_dense
-        self._options = {
-            "op": op,
-            "prescale_factor": 1 / predivide,
-            "postscale_factor": predivide,
-            "process_set": process_set,
-        }
+        self._compression, self._sparse_as_dense = compression, as_dense
+        factors = {"prescale_factor": 1 / predivide, "postscale_factor": predivide}
+        self._options = {"op": op, "process_set": process_set, **factors}
 
     @torch.no_grad()
     def prepare(self, params: list[Any], sparse_only: bool) -> None:

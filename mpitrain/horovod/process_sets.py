@@ -50,9 +50,7 @@ class ProcessSet:
             world.current()  # raises if `init` was not called
             self.open()
         if self._negotiator is None:
-            raise UsageError(
-                f"{self}: call add_process_set on all ranks first, and use it only on its members"
-            )
+            raise UsageError(f"{self}: call add_process_set on all ranks, then use it on members")
         return self._negotiator
 
     @property
@@ -122,10 +120,8 @@ def init(*args: Any, comm: Any = None, process_sets: Any = None) -> None:
     if process_sets is None or isinstance(process_sets, str):
         process_sets = ()
     if not isinstance(process_sets, Iterable):
-        raise UsageError(
-            f"init({process_sets!r}): give an mpi4py communicator, a list of ranks "
-            "or a list of ProcessSets"
-        )
+        expected = "an mpi4py communicator, a list of ranks or a list of ProcessSets"
+        raise UsageError(f"init({process_sets!r}): give {expected}")
     if _is_rank_list(comm):
         world.init_ranks([int(each) for each in comm])
     else:
@@ -152,8 +148,11 @@ def add_process_set(process_set: Any) -> ProcessSet:
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     if added in (global_process_set, *_registered):
         return added
-    if added.mpi_comm is not None:  # COMM_NULL, which is false, on the ranks outside
-        added._ranks = sorted(_translate_ranks(added.mpi_comm)) if added.mpi_comm else []
+    if comm := added.mpi_comm:
+        everyone = world.current().mpi.Get_group()
+        added._ranks = sorted(comm.Get_group().Translate_ranks(range(comm.size), everyone))
+    elif comm is not None:  # COMM_NULL, on the ranks outside
+        added._ranks = []
     ranks = added.ranks or []
     if len(set(ranks) & set(range(size()))) < len(ranks) or not ranks and added.mpi_comm is None:
         raise UsageError(f"{added}: give distinct ranks from 0 to {size() - 1}")
@@ -162,10 +161,6 @@ def add_process_set(process_set: Any) -> ProcessSet:
     added.process_set_id = min(set(range(1, len(_registered) + 2)) - taken)
     _registered.append(added)
     return added
-
-
-def _translate_ranks(comm: Any) -> list[int]:
-    return list(comm.Get_group().Translate_ranks(range(comm.size), world.current().mpi.Get_group()))
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:

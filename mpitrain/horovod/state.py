@@ -3,15 +3,14 @@
 from collections.abc import Mapping
 from typing import Any
 
+from mpitrain.backend.work import translate_errors
 from mpitrain.comm import replicas
-from mpitrain.horovod.exceptions import translate_errors
-from mpitrain.horovod.process_sets import ProcessSet, global_process_set
+from mpitrain.horovod.process_sets import ProcessSet
+from mpitrain.horovod.process_sets import global_process_set as WORLD
 
 
 @translate_errors()
-def broadcast_parameters(
-    params: Any, root_rank: int, process_set: ProcessSet = global_process_set
-) -> None:
+def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = WORLD) -> None:
     """Overwrite a state dict, or named or unnamed parameters, with the root's values."""
     items = params.items() if isinstance(params, Mapping) else params
     named = [item if isinstance(item, tuple) else (index, item) for index, item in enumerate(items)]
@@ -20,7 +19,7 @@ def broadcast_parameters(
 
 @translate_errors()
 def broadcast_optimizer_state(
-    optimizer: Any, root_rank: int, model: Any = None, process_set: ProcessSet = global_process_set
+    optimizer: Any, root_rank: int, model: Any = None, process_set: ProcessSet = WORLD
 ) -> None:
     """Overwrite an optimizer's state and hyperparameters with the root's.
 
@@ -33,10 +32,7 @@ def broadcast_optimizer_state(
 
 @translate_errors()
 def broadcast_object(
-    obj: Any,
-    root_rank: int = 0,
-    name: str | None = None,
-    process_set: ProcessSet = global_process_set,
+    obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = WORLD
 ) -> Any:
     """Return the root's object on every rank."""
     return process_set.comm.broadcast_object(obj, process_set.index_of(root_rank))
@@ -44,7 +40,7 @@ def broadcast_object(
 
 @translate_errors()
 def allgather_object(
-    obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
+    obj: Any, name: str | None = None, process_set: ProcessSet = WORLD
 ) -> list[Any]:
     """Return the objects of all ranks."""
     return list(process_set.comm.all_gather_object(obj))

@@ -43,21 +43,17 @@ def prepare(launch_name: str | None) -> None:
         tempfile.tempdir = temp_dir
     vars(reduction)["dump"] = _dump  # only spawn and forkserver call it
     if hazard := rdma.fork_hazard():
-        _default_to_forkserver()
+        # Only the default: after set_start_method, the program's own call of it would fail.
+        context: Any = multiprocessing.context
+        context._default_context._default_context = multiprocessing.get_context("forkserver")
+        multiprocessing.forkserver.ensure_running()
+        multiprocessing.set_start_method(None, force=True)
         if launch.identity().rank == 0:
             _notice = (
                 f"worker processes start from a forkserver, because fork() is unsafe here: "
                 f"{hazard}. They import the program again and do not see its later state; "
                 "torch.distributed is not initialized in them, so give the dataset its rank"
             )
-
-
-def _default_to_forkserver() -> None:
-    # Only the default: after set_start_method, the program's own call of it would fail.
-    context: Any = multiprocessing.context
-    context._default_context._default_context = multiprocessing.get_context("forkserver")
-    multiprocessing.forkserver.ensure_running()
-    multiprocessing.set_start_method(None, force=True)
 
 
 def explain(error: BaseException) -> BaseException:
