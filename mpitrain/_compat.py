@@ -92,6 +92,7 @@ MOVED = {
     # compressors
     "compressors.agreed": "compressors.shared_indices",
     "compressors.auto": "compressors.cast",
+    "compressors.blocks": "compressors.quantizers",
     "compressors.chosen": "compressors.selection",
     "compressors.integers": "compressors.quantizers",
     "compressors.kept": "compressors.error_feedback",
@@ -180,7 +181,7 @@ MOVED = {
     "optimizer": "optim.optimizer",
     "updates": "optim.updates",
     "updates.clocks": "optim.updates.shardability",
-    "updates.meetings": "optim.updates.op_tracer",
+    "updates.meetings": "optim.updates.shardability",
     "updates.proof": "optim.updates.shardability",
     "updates.proven": "optim.updates.checked",
     "updates.structure": "optim.updates.shardability",

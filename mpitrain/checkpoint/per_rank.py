@@ -73,13 +73,9 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
             old[key] = value
     elif isinstance(old, list) and isinstance(new, list):
         old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
-    elif (
-        torch.is_tensor(old)
-        and torch.is_tensor(new)
-        and not old.requires_grad
-        and old.is_contiguous()
-        and (old.shape, old.dtype) == (new.shape, new.dtype)
-    ):
+    elif torch.is_tensor(old) and torch.is_tensor(new) and not old.requires_grad:
+        if not old.is_contiguous() or (old.shape, old.dtype) != (new.shape, new.dtype):
+            return new
         old.copy_(new)
     else:
         return new

@@ -44,9 +44,8 @@ def resolve_option(option: Any, table: Mapping[str, Any]) -> Compressor | ByName
                 raise UsageError(f"{entry}: map names or patterns like 'embed.*' to compressors")
             rows.append((pattern, resolve_option(value, table)))
         return ByName(tuple(rows))
-    if isinstance(option, type) or not all(
-        hasattr(option, name) for name in ("talk", "unit", "feedback")
-    ):
+    required = "talk", "unit", "feedback"
+    if isinstance(option, type) or not all(hasattr(option, name) for name in required):
         raise UsageError(
             f"compressor={option!r}: give one of {', '.join(table)}, or an object "
             "with options, such as mpitrain.TopK(0.05)"

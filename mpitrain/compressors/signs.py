@@ -7,10 +7,9 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors import native
-from mpitrain.compressors.blocks import BLOCK, Blocks, Grid, Rule, pairwise_sum, to_blocks
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
-from mpitrain.compressors.quantizers import Int8
+from mpitrain.compressors.quantizers import BLOCK, Blocks, Grid, Int8, Rule, pairwise_sum, to_blocks
 
 
 @dataclass(frozen=True)
