@@ -133,7 +133,7 @@ def test_a_profile_from_a_spreadsheet_is_the_same_profile(tmp_path, how):
     ("a,,1,1", "row 1, line 2: nbytes='' is no number"),
     ("a,1.5,1,1", "nbytes='1.5': give whole bytes"),
     ("a,8,#DIV/0!,1", "forward='#DIV/0!' is no number"),
-    ('a,8,"1,234",1', "'1,234' may be 1.234 or 1234; write it so"),
+    ('a,8,"1,234",1', "'1,234' may be 1.234 or 1234; write one of these"),
     ('a,8,"0,5",1.5', "'0,5' and '1.5' have different decimal signs"),
 ])
 def test_a_cell_that_could_mean_something_else_is_refused(tmp_path, row, said):
