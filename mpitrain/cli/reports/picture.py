@@ -37,14 +37,14 @@ def draw(ranks, number, path):
     axes.invert_yaxis()
     hosts = list(dict.fromkeys(rank.host for rank in ranks))
     where = ", ".join(hosts[:4]) + (", ..." if len(hosts) > 4 else "")
-    axes.set(xlim=(0, 1e3 * (end - begin)), title=f"Step {number} on "
+    axes.set(xlabel="milliseconds", xlim=(0, 1e3 * (end - begin)), title=f"Step {number} on "
              f"{ranks[0].size} ranks ({where}): computation and communication")
+    if any(", row " in name for name, _ in bars):
+        axes.set_xlabel("milliseconds\nSeveral collectives can be in flight at once, so they are "
+                        "spread over several rows.")
     figure.legend(handles=[patches.Patch(color=color, label=MEANING.get(name, name))
                            for name, color in {**COLORS, TRAVELS: TRAVELS, AWAITS: AWAITS}.items()],
                   loc="outside lower center", ncol=8, fontsize="small")
-    concurrent = any(name.endswith(", concurrent") for name, _ in bars)
-    axes.set_xlabel("milliseconds" + concurrent * "\nconcurrent: collectives that were launched "
-                    "while one in the row above was still in flight")
     finish(figure, path)
 
 
@@ -98,6 +98,6 @@ def rows(rank, begin, end):
                  and (track != steps.PROGRAM or span.name in COLORS)]
         lane, _, place = track.removeprefix("world ").partition(": ")
         if spans and track != "steps" and lane != "control":
-            beside = ", concurrent" if place not in ("", "0") else ""  # several at once
+            beside = f", row {int(place) + 1}" if place not in ("", "0") else ""  # several at once
             found.append((f"rank {rank.rank}: {LANES.get(lane, lane)}{beside}", spans))
     return found
