@@ -146,7 +146,7 @@ def work_of(spec: RunSpec) -> int:
 
 def configure_process() -> None:
     torch.set_num_threads(1)  # the ranks are threads that share one core
-    warnings.filterwarnings("ignore", "ranks train by themselves")  # nothing preempts these runs
+    warnings.filterwarnings("ignore", "a round of local steps takes")  # runs are not preempted
 
 
 def init_worker() -> None:
