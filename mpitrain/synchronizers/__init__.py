@@ -1,7 +1,7 @@
 """Synchronizers: how tightly replicas are held together. One file and one row each.
 
 A word takes the defaults, an object has options: synchronizer="local_sgd", LocalSGD(every=16). What
-carries gradients and parameters between the ranks: see `bsp` and `coded`; when they meet: `rounds`.
+carries gradients and parameters between ranks: see `bsp` and `compressed`; when: see `rounds`.
 """
 
 from mpitrain.config import check_choice
