@@ -176,8 +176,8 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
     if devices is not None and len(set(devices.get_device_backend_map().values())) > 1:
         raise UsageError(
             f"backend={str(devices)!r}: torch would give tensors of every device to "
-            f'{name}; make two groups, init_process_group("nccl") and '
-            f"new_group(backend={name!r}), say"
+            f'{name}; make two groups, such as init_process_group("nccl") and '
+            f"new_group(backend={name!r})"
         )
     seconds = None if timeout is None else timeout.total_seconds()
     if not ranks:
