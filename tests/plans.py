@@ -46,7 +46,7 @@ ENDS = f"test_launch or test_exits or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
 FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning"
-FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time of tests/pure
+FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
 
