@@ -47,7 +47,7 @@ def makespan(steps: Sequence[Sequence[float]], ahead: int) -> float:
     """Return the total time for `steps[rank][step]` seconds if ranks may run `ahead` steps ahead.
 
     >>> makespan([[1, 3], [3, 1]], 0), makespan([[1, 3], [3, 1]], 1)
-    (6, 4)
+    (6.0, 4.0)
     """
     ends: list[float] = []  # when the last rank finished each step
     clocks = [0.0] * len(steps)
