@@ -17,6 +17,8 @@ class Work(Protocol):
 class Channel(Protocol):
     """An ordered queue of in-place collectives on flat tensors. `what` labels them in errors."""
 
+    lane: Any  # the engine's queue, by which the control all-reduce knows the channel
+
     def all_reduce(
         self, flat: Any, op: str = "mean", algorithm: str = "auto", what: str | None = None
     ) -> Work: ...
