@@ -6,6 +6,8 @@ changed. So all is read twice; the second time takes 1.45 times as long as a pla
 block read once, into its parameter, a damaged file would leave a mixture in the model.
 """
 
+from torch.nn.parameter import is_lazy
+
 from mpitrain.checkpoint import communication, names, per_rank, rng, streams
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.crew import share, spare
@@ -151,13 +153,14 @@ def check_model(reader, document, model):
             continue
         stored = reader.stored(path)
         dtype = str(value.dtype).removeprefix("torch.")
-        if stored.shape != tuple(value.shape):
+        lazy = is_lazy(value)  # it takes the stored shape, as in torch's load_state_dict
+        if not lazy and stored.shape != tuple(value.shape):
             raise Mismatch(f"{name!r} is {stored.shape} in the checkpoint and "
                            f"{tuple(value.shape)} in the model")
         if stored.dtype != dtype:
             raise Mismatch(f"{name!r} is {stored.dtype} in the checkpoint and {dtype} in the "
                            "model")
-        place = (value.data_ptr(), stored.shape) if value.numel() else name
+        place = (value.data_ptr(), stored.shape) if not lazy and value.numel() else name
         if name in parameters and seen.setdefault(place, path) != path:
             raise Mismatch(f"{name!r} shares its tensor with another parameter in the model, and "
                            "does not in the checkpoint")
@@ -198,6 +201,9 @@ def _load_object(comm, reader, item, path, document):
 
 def _load_model(reader, model, threads):
     document, inner = reader.document("model"), names.unwrapped(model)
+    for name, value in names.model_state(model).items():
+        if is_lazy(value):
+            value.materialize(reader.stored(document[name]["$tensor"]).shape)
     held = {tensor.data_ptr() for tensor in (*inner.parameters(), *inner.buffers())}
     tensors, odd = [], {}
     for name, value in inner.state_dict().items():
