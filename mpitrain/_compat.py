@@ -174,8 +174,8 @@ MOVED = {
     "agreement": "optim.consistency",
     "choices": "optim.options",
     "debts": "optim.residual_carryover",
-    "drift": "optim.drift",
-    "hyperparameters": "optim.hyperparameters",
+    "drift": "optim.consistency",
+    "hyperparameters": "optim.consistency",
     "joining": "optim.joining",
     "methods": "optim.strategy",
     "optimizer": "optim.optimizer",
@@ -323,7 +323,7 @@ RENAMED = {
     "data": "Pass=data.legacy_resume:EpochIterator",
     "loops": "For=ForLoop Pass=EpochIterator PASSED_ON=FETCHING",
     "pace": "Pace=SchedulerTracker",
-    "datasets": "beside=optim.consistency:beside",
+    "datasets": "beside=optim.consistency:with_dataset",
     # executors
     "executors.place": "FOREIGN=utils.user_code:LIBRARIES PACKAGE=utils.user_code:PACKAGE "
     "is_foreign=is_library",
@@ -361,7 +361,6 @@ RENAMED = {
     "horovod.rounds": "Rounds=Negotiator",
     "horovod.state": "tensors_of=horovod.optimizer:trainable_params",
     # optim
-    "hyperparameters": "warn=utils.user_code:warn",
     "updates.clocks": "ahead=advance_counters",
     "updates.meetings": "Meetings=OpTracer RandomNumbers=RandomOp",
     "updates.proof": "AHEAD=COUNTER_TARGETS CUT=SPLIT_AT HUGE=MAX_NUMEL LARGE=TRIAL_BUDGET "
@@ -369,6 +368,15 @@ RENAMED = {
     "example=make_example prove=run_trial",
     "updates.proven": "Proven=CheckedUpdate REHEARSAL=FIRST_TRIAL_STEPS REPEAT=LATER_TRIAL_STEPS",
     "updates.structure": "meet=any_aliased objection=static_objection places_of=addresses",
+    "agreement": "Agreement=ConsistencyCheck",
+    "choices": "checked=check_options",
+    "debts": "Debts=ResidualCarryover NOTHING=APPLIED Rest=Unused WORDS=DESCRIPTIONS "
+    "parted=split_state told=describe_unused",
+    "drift": "Drift=DriftCheck EVERY=DRIFT_INTERVAL FAR=DRIFT_TOLERANCE",
+    "hyperparameters": "Also=CombinedChecksum Told=Checksum",
+    "methods": "Method=Strategy",
+    "worth": "AFTER=BENCHMARK_STEP GAIN=MIN_SPEEDUP SETTLED=WARMUP_STEPS TURN=TRIAL_STEPS "
+    "TURNS=TRIALS Tried=CompressionTuner Worth=CompressionBenchmark",
     # runtime
     "relay": "LONGEST=MAX_REQUEST PARTS=SPLIT_PREFIX",
     "workers": "UNSENT=PICKLING_ERRORS",

@@ -169,6 +169,8 @@ def facts(model, optimizer, names, options):
 
 
 def _tensor_facts(subject, tensor):
+    if torch.nn.parameter.is_lazy(tensor):
+        return [(subject, "uninitialized")]
     strides = torch.empty_like(tensor, device="meta").stride()
     return [(subject, str(tuple(tensor.shape))),
             (f"the device of {subject}", tensor.device.type),

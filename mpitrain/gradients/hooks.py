@@ -10,24 +10,18 @@ of more communication, if it is so on all ranks.
 What happens to a gradient is decided in `exchange`.
 """
 
-import gc
 import sys
 
 import torch
-from torch.utils.weak import WeakIdKeyDictionary
 
-from mpitrain.errors import UsageError
 from mpitrain.utils.torch_compat import RUN_BACKWARD, current_graph_task_id, queue_callback
-
-_owners = WeakIdKeyDictionary()  # parameter -> True, while some Hooks are attached to it
 
 
 class Hooks:
-    """The hooks on `params`, called `names`."""
+    """The hooks on `params`."""
 
-    def __init__(self, params, names):
+    def __init__(self, params):
         self._params = params
-        self._names = names
         self._gradients = None  # what they feed while they are attached
         self._handles = []
         self._task = None     # the autograd graph task that delivered the last gradient
@@ -40,19 +34,12 @@ class Hooks:
         gradients: an exchange.Gradients; told of each gradient, and when a pass begins and ends.
         """
         self._gradients = gradients
-        for name, param in zip(self._names, self._params, strict=True):
-            if param in _owners:
-                gc.collect()  # the owner may be garbage in a cycle with a learning-rate scheduler
-            if param in _owners:
-                raise UsageError(f"parameter {name!r} belongs to another DistributedOptimizer "
-                                 "already; delete that one first")
         for index, param in enumerate(self._params):
             if param.is_floating_point() or param.is_complex():
                 trained = param.requires_grad
                 self._handles.append(param.requires_grad_(True)
                                      .register_post_accumulate_grad_hook(self._hook(index)))
                 param.requires_grad_(trained)
-            _owners[param] = True
         gradients.attach(True)
 
     def feed(self, feeds):
@@ -66,8 +53,6 @@ class Hooks:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
-        for param in self._params:
-            _owners.pop(param, None)
         if self._gradients is not None:
             self._gradients.attach(False)
 

@@ -1,1 +1,1 @@
-"""`DistributedOptimizer` and its parts. Start with `optimizer`."""
+"""`DistributedOptimizer` and its parts. Read `optimizer` first, then `coordinator`."""

@@ -1,100 +1,83 @@
-"""Worth: whether a compressor pays between these ranks, measured once while they train.
+"""Measures during training whether compression is faster than sending dense gradients.
 
-A compressor sends fewer bytes and computes more. On a slow network that pays; within a node, where
-a gradient is copied faster than it is encoded, it does not. So after some steps the same message is
-sent both ways, as buckets travel, and who pays for nothing is told.
-
-With compressor="auto" whole steps are tried, for what backward hides costs nothing: some turns of
-them with and some without, once buckets have been found.
+Compression trades computation for bytes. That helps on a slow network, but not within a node,
+where copying a gradient is faster than encoding it.
 """
 
-from __future__ import annotations
-
 import time
-import warnings
 from collections.abc import Callable
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 import torch
 
 from mpitrain.gradients.bucket_assignment import prices
+from mpitrain.utils.protocols import Work
+from mpitrain.utils.user_code import warn
 
-AFTER = 8  # steps, when the buckets have been planned
-NBYTES = 1 << 20  # of the message
-SETTLED = 80  # steps, after which no layout of buckets is tried any more
-TURN = 4  # steps with or without; the first is not timed
-TURNS = 12
-GAIN = 1.03  # times as fast steps must be, for less is chance
+BENCHMARK_STEP = 8  # the buckets are planned by then
+NBYTES = 1 << 20  # of the benchmark's message
+WARMUP_STEPS = 80  # bucket autotuning is over by then
+TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
+MIN_SPEEDUP = 1.03  # less than this is noise
 
 
-class Worth:
-    """Compares dense(part) -> Work with coded(part) -> Work, on `device`.
+@dataclass
+class CompressionBenchmark:
+    """Times one message dense and compressed, and warns if the compressor `name` is slower."""
 
-    agree(tensor): the largest of all ranks, in place. name: of the compressor, for people.
-    """
+    dense: Callable[[Any], Work]
+    compressed: Callable[[Any], Work]
+    all_reduce_max: Callable[[torch.Tensor], None]
+    device: torch.device
+    name: str
+    gain: float = 0.0  # dense time / compressed time; 0 until it is measured
+    steps: int = 0
 
-    def __init__(
-        self,
-        dense: Callable[[Any], Any],
-        coded: Callable[[Any], Any],
-        agree: Callable[[torch.Tensor], None],
-        device: torch.device,
-        name: str,
-    ) -> None:
-        self.gain = 0.0  # how many times sooner a message is there coded than dense; 0: not known
-        self._ways = dense, coded
-        self._agree = agree
-        self._device = device
-        self._name = name
-        self._steps = 0
-
-    def step(self, tells: bool) -> None:
-        """A step has ended. tells: whether this rank warns. Collective."""
-        self._steps += 1
-        if self._steps != AFTER:
+    def step(self, warns: bool) -> None:
+        self.steps += 1
+        if self.steps != BENCHMARK_STEP:
             return
-        dense, coded = (
-            prices.measured(start, self._agree, NBYTES, (NBYTES,), device=self._device)(NBYTES)
-            for start in self._ways
+        dense, compressed = (
+            prices.measured(start, self.all_reduce_max, NBYTES, (NBYTES,), device=self.device)
+            for start in (self.dense, self.compressed)
         )
-        self.gain = dense / coded
-        if self.gain < 1 and tells:
-            warnings.warn(
-                f"compressor={self._name} does not pay here: gradients take "
-                f"{1 / self.gain:.1f} times as long as without it, for between these "
-                "ranks they are copied faster than they are encoded; leave it out",
-                stacklevel=4,
+        self.gain = dense(NBYTES) / compressed(NBYTES)
+        if self.gain < 1 and warns:
+            warn(
+                f"compressor={self.name} does not pay here: gradients take {1 / self.gain:.1f} "
+                "times as long with it, because encoding is slower than sending; leave it out"
             )
 
 
-class Tried:
-    """Calls use(whether), turn by turn, and in the end with what has made steps shorter.
+class CompressionTuner:
+    """Times whole steps with and without compression, and ends with `use(faster)`.
 
-    agree(tensor): the largest of all ranks, in place.
+    It serves compressor="auto". Single messages would mislead, as backward hides some of them.
     """
 
-    gain = 0.0  # of a message: not known
+    gain = 0.0  # not measured for a single message
 
-    def __init__(self, use: Callable[[bool], None], agree: Callable[[torch.Tensor], None]) -> None:
-        self._use, self._agree = use, agree
-        self._steps = -SETTLED
-        self._then = 0.0
-        self._taken = torch.zeros(2, TURNS // 2, dtype=torch.float64, device="cpu")
+    def __init__(
+        self, use: Callable[[bool], None], all_reduce_max: Callable[[torch.Tensor], None]
+    ) -> None:
+        self._use, self._all_reduce_max = use, all_reduce_max
+        self._steps, self._last_time = -WARMUP_STEPS, 0.0
+        self._seconds = torch.zeros(2, TRIALS // 2, dtype=torch.float64, device="cpu")
 
-    def step(self, tells: bool) -> None:
-        """A step has ended. Collective."""
+    def step(self, warns: bool) -> None:
         self._steps += 1
-        if not 0 <= self._steps <= TURN * TURNS:
+        if not 0 <= self._steps <= TRIAL_STEPS * TRIALS:
             return
         now = time.perf_counter()
-        turn, place = divmod(self._steps - 1, TURN)
-        if turn >= 0 and place > 0:
-            self._taken[turn % 2, turn // 2] += now - self._then
-        self._then = now
-        if self._steps % TURN == 0:
-            self._use(self._steps // TURN % 2 == 1)
-        if self._steps == TURN * TURNS:
-            self._agree(self._taken.view(-1))
-            plain, packed = (median(row) for row in self._taken.tolist())
-            self._use(plain > GAIN * packed)
+        trial, position = divmod(self._steps - 1, TRIAL_STEPS)
+        if trial >= 0 and position > 0:
+            self._seconds[trial % 2, trial // 2] += now - self._last_time
+        self._last_time = now
+        if self._steps % TRIAL_STEPS == 0:
+            self._use(self._steps // TRIAL_STEPS % 2 == 1)
+        if self._steps == TRIAL_STEPS * TRIALS:
+            self._all_reduce_max(self._seconds.view(-1))
+            dense, compressed = map(median, self._seconds.tolist())
+            self._use(dense > MIN_SPEEDUP * compressed)

@@ -41,13 +41,17 @@ class Joining:
         self._norms = [m for m in model.modules() if isinstance(m, SyncBatchNorm)]
         self._flags = None      # what `_leaders` were read from
         self._leaders = []      # ranks that still train, as far as is known; the first leads
-        self._cleared = False   # gradients were zeroed since the last pass
+        self.cleared = False    # gradients were zeroed since the last pass
         self._adds = False      # the pass under way adds to gradients that were there
         self._keeps = False     # whether a step's first pass adds to gradients that are there
         self._tape = []         # exchanges of sync batch norm, and passes (None), of this step
         self._last = None       # those of the last one, up to its first pass
         self._attendance = gradients.attendance
-        self._attendance.listen(self.announce)
+
+    def close(self):
+        """Release the channel of `join`. Local."""
+        if self._lane is not None:
+            self._comm.retire(self._lane, lambda: None)
 
     @contextlib.contextmanager
     def context(self, divide, actions):
@@ -64,6 +68,8 @@ class Joining:
             yield from self._apart(actions)
             return
         self._lane = self._lane or self._comm.lane("joining")
+        idle = self._attendance.announce
+        self._attendance.listen(self.announce)
         self._attendance.begin(divide)
         self._rounds.stays = True
         for norm in self._norms:
@@ -74,6 +80,7 @@ class Joining:
             self._follow(actions)
         finally:
             self._attendance.end()
+            self._attendance.listen(idle)
             self._rounds.stays = False
             for norm in self._norms:
                 norm.listen(None)
@@ -125,16 +132,12 @@ class Joining:
         gradients = self._gradients
         there = [(param.grad, slot) for param, slot in zip(gradients.params, gradients.slots,
                                                            strict=True) if param.grad is not None]
-        self._adds = not self._cleared and (len(there) > 1 or any(  # one may have come just now
+        self._adds = not self.cleared and (len(there) > 1 or any(  # one may have come just now
             slot is not None and (type(grad) is Pending or slot.holds(grad))
             for grad, slot in there))
         if None not in self._tape:
             self._keeps = self._adds
-        self._cleared = False
-
-    def clear(self):
-        """Gradients have been zeroed."""
-        self._cleared = True
+        self.cleared = False
 
     def begin_step(self):
         """An update begins: let ranks that follow make the same one. Collective."""

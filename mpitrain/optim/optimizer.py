@@ -1,363 +1,564 @@
-"""The main line: a torch optimizer whose gradients are the mean over all ranks. Read it first.
+"""A torch optimizer that steps with the gradients averaged over all ranks.
 
-    optimizer = mpitrain.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model)
+    loss.backward()    hooks fill buckets, full buckets are all-reduced, p.grad is the average
+    optimizer.step()   1. the wrapped optimizer updates the parameters           (updates/)
+                       2. the synchronizer communicates if a round ends          (strategy)
+                       3. ranks exchange checksums and stop or save requests     (consistency)
 
-    loss.backward()     hooks put gradients into the arena; full buckets leave; backward waits for
-                        them and p.grad is the mean           gradients.hooks, gradients.schedule
-    optimizer.step()    1 update    the wrapped optimizer reads p.grad                     updates
-                        2 meet      if the round ends: in bsp each step does    synchronizers.rounds
-                        3 agree     the control word is read; buckets may be cut anew    control
-    optimizer.zero_grad()
-
-It joins the parts and holds no idea of its own: gradients (arena, hooks, schedule), methods (what
-travels instead, how often the ranks meet), replicas (equal models at the start), communicator.
+A `Coordinator` holds all of these parts. It is rebuilt when the parameter list changes, while this
+wrapper keeps its identity, so that schedulers stay valid.
 """
 
-import weakref
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn
+from weakref import WeakValueDictionary
 
 import torch
 
 from mpitrain import trace
 from mpitrain.comm import replicas
-from mpitrain.comm.announcing import FirstStep
 from mpitrain.comm.world import current
-from mpitrain.errors import NotInThisVersion, UsageError
-from mpitrain.gradients import schedule as schedules
-from mpitrain.gradients.arena import BUCKET_BYTES
-from mpitrain.gradients.bucket_assignment.trials import Trials, crowded
+from mpitrain.compressors.stats import Traffic
+from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
-from mpitrain.gradients.hooks import Hooks
-from mpitrain.gradients.phases import Phases
-from mpitrain.gradients.reducer_state import ChangeTracker
-from mpitrain.gradients.rows import exchange_rows, sparse_parameters
-from mpitrain.optim import options as choices
-from mpitrain.optim import updates
-from mpitrain.optim.consistency import Agreement
-from mpitrain.optim.joining import Joining
-from mpitrain.optim.strategy import Method
+from mpitrain.optim.coordinator import Coordinator, Replica
+from mpitrain.optim.options import check_options
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 
+_owners: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id(parameter)
+
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """Wrap `optimizer` so that every rank steps with the mean of all ranks' gradients. Collective.
+    """Wrap a torch optimizer so that every rank steps with the average gradient.
 
-    It is a torch.optim.Optimizer that shares param_groups, state and defaults with the wrapped one,
-    so learning-rate schedulers, GradScaler and torch's clip_grad_norm_ work on it. When backward()
-    returns, p.grad is the mean over the ranks; a parameter that no rank used keeps p.grad = None.
-    n ranks with a batch of b each do what one process does with a batch of n * b, if the loss is a
-    mean over the batch. While its bucket travels, inside backward, p.grad is None.
-    `optimizer.steps` counts the steps of the model: alike on all ranks after `synchronize()`.
+    All ranks must call it. It checks that their models and options are equal, and broadcasts
+    parameters and buffers from rank 0. If the loss is a mean over the batch, n ranks with batch
+    size b compute what one process computes with batch size n * b. During backward, `p.grad` is
+    None while its bucket is in flight; afterwards it is the average, or None if no rank used `p`.
 
-    optimizer: any torch optimizer. model: the Module whose parameters it has; the same on all ranks
-    in names, shapes, dtypes and order, which is checked; parameters and buffers are then broadcast
-    from rank 0. Parameters that the optimizer does not have are not reduced.
-    comm: a Communicator, default that of `mpitrain.init`.
-    schedule: when buckets leave, and when parameters are updated: auto (at_end or wait_free: timed
-    in the first steps, `layout` tells), at_end, wait_free, priority, dear. In priority and dear
-    step() returns before every parameter is there; what touches one that is not waits for it.
-    algorithm: auto, library, or a row of `collectives.TABLE["all_reduce"]`; the two halves of an
-    all-reduce in dear choose their own.
-    bucket_bytes: at most so many bytes travel at once (tensor fusion); at least one parameter.
-    auto: the best cut for this model and these links, found in the first steps.
-    buffers: "broadcast" (rank 0's, as DDP), "mean" (floating ones averaged) or "local", for the
-    persistent buffers; done as each backward ends that reduces gradients, at step() for those that
-    another backward still needs.
-    check_every: compare the bits of all parameters between the ranks every so many steps; 0: never.
-    shard_state: dear keeps the optimizer's state once, each rank its part; False: whole on each.
-    compressor: what travels instead of gradients: auto (bf16 if that is faster), a row of
-    `compressors.TABLE`, an object such as `TopK(0.05)`, or these by name, {"embed.*": TopK(0.01),
-    "*.weight": "int8"}: the first match counts. The rest and small tensors travel as they are.
-    synchronizer: bsp (each step waits for the mean of its gradients), or a looser way: a row of
-    `synchronizers.TABLE`, or an object, such as `LocalSGD(every=16)`.
-    scaler: the program's GradScaler, for error feedback and for synchronizers other than bsp.
+    The wrapper shares `param_groups`, `state` and `defaults` with `optimizer`, so schedulers,
+    GradScaler and torch's `clip_grad_norm_` work with it. An earlier DistributedOptimizer that
+    has any of the same parameters is closed. Lazy modules are broadcast in their first forward,
+    which all ranks must therefore run.
 
-    Raises UsageError before any rank communicates; Disagreement, on every rank, if models or
-    options differ.
+    Args:
+        optimizer: Any torch optimizer. Only its parameters have their gradients reduced.
+        model: The module that holds the parameters.
+        comm: The Communicator; by default that of `mpitrain.init`.
+        schedule: When gradients are reduced and parameters updated: "at_end", "wait_free",
+            "priority" or "dear". "auto" times the first two and keeps the faster. With the last
+            two, `step` returns early, and using a parameter waits for its update.
+        algorithm: "auto", "library" or an all-reduce algorithm. "dear" chooses its own.
+        bucket_bytes: The maximum size of a bucket, which holds at least one parameter. "auto"
+            tunes the bucket assignment in the first steps.
+        compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
+            name such as `{"embed.*": TopK(0.01), "*.weight": "int8"}`, where the first match
+            counts. "auto" uses bf16 if that is faster. Small tensors are sent dense.
+        synchronizer: "bsp" averages gradients in every step. Other names, and objects such as
+            `LocalSGD(every=16)`, synchronize less strictly.
+        shard_state: With "dear", False keeps the whole optimizer state on every rank.
+        check_every: Compare all parameters bitwise between ranks every so many steps; 0 for never.
+        buffers: How persistent buffers stay equal: "broadcast" from rank 0 as in DDP, "mean" for
+            floating-point ones, or "local". This happens at the end of backward, or in `step`
+            for a buffer that another backward still needs.
+        scaler: The GradScaler; needed for error feedback and synchronizers other than "bsp".
+
+    Attributes:
+        inner: The wrapped optimizer.
+        steps: The number of steps applied to the model; equal on all ranks after `synchronize`.
+
+    Raises:
+        UsageError: An argument is invalid. No rank has communicated yet.
+        Disagreement: On all ranks, if their models or options differ.
+
+    Example:
+        ```python
+        optimizer = mt.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model)
+        ```
     """
 
-    def __init__(self, optimizer, model, comm=None, schedule="auto", algorithm="auto",
-                 bucket_bytes="auto", compressor=None, synchronizer="bsp", shard_state=None,
-                 check_every=0, buffers="broadcast", scaler=None, **unknown):
-        options = choices.checked(
-            unknown, optimizer, model, DistributedOptimizer, schedule=schedule, algorithm=algorithm,
-            bucket_bytes=bucket_bytes, compressor=compressor, synchronizer=synchronizer,
-            shard_state=shard_state, check_every=check_every, buffers=buffers)
-        self.inner = optimizer
-        super().__setstate__({})  # what torch does for an optimizer whose state is there already
-        self.comm = comm = comm or current()
-        if comm.size > 1:
-            choices.check_storage(model)
-        polling.possible = True
-        self.check_every = check_every
-        self.steps = 0
-        self.asynchronous = getattr(options["synchronizer"], "own_pace", False)
-        self._saves = comm.control.saves, comm.control.saves  # asked for up to the last two steps
-        params = [p for group in optimizer.param_groups for p in group["params"]]
-        self._names = replicas.names(model, params)
-        replicas.compare(replicas.facts(model, optimizer, self._names, options), comm)
-        replicas.broadcast_parameters(model, comm)
-        inside = set(map(id, model.parameters()))
-        replicas.broadcast_parameters({i: p for i, p in enumerate(params) if id(p) not in inside},
-                                      comm)
-        self._hooks = Hooks(params, self._names)
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: torch.nn.Module,
+        comm: Any = None,
+        schedule: str = "auto",
+        algorithm: str = "auto",
+        bucket_bytes: int | str = "auto",
+        compressor: Any = None,
+        synchronizer: Any = "bsp",
+        shard_state: bool | None = None,
+        check_every: int = 0,
+        buffers: str = "broadcast",
+        scaler: torch.amp.GradScaler | None = None,
+        **unknown: object,
+    ) -> None:
+        options: dict[str, Any] = {"schedule": schedule, "algorithm": algorithm}
+        options.update(bucket_bytes=bucket_bytes, compressor=compressor, synchronizer=synchronizer)
+        options.update(shard_state=shard_state, check_every=check_every, buffers=buffers)
+        self._options = check_options(unknown, optimizer, model, DistributedOptimizer, **options)
+        self.inner, self.comm, self.check_every = optimizer, comm or current(), check_every
+        super().__setstate__({})  # initializes torch's hooks, but no state or groups
+        self.asynchronous = getattr(self._options["synchronizer"], "own_pace", False)
         self.companions = SchedulerSync(optimizer, scaler)
-        self._method = Method(comm, model, optimizer, self._names, options, self.companions,
-                              self._hooks.feed)
-        lane, within = self._method.lane, self._method.within
-        first = schedules.AUTO if schedule == "auto" else schedule
-        self.gradients = Gradients(
-            params, self._names, lane, self._method.transport, schedules.TABLE[first],
-            BUCKET_BYTES if bucket_bytes == "auto" else bucket_bytes,
-            on_begin=self._method.on_begin, buffers=self._method.buffers,
-            sparse=sparse_parameters(model, params),
-            rows=lambda found: exchange_rows(found, lane, within.rank, within.size),
-            place=(within.rank, within.size),
-            **{**updates.layout(first, within.size, self._method.on_device), **self._method.layout})
-        self._untouched = ChangeTracker(self.gradients, self._method.control)
-        self._update = updates.make(first, optimizer, self.gradients, model, comm, shard_state)
-        self._trials = Trials(self.gradients, schedule, crowded(comm.local_size),
-                              bucket_bytes == "auto" and comm.size > 1, comm,
-                              self._update.synchronize)
-        self._joining = Joining(optimizer, self.gradients, comm, model, self._method.rounds,
-                                self.companions)
-        self._agreement = Agreement(optimizer, params, self._names, comm, self.companions)
-        self._first_step = FirstStep(comm)
-        if trace.started():  # before the hooks, whose end of backward waits
-            weakref.finalize(self, Phases(model).detach).atexit = False
-        if comm.size > 1:
-            if self._method.feeds:
-                self._hooks.attach(self.gradients)
-            weakref.finalize(self, self._hooks.detach).atexit = False
-            weakref.finalize(self, within.retire, lane, self._update.detach).atexit = False
-            self._method.last_with(self)
+        self.steps = self._unchecked_steps = 0
+        self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps
+        self._in_join, self._waited_before = False, 0.0
+        self._coordinator: Coordinator | None = None
+        replica = Replica(optimizer, model)
+        replica.check(self._options, self.comm.size)
+        polling.possible = True
+        self._close_previous_owners(replica)
+        replica.compare(self._options, self.comm)
+        self._build(replica)
+
+    # -- a training step -------------------------------------------------------------------------
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Update the parameters, and return what the wrapped optimizer's `step` returns.
+
+        All ranks must call it, also one whose backward reached no parameter.
+
+        Args:
+            closure: As in torch. Its loss is averaged, so that all ranks decide alike.
+
+        Raises:
+            Disagreement: The ranks called different collectives or used other hyperparameters.
+            UsageError: The optimizer is closed.
+        """
+        parts = self._parts
+        if parts.replica.lazy or not parts.consistency.hyperparameters.follow_groups():
+            closure = self._prepare_new_parameters(closure)
+            parts = self._parts
+        gradients, strategy = parts.gradients, parts.strategy
+        with trace.span("optimizer"):
+            if gradients.attendance.joining:
+                gradients.settle()
+                parts.joining.begin_step()
+            result = strategy.update(parts.update.step, closure, vars(self))
+            if strategy.step():
+                self._end_round()
+            else:
+                self._saves = self._saves[1], self._saves[1]
+            gradients.changed()
+            parts.changes.note()
+        if strategy.needs_scale and parts.consistency.hyperparameters.scale is not None:
+            self.companions.require_scaler()
+        self.steps += strategy.pop_steps(default=1)
+        self.comm.note_step(self.steps)
+        parts.end_first_step()
+        trace.step(self.steps)
+        self._unchecked_steps += 1
+        if 0 < self.check_every <= self._unchecked_steps and strategy.rounds.level:
+            self._unchecked_steps = 0
+            replicas.compare(replicas.bits(gradients.names, gradients.params), self.comm)
+        return result
+
+    def _end_round(self) -> None:
+        """Complete the control all-reduce: checksums, stop and save requests, autotuning."""
+        parts, control = self._parts, self.comm.control
+        strategy = parts.strategy
+        if strategy.buffers.enabled:
+            strategy.buffers.update()
+        checksum = parts.consistency.checksum(self.steps, strategy.rounds)
+        control.finish(parts.gradients.lane.lane, checksum)
+        self._saves = self._saves[1], control.saves
+        if not (parts.autotuner.over or strategy.rounds.local):
+            parts.autotuner.step()
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients, as in torch.
+
+        It communicates only to complete a backward that raised on all ranks, or to take in a
+        parameter group that was added to the wrapped optimizer directly.
+        """
+        parts = self._coordinator
+        if parts is None:
+            return self.inner.zero_grad(set_to_none=set_to_none)
+        if len(self.inner.param_groups) != parts.replica.group_count:
+            parts = self._refresh()
+        parts.gradients.end()
+        parts.gradients.changed()
+        parts.joining.cleared = True
+        parts.strategy.zero_grad()
+        self.inner.zero_grad(set_to_none=set_to_none)
+        parts.changes.note()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Return a context for gradient accumulation, in which backward does not communicate.
+
+        Run the last backward of a step outside it; otherwise `step` reduces, without overlap.
+        """
+        syncing, self.gradients.syncing = self.gradients.syncing, False
+        try:
+            yield
+        finally:
+            if self._coordinator is not None:  # the body may have replaced or closed it
+                self.gradients.syncing = syncing
+                self.gradients.changed()
+
+    def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
+        """Clip the averaged gradients like torch's function, and return their norm before.
+
+        All ranks must call it, and all get the same norm. It also works with "dear".
+        """
+        norm: torch.Tensor = self._parts.update.clip_grad_norm_(max_norm, norm_type)
+        return norm
+
+    def synchronize(self, gradients: bool = True) -> None:
+        """Wait until all gradients are averaged and all parameters are updated.
+
+        All ranks must call it. With local steps it averages the replicas, as an evaluation needs.
+        If nothing is pending, it costs one all-reduce of 64 bytes.
+
+        Args:
+            gradients: False if `p.grad` will not be read, which saves "dear" an all-gather.
+        """
+        parts = self._parts
+        if self.steps or gradients:  # before the first step nothing is pending
+            parts.gradients.settle(parts.changes.unchanged_on_all_ranks)
+        parts.gradients.attendance.announce("synchronize", (gradients,))
+        parts.update.synchronize(gradients)
+        parts.strategy.rounds.finish()
+        self.steps += parts.strategy.pop_steps()
+
+    @contextmanager
+    def join(self, divide: str = "active") -> Iterator[None]:
+        """Return a context in which the ranks may run different numbers of steps.
+
+        All ranks must enter it. A rank that has finished takes part in the others' collectives:
+        those of backward, GradScaler, clipping and SyncBatchNorm, but not the program's own. From
+        then on each step broadcasts a few hundred bytes, and the gradients if they are complete.
+
+        Args:
+            divide: Average over the "active" ranks, or over the whole "world" with zero gradients
+                from the ranks that have finished.
+        """
+        parts = self._refresh()
+        actions = {
+            "step": self.step,
+            "zero_grad": self.zero_grad,
+            "synchronize": parts.update.synchronize,
+            "clip": parts.update.clip_grad_norm_,
+            "unscale": lambda *args: parts.gradients.keeper.unscale(*args),
+            "end round": self._end_round,
+            "count": self._advance_steps,
+        }
+        outer, self._in_join = self._in_join, True
+        try:
+            with parts.joining.context(divide, actions):
+                yield
+        finally:
+            self._in_join = outer
+
+    def _advance_steps(self, minimum: int) -> int:
+        self.steps = max(minimum, self.steps + self._parts.strategy.pop_steps())
+        return self.steps
+
+    # -- changing the parameters, and closing ----------------------------------------------------
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a parameter group as in torch, and broadcast its parameters from rank 0.
+
+        All ranks must call it, outside `join`. It ends a round of local steps like `synchronize`
+        and restarts autotuning. The other parameters keep their optimizer state, residuals and
+        outer momentum. Nothing changes if it raises one of these errors.
+
+        Raises:
+            UsageError: On all ranks, if the group is invalid or belongs to another optimizer.
+            Disagreement: On all ranks, if their groups differ.
+        """
+        self._check_not_in_join("add_param_group()")
+        groups, count = self.inner.param_groups, len(self.inner.param_groups)
+        try:
+            replica = self._checked_replica(lambda: self.inner.add_param_group(param_group))
+        except BaseException:
+            del groups[count:]
+            raise
+        self._rebuild(replica)
+
+    def close(self) -> None:
+        """Finish pending updates, remove all hooks and release the channels.
+
+        All ranks must call it; further calls do nothing. Afterwards the model and `inner` are
+        plain torch objects that are equal on all ranks: sharded state is gathered, and local
+        steps and their optimizer state are averaged. Residuals and outer momentum are dropped.
+        `step` then raises UsageError; `state_dict` and the statistics remain available.
+
+        `with optimizer:` closes at the end of the block. If the block raises, other ranks may not
+        follow, so it only removes hooks and releases channels, and sharded state is lost.
+        """
+        if self._coordinator is not None:
+            self._check_not_in_join("close()")
+            try:
+                self._coordinator.finish(average=True)
+            finally:
+                self._release()
+
+    def __enter__(self) -> DistributedOptimizer:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self.close() if error_type is None else self._release()
 
     @property
-    def sharded(self):
-        """Whether each rank holds a part of the optimizer's state: see `full_state_dict`."""
-        return self._update.sharded
+    def _parts(self) -> Coordinator:
+        if self._coordinator is None:
+            raise UsageError(
+                "this DistributedOptimizer is closed, by close() or by a newer one on the same "
+                "parameters: use that one, or wrap optimizer.inner again"
+            )
+        return self._coordinator
 
-    _step_supports_amp_scaling = property(lambda self: self._method.rounds.local)  # see `scaled`
+    def _build(self, replica: Replica, old: Replica | None = None) -> Coordinator:
+        replicas.broadcast_parameters(replica.new_tensors(old), self.comm)
+        parts = Coordinator(replica, self.comm, self._options, self.companions, self._refresh)
+        _owners.update(dict.fromkeys(replica.ids, self))
+        self._coordinator = parts
+        return parts
 
-    # -- shared with the wrapped optimizer -------------------------------------------------------
+    def _release(self) -> None:
+        if (parts := self._coordinator) is not None:
+            self.steps += parts.strategy.pop_steps()
+            self._waited_before = self.waited
+            self._last_traffic, self._last_layout = self.traffic, self.layout
+            self._coordinator = None
+            for param_id in parts.replica.ids:
+                _owners.pop(param_id, None)
+            parts.end_first_step()
+            parts.release()
 
-    param_groups = property(lambda self: self.inner.param_groups)
-    state = property(lambda self: self._update.state,
-                     lambda self, value: setattr(self._update, "state", value))
-    defaults = property(lambda self: self.inner.defaults)
+    def _rebuild(self, replica: Replica) -> None:
+        old = self._parts
+        old.finish(average=False)
+        self._release()
+        new = self._build(replica, old.replica)
+        new.strategy.continue_from(old.strategy)
+        new.gradients.syncing = old.gradients.syncing
 
-    def __getattr__(self, name):
-        """Return what only the wrapped optimizer has: train() and eval() of a schedule-free one."""
-        if name.startswith("_") or "inner" not in vars(self):  # torch asks for some of its own
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self.inner, name)
+    def _refresh(self) -> Coordinator:
+        """Rebuild if lazy modules were initialized or the wrapped optimizer has new parameters."""
+        old = self._parts.replica
+        now = Replica(self.inner, old.model)
+        if now.ids - old.ids or old.lazy - now.lazy:
+            self._check_not_in_join("adding parameters or the first forward of a lazy module")
+            self._rebuild(self._checked_replica())
+        old.group_count = now.group_count
+        return self._parts
 
-    def __reduce_ex__(self, protocol):
-        raise UsageError("a DistributedOptimizer is neither copied nor pickled: save its "
-                         "state_dict(), or wrap a copy of the torch optimizer")
+    def _checked_replica(self, change: Callable[[], None] = lambda: None) -> Replica:
+        """Apply `change`; return the new Replica, or raise on all ranks if any finds it invalid."""
+        old, problem = self._parts.replica, None
+        try:
+            change()
+            replica = Replica(self.inner, old.model)
+            replica.check(self._options, self.comm.size)
+            for name, param in zip(replica.names, replica.params, strict=True):
+                if _owners.get(id(param), self) is not self:
+                    raise UsageError(f"{name!r} belongs to another DistributedOptimizer; close it")
+        except Exception as error:
+            problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
+        if problem := next(filter(None, self.comm.all_gather_object(problem)), None):
+            raise UsageError(problem)
+        replica.compare(self._options, self.comm, old.group_count)  # schedulers may be out of step
+        return replica
 
-    def __repr__(self):
-        return f"DistributedOptimizer({self.inner!r})"
+    def _prepare_new_parameters(self, closure: Callable[[], Any] | None) -> Any:
+        """Take in new parameters at the start of `step`; return the closure to step with."""
+        if self.comm.size > 1 and not self._parts.consistency.hyperparameters.follow_groups():
+            raise UsageError(
+                "parameters were added to the wrapped optimizer, so their gradients were not "
+                "averaged: call add_param_group() on the DistributedOptimizer, on all ranks"
+            )
+        with torch.enable_grad():  # its forward may rebuild, which must precede the update
+            losses = [closure()] if closure else []
+        self._refresh()
+        return closure and (lambda: losses.pop() if losses else closure())
 
-    def state_dict(self):
-        """Return this rank's state dict. Local: UsageError where ranks hold a part each.
+    def _close_previous_owners(self, replica: Replica) -> None:
+        owners: dict[int, DistributedOptimizer] = {}  # by the first index that each one owns
+        for index, param in enumerate(replica.params):
+            if (owner := _owners.get(id(param))) is not None and owner not in owners.values():
+                owners[index] = owner
+        # An abandoned optimizer may have been collected on some ranks only.
+        alive = self.comm.all_gather_object([i for i in owners if owners[i].comm is self.comm])
+        for index, owner in owners.items():
+            if all(index in indices for indices in alive):
+                owner.close()
+            elif owner.comm is self.comm or not (
+                owner.sharded or owner._parts.strategy.rounds.local
+            ):
+                owner._release()
+            else:
+                raise UsageError(
+                    f"parameter {replica.names[index]!r} belongs to a DistributedOptimizer with "
+                    "per-rank state on another communicator: call its close() on all ranks first"
+                )
+
+    def _check_not_in_join(self, action: str) -> None:
+        if self._in_join:
+            raise UsageError(f"{action} needs all ranks: do it before or after optimizer.join()")
+
+    # -- saving and loading ----------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state dict, without communicating.
 
         It is torch's. With a compressor or synchronizer, the key "mpitrain" adds this rank's
         residuals, the outer momentum and the position in the round. Warns if updates are in flight.
+
+        Raises:
+            UsageError: The state is sharded; use `full_state_dict`.
         """
-        return self._with_method(self._update.state_dict())
+        parts = self._coordinator
+        return self._with_strategy(parts.update.state_dict()) if parts else self.inner.state_dict()
 
-    def full_state_dict(self):
-        """Return one state dict for all ranks. Collective.
+    def full_state_dict(self) -> dict[str, Any]:
+        """Return a state dict that is equal on all ranks, which must all call it.
 
-        It is gathered if they hold a part each, and the mean if each has its own. It ends a round
-        of local steps, so take the model's state dict after it.
+        Sharded state is gathered and per-rank state is averaged. It ends a round of local steps,
+        so take the model's state dict afterwards.
         """
-        self._method.level(self.inner)
-        return self._with_method(self._update.full_state_dict())
+        if self._coordinator is None:
+            return self.inner.state_dict()
+        self._coordinator.strategy.average()
+        return self._with_strategy(self._coordinator.update.full_state_dict())
 
-    def _with_method(self, state_dict):
-        if not self._method.stateful:
+    def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        if not self._parts.strategy.stateful:
             return state_dict
-        return {**state_dict, "mpitrain": {"plan": self.communication_plan(),
-                                           "method": self._method.state_dict()}}
+        extra = {"plan": self.communication_plan(), "method": self._parts.strategy.state_dict()}
+        return {**state_dict, "mpitrain": extra}
 
-    def load_state_dict(self, state_dict):
-        """Load what `state_dict`, `full_state_dict` or a torch optimizer returned. On all ranks.
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load what `state_dict`, `full_state_dict` or a torch optimizer returned, on all ranks.
 
-        Without the key "mpitrain", the state of compressor and synchronizer stays as it is.
+        Without the key "mpitrain", compressor and synchronizer keep their state.
         """
-        plain = dict(state_dict)
-        ours = plain.pop("mpitrain", None)
-        self._update.load_state_dict(plain)
-        if ours is not None:
-            self.resume_plan(ours["plan"])
-            self._method.load_state_dict(ours["method"])
+        parts, plain = self._refresh(), dict(state_dict)
+        extra = plain.pop("mpitrain", None)
+        parts.update.load_state_dict(plain)
+        if extra is not None:
+            self.resume_plan(extra["plan"])
+            parts.strategy.load_state_dict(extra["method"])
 
-    def register_state(self, *objects):
-        """Name the schedulers and the GradScaler of this optimizer. Local; alike on all ranks.
+    def register_state(self, *objects: Any) -> None:
+        """Register the schedulers and the GradScaler, in the same order on all ranks.
 
         A rank that has made fewer steps, in `join` or with ASP or Backup, copies their state from
-        the rank that has made most. A program that gives them to `Checkpoints.load` and loops over
-        `sampler.epochs` need not call it.
+        the rank that has made most. A program that passes them to `Checkpoints.load` and loops
+        over `sampler.epochs` need not call it.
 
-        objects: anything with state_dict() and load_state_dict(); None is ignored.
+        Args:
+            *objects: Anything with `state_dict` and `load_state_dict`; None is ignored.
         """
         self.companions.add(objects)
         self.companions.complete = True
 
-    def add_param_group(self, param_group):
-        """Raise NotInThisVersion: add a `param_group` to the torch optimizer before wrapping it."""
-        raise NotInThisVersion("add_param_group: add it to the torch optimizer before wrapping it; "
-                               "parameters may be frozen first and unfrozen later")
+    def communication_state(self) -> dict[str, Any]:
+        """Return the plan and the state of compressor and synchronizer, for a checkpoint.
 
-    # -- a step ----------------------------------------------------------------------------------
-
-    def step(self, closure=None):
-        """Update the parameters from the mean gradients; return what the wrapped step does.
-
-        Collective. A rank whose backward touched no parameter takes part here. With a `closure`,
-        the loss it returns is averaged over the ranks, so that all ranks decide alike.
-        Raises Disagreement if the ranks have made different calls since the last step, or made it
-        with different hyper-parameters.
+        It does not communicate. After `full_state_dict` it is equal on all ranks.
         """
-        with trace.span("optimizer"):
-            if self.gradients.attendance.joining:
-                self.gradients.settle()
-                self._joining.begin_step()
-            result = self._method.update(self._update.step, closure, vars(self))
-            if self._method.step():
-                self._end_round()
-            else:
-                self._saves = self._saves[1], self._saves[1]
-            self.gradients.changed()
-            self._untouched.note()
-        self._method.check_scale(self._agreement.scale)
-        self.steps += self._method.made(1)
-        self.comm.note_step(self.steps)
-        self._first_step.end()
-        trace.step(self.steps)
-        if self.check_every and self._method.due(self.check_every):
-            replicas.compare(replicas.bits(self._names, self.gradients.params), self.comm)
-        return result
+        method = self._parts.strategy.state()
+        return {"plan": {**self.communication_plan(), "method": method}, "rows": {}}
 
-    def _end_round(self):
-        """Learn what all ranks agree on: whether to stop or to save, and how to go on."""
-        if self._method.buffers.enabled:
-            self._method.buffers.update()
-        self._agreement.reach(self.steps, self.gradients, self._method.rounds)
-        self._saves = self._saves[1], self.comm.control.saves
-        if not self._method.rounds.local:
-            self._trials.step()
+    def load_communication_state(self, state: dict[str, Any]) -> list[str]:
+        """Load the same `communication_state` on all ranks; return what is dropped, in words."""
+        return self._parts.strategy.load(state["plan"].get("method", {}))
 
-    def zero_grad(self, set_to_none=True):
-        """Clear the gradients, as torch does: to None, or to zeros unless `set_to_none`.
+    def communication_plan(self) -> dict[str, Any]:
+        """Return the schedule and the bucket assignment as plain values, for `resume_plan`."""
+        plan: dict[str, Any] = self._parts.autotuner.plan(self.comm)
+        return plan
 
-        Local, but where an exception broke off a backward on all ranks: it completes the exchange.
+    def resume_plan(self, plan: dict[str, Any] | None) -> None:
+        """Skip autotuning and use `plan`, if it was made for these ranks, options and parameters.
+
+        Give all ranks the same plan before the first step; later it is ignored.
         """
-        self.gradients.end()
-        self.gradients.changed()
-        self._joining.clear()
-        self._method.drop()
-        self.inner.zero_grad(set_to_none=set_to_none)
-        self._untouched.note()
+        self._parts.autotuner.resume(plan, self.comm)
 
-    def no_sync(self):
-        """Return a context in which gradients accumulate locally: backwards communicate nothing.
-
-        The last backward before `step()` belongs outside; if it does not, `step()` reduces.
-        """
-        return self.gradients.accumulating()
-
-    def synchronize(self, gradients=True):
-        """Return when every gradient is the mean and every parameter is there. Collective.
-
-        Where ranks train by themselves it gives them one model: before an evaluation, say. Else it
-        reduces what is left to reduce: after backwards within no_sync, say. After step() that is
-        nothing, and costs 64 bytes. gradients=False: p.grad is not read, which dear would gather.
-        """
-        if self.steps or gradients:  # else nothing is deferred, and no buckets are to be learned
-            self.gradients.settle(self._untouched.unchanged_on_all_ranks)
-        self.gradients.attendance.announce("synchronize", (gradients,))
-        self._update.synchronize(gradients)
-        self.steps += self._method.finish()
-
-    def join(self, divide="active"):
-        """Return a context whose body may run for another number of steps on each rank. Collective.
-
-        A rank that is done follows the others' steps until all are. Several backwards a step,
-        GradScaler, clipping and sync batch norm are followed, too; verbs of the user's own are not.
-
-        divide: the mean is over the "active" ranks, which still train, or over the whole "world",
-        where those that are done count as zero.
-        Cost: once a rank is done, broadcasts in each step: of a few hundred bytes, and, where they
-        are whole at step(), of the gradients.
-        """
-        return self._joining.context(divide, {
-            "step": self.step, "zero_grad": self.zero_grad,
-            "synchronize": self._update.synchronize, "clip": self._update.clip_grad_norm_,
-            "unscale": lambda *told: self.gradients.keeper.unscale(*told),
-            "end round": self._end_round,
-            "count": lambda least: self._method.count(self, least)})
-
-    def clip_grad_norm_(self, max_norm, norm_type=2.0):
-        """Scale the gradients so that their norm is at most `max_norm`; return the norm before.
-
-        Collective; the same number on every rank. norm_type: as of torch's clip_grad_norm_.
-        """
-        return self._update.clip_grad_norm_(max_norm, norm_type)
-
-    def communication_state(self):
-        """Return the plan, and what compressor and synchronizer keep, for a checkpoint. Local.
-
-        After `full_state_dict` it is the same on every rank.
-        """
-        return {"plan": {**self.communication_plan(), "method": self._method.state()}, "rows": {}}
-
-    def load_communication_state(self, state):
-        """Take what `communication_state` has returned, alike on all ranks; say what is dropped."""
-        return self._method.load(state["plan"].get("method", {}))
-
-    def communication_plan(self):
-        """Return how the gradients travel, as plain values for `resume_plan`. Local."""
-        return self._trials.plan(self.comm)
-
-    def resume_plan(self, plan):
-        """Begin with the buckets of `plan`, if it is for these ranks, options and parameters.
-
-        Local: give every rank the same one, before the first step; later it is ignored.
-        """
-        self._trials.resume(plan, self.comm)
+    # -- status ----------------------------------------------------------------------------------
 
     @property
-    def traffic(self):
-        """What this rank has sent, beside dense gradients in every step: a `Traffic`."""
-        return self._method.traffic
-
-    # -- what all ranks agreed on at the last step -----------------------------------------------
-
-    @property
-    def stop_requested(self):
-        """Whether some rank was asked to stop: save a checkpoint and end, at this same step."""
+    def stop_requested(self) -> bool:
+        """Whether any rank was asked to save and stop. All ranks see it at the same step."""
         return polling.read(self.comm.control.word.stop)
 
     @property
-    def save_requested(self):
-        """Whether some rank was asked to save a checkpoint and go on, since the step before."""
-        return self._saves[1] > self._saves[0]
+    def save_requested(self) -> bool:
+        """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
+        return bool(self._saves[1] > self._saves[0])
 
     @property
-    def layout(self):
-        """How the gradients travel: {"schedule", "buckets", "nbytes", "settled", "tried"}.
+    def sharded(self) -> bool:
+        """Whether each rank holds only a shard of the optimizer state; see `full_state_dict`."""
+        return self._coordinator is not None and self._coordinator.update.sharded
 
-        buckets: how many; nbytes: of all gradients; settled: whether it stays so; tried: on rank 0,
-        once it does, (schedule, buckets, seconds a step) of each layout.
+    @property
+    def traffic(self) -> Traffic:
+        """The bytes that this rank has sent, compared with dense gradients in every step."""
+        return self._coordinator.strategy.traffic if self._coordinator else self._last_traffic
+
+    @property
+    def layout(self) -> dict[str, Any]:
+        """The result of autotuning so far.
+
+        "schedule" is the one in use, "buckets" their number and "nbytes" the size of all
+        gradients. Once "settled" is true, "tried" lists on rank 0 the (schedule, buckets, seconds
+        per step) of each candidate.
         """
-        found = self._trials.described()
-        found["settled"] |= self._method.rounds.local  # no gradient travels any more
-        return {**found, "schedule": "wait_free"} if self._update.replaced else found
+        if (parts := self._coordinator) is None:
+            return self._last_layout
+        layout: dict[str, Any] = parts.autotuner.described()
+        layout["settled"] |= parts.strategy.rounds.local  # local steps reduce no gradients
+        return {**layout, "schedule": "wait_free"} if parts.update.replaced else layout
 
     @property
-    def waited(self):
-        """Seconds this rank has spent waiting for gradients: communication that was not hidden."""
-        return self.gradients.lane.waited
+    def waited(self) -> float:
+        """The seconds that this rank has waited for gradients: communication not overlapped."""
+        return self._waited_before + (self.gradients.lane.waited if self._coordinator else 0.0)
+
+    @property
+    def gradients(self) -> Gradients:
+        """The gradient reducer. It is internal, and replaced when parameters are added."""
+        return self._parts.gradients
+
+    # -- shared with the wrapped optimizer -------------------------------------------------------
+
+    param_groups: Any = property(lambda self: self.inner.param_groups)
+    defaults: Any = property(lambda self: self.inner.defaults)
+    state: Any = property(
+        lambda self: self._state_holder().state,
+        lambda self, state: setattr(self._state_holder(), "state", state),
+    )
+
+    def _state_holder(self) -> Any:
+        return self._coordinator.update if self._coordinator else self.inner
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """GradScaler reads this before each step. With local steps, `grad_scaler` does its job."""
+        self.companions.may_scale = True
+        return self._coordinator is not None and self._coordinator.strategy.rounds.local
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward to the wrapped optimizer, for example train() of a schedule-free one."""
+        if name.startswith("_") or "inner" not in vars(self):  # torch probes private attributes
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self.inner, name)
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise UsageError(
+            "a DistributedOptimizer is neither copied nor pickled: save its state_dict(), or wrap "
+            "a copy of the torch optimizer"
+        )
+
+    def __repr__(self) -> str:
+        return f"DistributedOptimizer({self.inner!r})"

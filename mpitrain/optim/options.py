@@ -1,6 +1,4 @@
-"""Choices: the options of `DistributedOptimizer`, checked before any rank communicates."""
-
-from __future__ import annotations
+"""Checks the arguments of `DistributedOptimizer` before any rank communicates."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -16,14 +14,14 @@ from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
 
+Options = dict[str, Any]  # by argument name; compressor and synchronizer are objects or None
+DEFERRED = ("priority", "dear")  # the schedules whose update continues after step() returns
 
-def checked(
-    unknown: Iterable[str], optimizer: Any, model: Any, wrapper: type, **options: Any
-) -> dict[str, Any]:
-    """Return `options`; raise UsageError for the first that is wrong, without communicating.
 
-    unknown: names that are no option. wrapper: what is not wrapped again.
-    """
+def check_options(
+    unknown: Iterable[str], optimizer: object, model: object, wrapper: type, **options: Any
+) -> Options:
+    """Return `options` with names resolved to objects; raise UsageError for an invalid one."""
     check_names(unknown, ("comm", *options))
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise UsageError(f"optimizer={optimizer!r}: pass a torch.optim.Optimizer")
@@ -36,16 +34,15 @@ def checked(
     options["compressor"] = compressors.make_compressor(options["compressor"])
     check_choice("algorithm", options["algorithm"], ("auto", "library", *ALGORITHMS["all_reduce"]))
     check_choice("buffers", options["buffers"], ("broadcast", "mean", "local"))
-    size = options["bucket_bytes"]
+    size, every = options["bucket_bytes"], options["check_every"]
     if size != "auto" and (isinstance(size, bool) or not isinstance(size, int) or size <= 0):
         raise UsageError(
             f"bucket_bytes={size!r}: a bucket holds at least one parameter; "
             "leave it out for the tuned value"
         )
-    every = options["check_every"]
     if not isinstance(every, int) or every < 0:
         raise UsageError(f"check_every={every!r}: give a number of steps, or 0 for never")
-    _check_pairs(options, optimizer)
+    check_combination(options, optimizer)
     if options["shard_state"] not in (None, False, options["schedule"] == "dear"):
         raise UsageError(
             f"shard_state={options['shard_state']!r}: True only with schedule='dear', "
@@ -54,9 +51,9 @@ def checked(
     return options
 
 
-def check_storage(model: torch.nn.Module) -> None:
+def check_storage(tensors: dict[str, torch.Tensor]) -> None:
     """Raise UsageError for a parameter that cannot be replicated, such as a DTensor."""
-    for name, param in model.named_parameters():
+    for name, param in tensors.items():
         if param.layout is torch.strided and not is_lazy(param) and not has_storage(param):
             raise UsageError(
                 f"parameter {name!r} is a {type(param).__name__} on {param.device} without "
@@ -65,31 +62,31 @@ def check_storage(model: torch.nn.Module) -> None:
             )
 
 
-def _check_pairs(options: dict[str, Any], optimizer: Any) -> None:
-    """Raise for what cannot go together, with the nearest that can."""
+def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> None:
+    """Raise UsageError for options that exclude each other, and name an alternative."""
     schedule, synchronizer = options["schedule"], options["synchronizer"]
-    if synchronizer is not None and schedule in ("priority", "dear"):
+    if synchronizer is not None and schedule in DEFERRED:
         raise UsageError(
-            f"schedule={schedule!r} with synchronizer={synchronizer!r}: it updates "
-            "while gradients travel, and none do; leave out schedule"
+            f"schedule={schedule!r} with synchronizer={synchronizer!r}: this schedule needs a "
+            "gradient all-reduce in every backward, which the synchronizer replaces; "
+            "leave out schedule"
         )
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
-    for code in compressors.list_compressors(options["compressor"]):
-        if momentum and getattr(code, "momentum", 0):
+    sends_deltas = synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
+    for codec in compressors.list_compressors(options["compressor"]):
+        takes_deltas = getattr(codec, "moves", True)
+        if momentum and getattr(codec, "momentum", 0):
             raise UsageError(
-                f"compressor={code!r} with an optimizer of momentum {momentum}: it "
+                f"compressor={codec!r} with an optimizer of momentum {momentum}: momentum "
                 "would count twice; give the optimizer momentum=0"
             )
-        moves = synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
-        if moves and not getattr(code, "moves", True):
+        if sends_deltas and not takes_deltas:
             raise UsageError(
-                f"compressor={code!r} with synchronizer={synchronizer!r}: it is for "
-                "gradients, and parameters travel; choose compressor='ef_sign' or "
-                "'top_k'"
+                f"compressor={codec!r} with synchronizer={synchronizer!r}: it is for gradients, "
+                "but parameter deltas are sent; choose compressor='ef_sign' or 'top_k'"
             )
-        if schedule == "dear" and not (code.talk is two_step and getattr(code, "moves", True)):
+        if schedule == "dear" and not (codec.talk is two_step and takes_deltas):
             raise UsageError(
-                f"schedule='dear' with compressor={code!r}: each rank keeps a piece "
-                "of the sum, and these messages are not summed in pieces; choose "
-                "schedule='wait_free', or a compressor like 'int8'"
+                f"schedule='dear' with compressor={codec!r}: dear needs a reduce-scatter, which "
+                "this compressor lacks; choose schedule='wait_free', or a compressor like 'int8'"
             )

@@ -1,162 +1,134 @@
-"""Debts: what compressors owe to a model, where another method goes on that would not pay it.
+"""Applies error-feedback residuals that no later compressed message will carry.
 
-Error feedback adds what it has not sent to the next message. If no such message follows, for local
-steps begin, or a checkpoint is loaded into another method, each rank adds it to its own next step:
-
-    gradients   to the next gradient that a parameter has, in backward, so that both are clipped
-    moves       to the parameters, as if this rank had moved them
-
-Nothing is sent for that. The mean over the ranks, which is what all lack, so comes to the model.
+That happens when local steps begin, or when a checkpoint is loaded with another compressor. Each
+rank then adds its residuals to its own next step, so their mean reaches the model at no extra
+message. "gradients" are added during backward, so that clipping sees them; "moves" (parameter
+deltas) are added to the parameters.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
-from weakref import WeakMethod
 
 import torch
-from torch.autograd.graph import get_gradient_edge
+from torch import Tensor
+from torch.autograd.graph import Node, get_gradient_edge
+from torch.utils.hooks import RemovableHandle
 
-Key = tuple[str, int]  # what is owed, and the number of the parameter
-Rest = dict[tuple[str, str], dict[int, torch.Tensor]]  # by what it is, the note, the parameter
-WORDS = {
+Key = tuple[str, int]  # (kind, parameter index)
+State = dict[str, dict[str, Tensor]]  # {kind: {"NAME" or ":note:NAME": tensor}}
+Unused = dict[tuple[str, str], dict[int, Tensor]]  # {(kind, note): {parameter index: tensor}}
+DESCRIPTIONS = {
     "factor": "low-rank factors (compressor='power_sgd' keeps them)",
     "momentum": "momentum of gradients (compressor='dgc' keeps it)",
     "outer momentum": "outer momentum (synchronizer='diloco' keeps it)",
     "": "residuals (a compressor with error feedback, such as 'top_k', keeps them)",
 }
-NOTHING = torch.empty(0, device="cpu")  # in the place of what this rank has paid
+APPLIED = torch.empty(0, device="cpu")  # keeps the key, which `average` needs on all ranks
 
 
-class Debts:
-    """Those of one rank to `params`. scale(): by what losses are multiplied."""
+class ResidualCarryover:
+    """The residuals that one rank has yet to apply to `params`. scale() is the loss scale."""
 
-    def __init__(self, params: Sequence[torch.Tensor], scale: Callable[[], float]) -> None:
+    def __init__(self, params: Sequence[Tensor], scale: Callable[[], float]) -> None:
         self._params, self._scale = params, scale
-        self._owed: dict[Key, torch.Tensor] = {}
-        self._open: set[Key] = set()  # those that this rank has not paid
-        self._added: set[Key] = set()  # those in gradients of the step that is being made
-        self._nodes: dict[Key, Any] = {}  # of autograd, which adds to p.grad there
+        self._residuals: dict[Key, Tensor] = {}
+        self.pending: set[Key] = set()
+        self.added: set[Key] = set()  # to the current gradients, which zero_grad() may discard
+        self._hooks: dict[Key, tuple[Node, RemovableHandle]] = {}  # a hook dies with its node
 
-    def take(self, what: str, owed: Mapping[int, torch.Tensor]) -> None:
-        """Owe this from here on: {number of the parameter: as many numbers}. Alike on all ranks."""
-        found = {(what, index): tensor for index, tensor in owed.items()}
-        self._owed |= found
-        self._owe(found)
+    def add(self, kind: str, residuals: Mapping[int, Tensor]) -> None:
+        """Queue residuals by parameter index. All ranks give the same indices."""
+        new = {(kind, index): tensor for index, tensor in residuals.items()}
+        self._residuals |= new
+        self._queue(new)
 
-    def clear(self) -> None:
-        """Owe nothing."""
-        self._owed, self._open, self._nodes = {}, set(), {}
-        self.drop()
+    def step(self, step: Callable[[Any], Any], closure: Any) -> Any:
+        """Return step(closure), with the pending residuals applied."""
+        for kind, index in self.pending:
+            if kind == "moves":
+                param = self._params[index]
+                param.detach().add_(self._residuals[kind, index].to(param.device))
+                self.added.add((kind, index))
+        result = step(closure)
+        for key in self.added & self.pending:
+            self._residuals[key] = APPLIED
+            self.pending.discard(key)
+        self.added.clear()
+        if not self.pending:
+            self.remove_hooks()
+        return result
 
-    def drop(self) -> None:
-        """The gradients are cleared, perhaps without a step. Local."""
-        self._added.clear()
+    def replace(self, old: "ResidualCarryover | None" = None) -> None:
+        """Drop all residuals, and take those that `old` has for the same parameters."""
+        self._residuals, self.pending, self.added = {}, set(), set()
+        indices = {id(param): index for index, param in enumerate(self._params)}
+        for (kind, index), residual in old._residuals.items() if old else ():
+            if old and (new := indices.get(id(old._params[index]))) is not None:
+                self._residuals[kind, new] = residual
+        self._queue(key for key, residual in self._residuals.items() if residual is not APPLIED)
 
-    def update(self, step: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return step(closure), which updates the parameters, with the payments of this step."""
-        if not self._open:
-            return step
+    def remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.popitem()[1][1].remove()
 
-        def paid(closure: Any) -> Any:
-            for what, index in [key for key in self._open if key[0] == "moves"]:
-                with torch.no_grad():
-                    param = self._params[index]
-                    param.add_(self._owed[what, index].to(param.device))
-                self._added.add((what, index))
-            result = step(closure)
-            for key in self._added & self._open:
-                self._owed[key] = NOTHING
-                self._open.discard(key)
-                self._nodes.pop(key, None)
-            self.drop()
-            return result
-
-        return paid
-
-    def _owe(self, keys: Iterable[Key]) -> None:
-        """These are to be paid, too."""
-        self._open |= set(keys)
-        for key in self._open - self._nodes.keys():
-            if key[0] == "gradients":
-                self._nodes[key] = _before(self._params[key[1]], WeakMethod(self._add), key)
-
-    def _add(self, key: Key, grad: torch.Tensor) -> torch.Tensor | None:
-        """Return a gradient with what is owed, None if nothing is to be added."""
-        there = key in self._added and self._params[key[1]].grad is not None
-        if there or key not in self._open or grad.layout is not torch.strided:
-            return None
-        self._added.add(key)
-        return torch.add(grad, self._owed[key].to(grad), alpha=self._scale())
-
-    def level(self, mean: Callable[[torch.Tensor], None]) -> None:
-        """Let every rank owe the mean of what the ranks do. Collective.
-
-        mean(flat): make a flat tensor the mean over the ranks, in place.
-        """
-        for key in sorted(self._owed):
-            param, owed = self._params[key[1]], self._owed.pop(key)
-            wide = torch.promote_types(param.dtype, torch.float32)
-            flat = torch.zeros(param.numel(), dtype=wide, device=param.device)
-            if owed is not NOTHING:
-                flat.copy_(owed.reshape(-1))
+    def average(self, mean: Callable[[Tensor], None]) -> None:
+        """Average the residuals over the ranks with the in-place all-reduce `mean`."""
+        for key in sorted(self._residuals):
+            param, residual = self._params[key[1]], self._residuals.pop(key)
+            dtype = torch.promote_types(param.dtype, torch.float32)
+            flat = torch.zeros(param.numel(), dtype=dtype, device=param.device)
+            if residual is not APPLIED:
+                flat.copy_(residual.reshape(-1))
             mean(flat)
             if flat.any():
-                self._owed[key] = flat.view(param.shape)
-        self._open = set()
-        self._owe(self._owed)
+                self._residuals[key] = flat.view(param.shape)
+        self.pending = set()
+        self._queue(self._residuals)
 
-    def named(self, names: Sequence[str]) -> dict[str, dict[str, torch.Tensor]]:
-        """Return {what: {name of the parameter: what is owed}}, after `level`. Local."""
-        found: dict[str, dict[str, torch.Tensor]] = {}
-        for what, index in self._open:
-            found.setdefault(what, {})[names[index]] = self._owed[what, index]
-        return found
+    def state_dict(self, names: Sequence[str]) -> State:
+        state: State = {}
+        for kind, index in self.pending:
+            state.setdefault(kind, {})[names[index]] = self._residuals[kind, index]
+        return state
+
+    def _queue(self, keys: Iterable[Key]) -> None:
+        self.pending.update(keys)
+        for key in self.pending - self._hooks.keys():
+            if key[0] == "gradients":
+                self._hooks[key] = self._hook(key)
+
+    def _hook(self, key: Key) -> tuple[Node, RemovableHandle]:
+        """Hook the accumulation into p.grad. A tensor hook would fire in autograd.grad() too."""
+        param = self._params[key[1]]
+        requires_grad = param.requires_grad
+        node = get_gradient_edge(param.requires_grad_(True)).node
+        param.requires_grad_(requires_grad)
+        return node, node.register_prehook(lambda grads: self._add_to_gradient(key, *grads))
+
+    def _add_to_gradient(self, key: Key, grad: Tensor | None) -> tuple[Tensor] | None:
+        done = key in self.added and self._params[key[1]].grad is not None
+        if done or key not in self.pending or grad is None or grad.layout is not torch.strided:
+            return None
+        self.added.add(key)
+        return (torch.add(grad, self._residuals[key].to(grad), alpha=self._scale()),)
 
 
-def _before(param: torch.Tensor, change: WeakMethod[Any], key: Key) -> Any:
-    """Let change(key, grad) have each gradient before it is added to p.grad; return who asks it.
-
-    While that is held. A hook on the parameter would meet those of torch.autograd.grad, too.
-    """
-    trained = param.requires_grad
-    node = get_gradient_edge(param.requires_grad_(True)).node
-    param.requires_grad_(trained)
-
-    def asked(grads: tuple[torch.Tensor | None, ...]) -> Any:
-        call, (grad,) = change(), grads
-        changed = call(key, grad) if call is not None and grad is not None else None
-        return None if changed is None else (changed,)
-
-    node.register_prehook(asked)
-    return node
-
-
-def parted(
-    held: Mapping[str, Mapping[str, torch.Tensor]],
-    names: Sequence[str],
-    goes_on: Callable[[str, str, int], bool],
-) -> tuple[dict[str, dict[str, Any]], Rest]:
-    """Part what a checkpoint holds: (what a method goes on with, the rest that is not zero). Pure.
-
-    held: {what: {name: tensor}}, as `Kept.named` and `Notes.named` have the names of `names`.
-    goes_on(what, note, number of the parameter): whether the method does.
-    """
-    numbers = {name: number for number, name in enumerate(names)}
-    fits: dict[str, dict[str, Any]] = {}
-    rest: Rest = {}
-    for what, tensors in held.items():
-        fits[what] = {}
+def split_state(
+    state: State, names: Sequence[str], is_used: Callable[[str, str, int], bool]
+) -> tuple[State, Unused]:
+    """Split saved state by is_used(kind, note, parameter index). Unused zeros are left out."""
+    indices = {name: index for index, name in enumerate(names)}
+    used: State = {kind: {} for kind in state}
+    unused: Unused = {}
+    for kind, tensors in state.items():
         for key, tensor in tensors.items():
             note, _, name = key[1:].partition(":") if key.startswith(":") else ("", "", key)
-            if name not in numbers or goes_on(what, note, numbers[name]):
-                fits[what][key] = tensor
+            if name not in indices or is_used(kind, note, indices[name]):
+                used[kind][key] = tensor
             elif tensor.any():
-                rest.setdefault((what, note), {})[numbers[name]] = tensor
-    return fits, rest
+                unused.setdefault((kind, note), {})[indices[name]] = tensor
+    return used, unused
 
 
-def told(rest: Rest) -> list[str]:
-    """Return in words what that is, and what would keep it."""
-    return sorted({WORDS.get(note or what, WORDS[""]) for what, note in rest})
+def describe_unused(unused: Unused) -> list[str]:
+    return sorted({DESCRIPTIONS.get(note or kind, DESCRIPTIONS[""]) for kind, note in unused})

@@ -1,18 +1,14 @@
-"""Methods: the compressor and the synchronizer of one optimizer, joined.
+"""Combines the compressor and the synchronizer of one optimizer, and holds their state.
 
-    gradients --> transport: bsp, or coded before it --> talks --> lanes
-    step()    --> rounds: every step, or periodic    --> replica --> a transport of its own
-
-What both keep between steps is here, for `step`, `zero_grad` and checkpoints.
+`transport` reduces gradient buckets, dense or compressed. `rounds` decides after each step whether
+the ranks synchronize. Stored state is {"rounds": ..., "kept": {kind: {parameter name: tensor}}}.
 """
 
-from __future__ import annotations
-
 import copy
-import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
-from math import inf
+from math import hypot, inf
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -25,411 +21,292 @@ from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
-from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
-from mpitrain.optim.compression_tuner import Tried, Worth
-from mpitrain.optim.residual_carryover import Debts, parted, told
+from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.options import DEFERRED, Options
+from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
-_on_node: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # a Communicator: that of a node
-RESIDUALS = ("gradients", "moves")  # what is kept that each rank has of its own
+RESIDUALS = ("gradients", "moves")  # the kinds of state that differ between ranks
+_node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
-class Method:
-    """How the replicas of `model` are kept together, whose parameters are called `names`.
+class Strategy:
+    """What the ranks send and when. The constructor is collective.
 
-    optimizer: the wrapped one. options: those of ours, checked. companions: its schedulers and
-    scaler. feed(travel): called when gradients stop travelling, and when they do again.
-    Collective, for the lanes that it makes.
+    set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
     """
 
     def __init__(
         self,
-        comm: Any,
+        comm: Comm,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
+        params: Sequence[torch.Tensor],
         names: Sequence[str],
-        options: Mapping[str, Any],
-        companions: SchedulerSync,
-        feed: Callable[[bool], None],
+        options: Options,
+        sync: SchedulerSync,
+        set_hooks: Callable[[bool], None],
+        cleanup: ExitStack,
     ) -> None:
-        if hasattr(options["synchronizer"], "check"):
-            options["synchronizer"].check(comm.size, options["compressor"])
-        params = [param for group in optimizer.param_groups for param in group["params"]]
-        self.on_device = any(param.device.type != "cpu" for param in params)
-        self._nodes = getattr(options["synchronizer"], "between", "ranks") == "nodes"
-        self.within = _node_of(comm) if self._nodes else comm  # whose gradients travel
-        self.control = None if self._nodes else comm.control  # to which backwards tell
-        self.on_begin = self.control.start if self.control else _nothing
-        self.lane = self.within.lane("buckets")
-        self._beside = [self.within.lane("flags")] if self.on_device else []
-        plain = BSP(self.lane, options["algorithm"], *self._beside)
-        self.buffers = Buffers(model, options["buffers"], self.lane)
-        self.lanes: list[Any] = []  # of all ranks
-        self._all = self.lane
-        self.rounds: Rounds = EveryStep()
-        self.codes: dict[int, Compressor] = {}
-        self.transport: Any = plain  # of gradients
-        self._names, self._companions, self._comm = names, companions, comm
-        self._model, self._params = model, params
-        self._unchecked = 0  # steps, see `due`
-        self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
-        self._meter = Meter(comm.size)
-        self._worth: Worth | Tried | None = None
-        self._debts = Debts(params, self._scale)
-        self._loaded: dict[str, Any] = {}  # of a checkpoint, for what is not there yet
-        self._end_talks: Callable[[], None] = _nothing
-        self._kept: list[tuple[str, ResidualBuffer]] = []  # with what it is
         compressor, synchronizer = options["compressor"], options["synchronizer"]
+        self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
+        self._options, self._sync = options, sync
+        self._set_hooks, self._cleanup = set_hooks, cleanup
         self._sends_gradients = getattr(synchronizer, "sends_gradients", False)
         self.stateful = bool(compressor or synchronizer)
-        self._averaged = True  # whether all ranks keep the same, as after `level`
-        self._pays = not self._sends_gradients and options["schedule"] not in ("priority", "dear")
-        self._keeps = () if self._sends_gradients else getattr(synchronizer, "keeps", ("moves",))
+        self.on_device = any(param.device.type != "cpu" for param in params)
+        self.between_nodes = getattr(synchronizer, "between", "ranks") == "nodes"
+        self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
+        self.channel = self.gradient_comm.lane("buckets")  # the Coordinator releases this one
+        comm.control.apart(self.channel.lane)
+        flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
+        dense = BSP(self.channel, options["algorithm"], flags)
+        self.transport: BSP | CompressedTransport = dense
+        self.buffers = Buffers(model, options["buffers"], self.channel)
+        self.rounds: Rounds = EveryStep()
+        self.codecs: dict[int, Compressor] = {}  # by parameter index
+        self._meter = Meter(comm.size)
+        self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
+        self._carryover = ResidualCarryover(params, self._loss_scale)
+        cleanup.callback(self._carryover.remove_hooks)
+        self._states: list[tuple[str, ResidualBuffer]] = []  # (kind, per-parameter state)
+        self._loaded: State = {}  # for states that the synchronizer creates later
+        self._averaged = True  # whether all ranks hold the same state
+        self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
-            self._combine(options, optimizer, plain, feed)
-        code = dominant_compressor(self.codes, params)
-        if code is not None and not self._nodes and comm.control.timed:
-            self._worth = (
-                Tried(code.use, self._largest)
-                if isinstance(code, Auto)
-                else Worth(
-                    plain.start, self.transport.start, self._largest, params[0].device, repr(code)
-                )
-            )
-        for lane in (self.lane, *self._beside, *self.lanes):
-            comm.control.apart(lane.lane)
-
-    def _combine(
-        self,
-        options: Mapping[str, Any],
-        optimizer: torch.optim.Optimizer,
-        plain: BSP,
-        feed: Callable[[bool], None],
-    ) -> None:
-        """Make what carries messages, and the rounds. Collective."""
-        comm, params, names = self._comm, self._params, self._names
-        compressor, synchronizer = options["compressor"], options["synchronizer"]
-        messages = []
-        buffers, dense = self.buffers, plain
-        if self._nodes:
-            self._all = self._lane("moves")
-            buffers = Buffers(self._model, options["buffers"], self._all)
-            dense = BSP(self._all, options["algorithm"])
-        if compressor is not None and comm.size > 1:
-            self.codes = compressors.assign_compressors(compressor, params, names)
-            messages = [
-                comm.lane(f"messages {number}")
-                for number in range(1, 1 + max_phases(self.codes.values(), comm.size))
-            ]
-            self.lanes += messages
-        talks, seat = (
-            Pipeline(messages, self._meter, lockstep=synchronizer is not None),
-            RankContext(comm.rank, comm.size),
+            self._combine(model, dense)
+        self.needs_scale = any(
+            codec.feedback or getattr(codec, "absolute", False) for codec in self.codecs.values()
         )
-        self._end_talks = talks.wait_all
+        sync.may_scale |= self.needs_scale
+        self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
+        if self.codecs and not self.between_nodes:
+            self.layout = {"codes": self.codecs, "apart": True, "part": inf}
+            codec = dominant_compressor(self.codecs, params) if comm.control.timed else None
+            if isinstance(codec, Auto):
+                self._tuner = CompressionTuner(codec.use, self._max)
+            elif codec is not None:
+                starts, device = (dense.start, self.transport.start), params[0].device
+                self._tuner = CompressionBenchmark(*starts, self._max, device, repr(codec))
 
-        def carry(*scale: Callable[[], float]) -> CompressedTransport:
-            return CompressedTransport(
-                dense, talks, seat, dominant_compressor(self.codes, params), self._meter, *scale
-            )
-
-        if comm.size > 1 and not self._nodes:
-            self.transport = carry(self._scale)
-            self._kept.append(("gradients", self.transport.residuals))
+    def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
+        comm, params, options, buffers = self._comm, self._params, self._options, self.buffers
+        compressor, synchronizer = options["compressor"], options["synchronizer"]
+        if self.between_nodes:
+            dense = BSP(self._open_channel("moves"), options["algorithm"])
+            buffers = Buffers(model, options["buffers"], dense.lane)
+        if compressor is not None and comm.size > 1:
+            self.codecs = compressors.assign_compressors(compressor, params, self._names)
+        phases = max_phases(self.codecs.values(), comm.size)
+        channels = [self._open_channel(f"messages {phase + 1}") for phase in range(phases)]
+        self._dense = dense  # over all ranks
+        self._pipeline = Pipeline(channels, self._meter, lockstep=synchronizer is not None)
+        if comm.size > 1 and not self.between_nodes:
+            self.transport = self._new_transport(self._loss_scale)
+            self._states.append(("gradients", self.transport.residuals))
         if synchronizer is not None:
-            self.rounds = synchronizer.rounds(
-                Tools(
-                    comm,
-                    optimizer,
-                    params,
-                    self.codes,
-                    buffers,
-                    self._meter,
-                    partial(self._feed, feed),
-                    partial(self._carrying, carry),
-                    self._keep,
-                    self._lane,
-                    self._companions,
-                )
-            )
+            parts = comm, self._optimizer, params, self.codecs, buffers, self._meter
+            calls = self._reduce_gradients, self._lend_transport, self._register, self._open_channel
+            self.rounds = synchronizer.rounds(Tools(*parts, *calls, self._sync))
 
-    @property
-    def feeds(self) -> bool:
-        """Whether gradients travel in each backward, to begin with."""
-        return self.within.size > 1 and (self._nodes or not self.rounds.local)
+    def _open_channel(self, name: str, comm: Comm | None = None) -> Any:
+        comm = comm or self._comm
+        channel = comm.lane(name)
+        self._comm.control.apart(channel.lane)
+        self._cleanup.callback(comm.retire, channel, lambda: None)
+        return channel
 
-    def last_with(self, owner: Any) -> None:
-        """Look after the model while `owner` lives; then give back lanes, but for `lane`."""
-        if isinstance(self.rounds, LocalRounds) and self._comm.rank == 0:
-            UnsyncedWarning(self.rounds).watch(self._model, owner)
-        for comm, lanes in ((self.within, self._beside), (self._comm, self.lanes)):
-            for lane in lanes:
-                weakref.finalize(owner, comm.retire, lane, _nothing).atexit = False
+    def _new_transport(self, *scale: Callable[[], float]) -> CompressedTransport:
+        rank = RankContext(self._comm.rank, self._comm.size)
+        codec = dominant_compressor(self.codecs, self._params)
+        return CompressedTransport(self._dense, self._pipeline, rank, codec, self._meter, *scale)
 
-    def _carrying(self, carry: Callable[[], CompressedTransport]) -> CompressedTransport:
-        """Return a new transport for moves, or for gradients that go another way from here on."""
-        made = carry()
-        if self._sends_gradients:
-            made.residuals = self.transport.residuals
-        else:
-            self._keep("moves", made.residuals)
-        return made
+    def _lend_transport(self) -> CompressedTransport:
+        """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
+        transport = self._new_transport()
+        if not self._sends_gradients:
+            self._register("moves", transport.residuals)
+        elif isinstance(self.transport, CompressedTransport):
+            transport.residuals = self.transport.residuals
+        return transport
 
-    def _feed(self, feed: Callable[[bool], None], travel: bool) -> None:
-        """Gradients are to travel to all ranks from here on, or no more. Local, on all ranks."""
-        feed(travel)
-        if (
-            isinstance(self.transport, CompressedTransport)
-            and not travel
-            and not self._sends_gradients
-        ):
-            self._debts.take("gradients", self.transport.residuals.release())
+    def _reduce_gradients(self, on: bool) -> None:
+        """Start or stop reducing gradients in backward."""
+        self._set_hooks(on)
+        if isinstance(self.transport, CompressedTransport) and not (on or self._sends_gradients):
+            self._carryover.add("gradients", self.transport.residuals.release())
 
-    def _keep(self, what: str, kept: ResidualBuffer) -> None:
-        """Take into checkpoints what a method keeps by parameter, and there is more now."""
-        kept.load_state_dict(self._names, self._loaded.get(what, {}))
-        self._kept.append((what, kept))
+    def _register(self, kind: str, state: ResidualBuffer) -> None:
+        state.load_state_dict(self._names, self._loaded.get(kind, {}))
+        self._states.append((kind, state))
 
-    def _lane(self, name: str) -> Any:
-        """Return a lane for the synchronizer alone."""
-        self.lanes.append(self._comm.lane(name))
-        return self.lanes[-1]
+    def _max(self, values: torch.Tensor) -> None:
+        self.channel.all_reduce(values, op="max", what="costs").wait()
 
-    @property
-    def layout(self) -> dict[str, Any]:
-        """How the arena is cut for it."""
-        if not self.codes or self._nodes:
-            return {}
-        return {"codes": self.codes, "apart": True, "part": inf}
+    def _mean(self, flat: torch.Tensor) -> None:
+        channel = self._dense.lane if self.stateful else self.channel
+        channel.all_reduce(flat, what="residuals").wait()
 
-    def check_scale(self, scale: Any) -> None:
-        """Raise if losses are scaled and nobody has said by what. scale: that of the last step."""
-        if (
-            scale is not None
-            and self._companions.scaler is None
-            and any(
-                code.feedback or getattr(code, "absolute", False) for code in self.codes.values()
-            )
-        ):
-            raise UsageError(
-                "this compressor must know by what GradScaler multiplies gradients, "
-                "for what it keeps or sends is without that: pass it, "
-                "DistributedOptimizer(..., scaler=scaler)"
-            )
+    def _loss_scale(self) -> float:
+        return self._sync.scaler.get_scale() if self._sync.scaler is not None else 1.0
 
-    def _largest(self, values: torch.Tensor) -> None:
-        self.lane.all_reduce(values, op="max", what="prices").wait()
-
-    def _scale(self) -> float:
-        scaler = self._companions.scaler
-        return scaler.get_scale() if scaler is not None else 1.0
-
-    # -- from step to step -----------------------------------------------------------------------
-
-    def update(self, step: Callable[[Any], Any], closure: Any, handed: dict[str, Any]) -> Any:
-        """Call step(closure), which updates the parameters; return its result.
-
-        handed: the attributes of the optimizer, where a GradScaler leaves what it knows.
-        """
-        rounds, step = self.rounds, self._debts.update(step)
-        if not rounds.local or not isinstance(rounds, LocalRounds):
-            return step(closure)
-        return rounds.update(step, closure, handed)
+    def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
+        """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
+        if self._carryover.pending:
+            step = partial(self._carryover.step, step)
+        if self.rounds.local and isinstance(self.rounds, LocalRounds):
+            return self.rounds.update(step, closure, amp)
+        return step(closure)
 
     def step(self) -> bool:
-        """The parameters are updated: what its passes have left behind counts. Collective.
-
-        Returns whether a round has ended, which the ranks do together.
-        """
-        if self._codes_gradients:
-            self.transport.residuals.commit()
-        self._averaged = False
-        met = self.rounds.step()
+        """Commit the residuals and synchronize if due; return whether a round has ended."""
         self._meter.step(self._nbytes)
-        if met and self._worth is not None:
-            self._worth.step(tells=self._comm.rank == 0)
-        return met
+        self._averaged = False
+        if not self.stateful:
+            return True
+        if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
+            self.transport.residuals.commit()
+        round_ended = self.rounds.step()
+        if round_ended and self._tuner is not None:
+            self._tuner.step(warns=self._comm.rank == 0)
+        return round_ended
 
-    def made(self, usual: int) -> int:
-        """Return how many steps the model has made since this was last called; mostly `usual`."""
-        return self.rounds.clerk.pop_steps() if self.rounds.clerk else usual
-
-    def count(self, owner: Any, least: int) -> int:
-        """Return how many steps `owner` has made, which is `least` from here on if it is more."""
-        owner.steps = max(least, owner.steps + self.made(0))
-        return int(owner.steps)
-
-    def finish(self) -> int:
-        """End the round; return how many steps that has made. Collective."""
-        self.rounds.finish()
-        return self.made(0)
-
-    def drop(self) -> None:
-        """The gradients are cleared: what has been left behind since the last step is void."""
-        self._debts.drop()
-        if self._codes_gradients:
+    def zero_grad(self) -> None:
+        """Discard the residuals of the backward passes after the last step."""
+        self._carryover.added.clear()
+        if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
             self.transport.residuals.discard()
 
-    @property
-    def _codes_gradients(self) -> bool:
-        """Whether the passes of this rank leave something behind, and not those of a clerk."""
-        return isinstance(self.transport, CompressedTransport) and not self.rounds.local
+    def pop_steps(self, default: int = 0) -> int:
+        """Return the steps applied in the background after the last call, or else `default`."""
+        return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
 
     @property
     def traffic(self) -> Traffic:
-        """What was sent so far."""
-        meter = self._meter
-        sent = meter.sent if self._kept or self.rounds.local else meter.dense
-        residuals = [kept.norm() for what, kept in self._kept if what in RESIDUALS]
-        return Traffic(
-            int(sent),
-            int(meter.dense),
-            meter.seconds,
-            sum(norm**2 for norm in residuals) ** 0.5,
-            self.rounds.drift,
-            self._worth.gain if self._worth else 0.0,
-            self.rounds.clerk.late if self.rounds.clerk else 0,
-        )
+        meter, rounds = self._meter, self.rounds
+        sent = meter.sent if self._states or rounds.local else meter.dense
+        residual = hypot(*(state.norm() for kind, state in self._states if kind in RESIDUALS))
+        gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
+        sizes = int(sent), int(meter.dense)
+        return Traffic(*sizes, meter.seconds, residual, rounds.drift, gain, late)
 
-    def due(self, every: int) -> bool:
-        """Say whether `every` steps have been made since it last was, and all have one model."""
-        self._unchecked += 1
-        if self._unchecked < every or not self.rounds.level:
-            return False
-        self._unchecked = 0
-        return True
-
-    # -- checkpoints -----------------------------------------------------------------------------
-
-    def level(self, optimizer: torch.optim.Optimizer) -> None:
-        """End the round and make equal what each rank has of its own: before a save. Collective."""
+    def drain(self) -> None:
+        """End the round and wait for all messages. Collective."""
         self.rounds.finish()
-        self._end_talks()
+        if self.stateful:
+            self._pipeline.wait_all()
+
+    def average(self) -> None:
+        """Drain, then average residuals and per-rank optimizer state. Collective."""
+        self.drain()
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()
-
-        def mean(flat: torch.Tensor) -> None:
-            self._all.all_reduce(flat, what="what is kept").wait()
-
-        for what, kept in self._kept:
-            if what in RESIDUALS:
-                kept.average(mean)
-        self._debts.level(mean)
+        for kind, state in self._states:
+            if kind in RESIDUALS:
+                state.average(self._mean)
+        self._carryover.average(self._mean)
         if self.rounds.local:
-            average_optimizer_state(optimizer, self._comm)
+            average_optimizer_state(self._optimizer, self._comm)
         self._averaged = True
 
-    def state(self) -> dict[str, Any]:
-        """Return what a checkpoint holds, after `level` the same on every rank. Local."""
-        found: dict[str, Any] = {}
-        if isinstance(self.rounds, LocalRounds):  # which may not have asked for it yet
-            found = {what: dict(tensors) for what, tensors in self._loaded.items()}
-        for what, tensors in (
-            *((what, kept.state_dict(self._names)) for what, kept in self._kept),
-            *self._debts.named(self._names).items(),
-        ):
-            found.setdefault(what, {}).update(tensors)
-        return {"rounds": self.rounds.state(), "kept": found}
+    def continue_from(self, old: "Strategy") -> None:
+        """Take over the state and the counters of a drained Strategy with other parameters."""
+        names = dict(zip(map(id, self._params), self._names, strict=True))
+        old_names = zip(old._names, old._params, strict=True)
+        self.load(_renamed(old.state(), {name: names.get(id(p), name) for name, p in old_names}))
+        self._carryover.replace(old._carryover)
+        self._averaged = old._averaged
+        vars(self._meter).update(vars(old._meter))
 
-    def load(self, state: dict[str, Any]) -> list[str]:
-        """Take what `state` has returned; say what is dropped of it. Local."""
-        self.rounds.load(state.get("rounds", {}))
+    def state(self) -> dict[str, Any]:
+        """Return what a checkpoint holds, which is equal on all ranks after `average`."""
+        loaded = self._loaded if isinstance(self.rounds, LocalRounds) else {}
+        kept = {kind: dict(tensors) for kind, tensors in loaded.items()}
+        current = [(kind, state.state_dict(self._names)) for kind, state in self._states]
+        for kind, tensors in (*current, *self._carryover.state_dict(self._names).items()):
+            kept.setdefault(kind, {}).update(tensors)
+        return {"rounds": self.rounds.state(), "kept": kept}
+
+    def load(self, saved: dict[str, Any]) -> list[str]:
+        """Load what `state` has returned; return descriptions of the parts that are dropped."""
+        self.rounds.load(saved.get("rounds", {}))
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()
-        held, rest = parted(state.get("kept", {}), self._names, self._goes_on)
-        self._loaded = {what: tensors for what, tensors in held.items() if what != "gradients"}
-        for what, kept in self._kept:
-            kept.load_state_dict(self._names, held.get(what, {}))
-        self._debts.clear()
-        for what in RESIDUALS if self._pays else ():
-            self._debts.take(what, rest.pop((what, ""), {}))
-        return told(rest)
+        used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
+        self._loaded = {kind: tensors for kind, tensors in used.items() if kind != "gradients"}
+        for kind, state in self._states:
+            state.load_state_dict(self._names, used.get(kind, {}))
+        self._carryover.replace()
+        if not self._sends_gradients and self._options["schedule"] not in DEFERRED:
+            for kind in RESIDUALS:
+                self._carryover.add(kind, unused.pop((kind, ""), {}))
+        return describe_unused(unused)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's `state`, with the names that it is keyed by. Local."""
+        """Return `state` with the parameter names, and with its owner if it is rank-specific."""
         if not self.rounds.resumable:
             warn(
                 "optimizer.state_dict() lacks the updates that this synchronizer has in flight: "
                 "call optimizer.synchronize() on all ranks first, or save with mt.Checkpoints"
             )
-        state = self.state()
-        own = (
-            self._comm.size > 1
-            and not self._averaged
-            and (
-                not self.rounds.level
-                or any(
-                    tensors.keys() - {STEPS_KEY}
-                    for what, tensors in state["kept"].items()
-                    if what in RESIDUALS
-                )
-            )
-        )
-        return {
-            **state,
-            "names": list(self._names),
-            "owner": [self._comm.rank, self._comm.size] if own else None,
-        }
+        state, rank, size = self.state(), self._comm.rank, self._comm.size
+        residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
+        own = size > 1 and not self._averaged and (residuals or not self.rounds.level)
+        return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a copy of what `state_dict` returned. Parameters match by position, as in torch."""
+        """Load what `state_dict` has returned. Parameters match by position, as in torch."""
         names = dict(zip(state["names"], self._names, strict=False))
-        state = copy.deepcopy(state)  # its tensors may be views of the buffers that are loaded
-        kept = {
-            what: {_renamed(key, names): tensor for key, tensor in tensors.items()}
-            for what, tensors in state["kept"].items()
-        }
-        dropped = self.load({**state, "kept": kept})
-        self._averaged = state["owner"] is None
-        rank, size = self._comm.rank, self._comm.size
+        dropped = self.load(_renamed(copy.deepcopy(state), names))  # it may view our own buffers
+        owner, rank, size = state["owner"], self._comm.rank, self._comm.size
+        self._averaged = owner is None
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
-        if state["owner"] not in (None, [rank, size]) and rank < 2:
+        if owner not in (None, [rank, size]) and rank < 2:
             warn(
-                "rank {} of {} loads the state_dict() of rank {} of {}, so the residuals and "
-                "local steps of the other ranks are lost: save one on each rank, or call "
-                "full_state_dict() on all ranks and save that".format(rank, size, *state["owner"])
+                f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
+                "so the residuals and local steps of the other ranks are lost: save one on each "
+                "rank, or call full_state_dict() on all ranks and save that"
             )
 
-    def _goes_on(self, what: str, note: str, index: int) -> bool:
-        """Say whether the method goes on with what it was, of one parameter. note: see `Notes`."""
-        if what == "gradients":
-            here = isinstance(self.transport, CompressedTransport) and (
-                self._sends_gradients or not self.rounds.local
-            )
+    def _uses(self, kind: str, note: str, index: int) -> bool:
+        """Say whether saved state of this kind is of use for parameter number `index`."""
+        if kind == "gradients":
+            compressed = isinstance(self.transport, CompressedTransport)
+            used = compressed and (self._sends_gradients or not self.rounds.local)
         else:
-            here = isinstance(self.rounds, LocalRounds) and what in self._keeps
-        if what not in RESIDUALS:
-            return here
-        code: Any = self.codes.get(index)
-        return (
-            here
-            and code is not None
-            and (note in getattr(code, "notes", ()) if note else code.feedback)
+            kinds = getattr(self._options["synchronizer"], "keeps", ("moves",))
+            sends_deltas = isinstance(self.rounds, LocalRounds) and not self._sends_gradients
+            used = sends_deltas and kind in kinds
+        if not used or kind not in RESIDUALS:
+            return used
+        codec = self.codecs.get(index)
+        return codec is not None and (
+            note in getattr(codec, "notes", ()) if note else codec.feedback
         )
 
 
-def _renamed(key: str, names: Mapping[str, str]) -> str:
-    """Return a key of `Kept.named`, "NAME" or ":note:NAME", with the name replaced."""
-    cut = key.find(":", 1) + 1 if key.startswith(":") else 0
-    return key[:cut] + names.get(key[cut:], key[cut:])
+def _renamed(state: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
+    """Return `state` with other parameter names in its keys, "NAME" or ":note:NAME"."""
+
+    def rename(key: str) -> str:
+        start = key.find(":", 1) + 1 if key.startswith(":") else 0
+        return key[:start] + names.get(key[start:], key[start:])
+
+    kept = {kind: {rename(k): v for k, v in held.items()} for kind, held in state["kept"].items()}
+    return {**state, "kept": kept}
 
 
-def _node_of(comm: Any) -> Any:
-    """Return the Communicator of the ranks of this node. Collective, the first time."""
-    if comm.node_count == 1:
-        return comm
-    if comm not in _on_node:
-        _on_node[comm] = comm.split(comm.node)
-    return _on_node[comm]
-
-
-def _nothing() -> None:
-    """Do nothing, where there is nothing to be done."""
+def _node_comm(comm: Comm) -> Comm:
+    """Return the communicator of this node's ranks. The first call is collective."""
+    if comm.node_count > 1 and comm not in _node_comms:
+        _node_comms[comm] = comm.split(comm.node)
+    return _node_comms.get(comm, comm)

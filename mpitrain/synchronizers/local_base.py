@@ -109,7 +109,7 @@ class LocalRounds(Rounds):
         self._steps = self._steps_since_event = 0
         self._step_seconds, self._event_time = 0.0, time.perf_counter()
         self._has_snapshot = self._joining = self._warned = False
-        self._extended_timeout = contextlib.ExitStack()
+        self.extended_timeout = contextlib.ExitStack()
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
@@ -172,7 +172,7 @@ class LocalRounds(Rounds):
         self._steps, self._has_snapshot = state.get("steps", self._steps), False
         self._method.load_state_dict(state.get("way", {}))
         if self.local != (self._steps >= self._start):
-            self._extended_timeout.close()
+            self.extended_timeout.close()
             self._set_local(not self.local)
 
     def _set_local(self, local: bool) -> None:
@@ -188,7 +188,7 @@ class LocalRounds(Rounds):
     def _gather(self, event: int) -> list[RankStatus]:
         """Announce `event`, and return the status of all ranks. Collective."""
         method, background = self._method, self.clerk
-        self._extended_timeout.close()
+        self.extended_timeout.close()
         if self._steps_since_event:
             self._step_seconds = (time.perf_counter() - self._event_time) / self._steps_since_event
         if background is not None:
@@ -205,7 +205,7 @@ class LocalRounds(Rounds):
     def _check_round_time(self) -> None:
         seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
         if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
-            self._extended_timeout.enter_context(comm.announce("a round of local steps"))
+            self.extended_timeout.enter_context(comm.announce("a round of local steps"))
         if seconds > NOTICE_SECONDS and comm.rank == 0 and not self._warned:
             self._warned = True
             warnings.warn(
@@ -255,11 +255,9 @@ class UnsyncedWarning:
     def __init__(self, rounds: Rounds) -> None:
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
-    def watch(self, model: torch.nn.Module, owner: object) -> None:
-        """Hook into `model` for as long as `owner` lives."""
+    def watch(self, model: torch.nn.Module) -> list[torch.utils.hooks.RemovableHandle]:
         forward = model.register_forward_pre_hook(self.evaluated)
-        for handle in (forward, model.register_state_dict_pre_hook(self.saved)):
-            weakref.finalize(owner, handle.remove).atexit = False
+        return [forward, model.register_state_dict_pre_hook(self.saved)]
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
         if self.rounds is not None and not module.training:

@@ -1,12 +1,10 @@
-"""The learning-rate schedulers and the GradScaler that belong to one optimizer.
+"""Keeps the learning-rate schedulers and the GradScaler of an optimizer equal on all ranks.
 
 A rank that has run out of batches, or is slower than the others, calls them less often. It copies
 their state from the leading rank before it trains again. The program names them with
 `optimizer.register_state`. For released programs that do not, two deprecated fallbacks search the
 heap and the call stack; they are at the end of this file.
 """
-
-from __future__ import annotations
 
 import gc
 import pickle
@@ -28,14 +26,12 @@ REGISTER = "call optimizer.register_state(scheduler, scaler)"
 
 
 class SchedulerSync:
-    """The schedulers and the scaler of the torch `optimizer`. All methods are local.
-
-    scaler: the argument of DistributedOptimizer.
-    """
+    """The schedulers and the scaler of the torch `optimizer`. No method communicates."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, scaler: Any = None) -> None:
         self.complete = False  # whether the program has registered them all
-        self._optimizer, self._scaler = optimizer, scaler
+        self.may_scale = False  # whether `active_scaler` is worth calling in every step
+        self._optimizer, self.scaler = optimizer, scaler  # the scaler is passed or registered
         self._references: list[Callable[[], Any]] = []
         self._unregistered: Callable[[], Any] = lambda: None  # a scaler that has called step()
         self.add([scaler] if isinstance(scaler, GradScaler) else [])
@@ -51,33 +47,31 @@ class SchedulerSync:
                     "and load_state_dict(), such as a scheduler or a GradScaler"
                 )
             self._references.append(_reference(item))
-            if self._scaler is None and isinstance(item, GradScaler):
-                self._scaler = item
+            if isinstance(item, GradScaler):
+                self.scaler, self.may_scale = self.scaler or item, True
 
-    @property
-    def scaler(self) -> Any:
-        """The scaler that the program has passed or registered, or None."""
-        return self._scaler
+    def require_scaler(self) -> None:
+        if self.scaler is None:
+            raise UsageError(
+                "this compressor needs the loss scale for its residuals or threshold: pass the "
+                "GradScaler, DistributedOptimizer(..., scaler=scaler)"
+            )
 
-    def active_scaler(self) -> Any:
+    def active_scaler(self) -> GradScaler | None:
         """Return the GradScaler of the step in progress, or None."""
-        if isinstance(self._scaler, GradScaler):
-            return self._scaler
+        if isinstance(self.scaler, GradScaler):
+            return self.scaler
         scaler = _calling_scaler()
         if scaler is not None:
-            self._unregistered = weakref.ref(scaler)
+            self._unregistered, self.may_scale = weakref.ref(scaler), True
         return scaler
 
     def state(self) -> tuple[list[Any], list[Any]]:
         """Return the options of each parameter group, and (class name, state) of each object."""
-        options = [
-            {key: value for key, value in group.items() if key != "params"}
-            for group in self._optimizer.param_groups
-        ]
-        objects = self._all()
-        if any("initial_lr" in group for group in options) and all(
-            isinstance(item, GradScaler) for item in objects
-        ):
+        groups, objects = self._optimizer.param_groups, self._all()
+        options = [{key: group[key] for key in group if key != "params"} for group in groups]
+        scheduled = any("initial_lr" in group for group in groups)
+        if scheduled and all(isinstance(item, GradScaler) for item in objects):
             warn(
                 "the optimizer has a scheduler that is not registered, so ranks that made fewer "
                 f"steps cannot catch up with its schedule: {REGISTER}"
@@ -105,16 +99,11 @@ class SchedulerSync:
     def _all(self) -> list[Any]:
         registered = self._registered()
         candidates = [self._unregistered()] if self.complete else _search_heap(self._optimizer)
-        found = [
-            item
-            for item in candidates
-            if item is not None and not any(item is other for other in registered)
-        ]
+        known = {id(None), *map(id, registered)}
+        found = [item for item in candidates if id(item) not in known]
         if found:
-            warn(
-                f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}",
-                DeprecationWarning,
-            )
+            text = f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}"
+            warn(text, DeprecationWarning)
         return registered + found
 
 
@@ -155,15 +144,10 @@ def _search_heap(optimizer: torch.optim.Optimizer) -> list[Any]:
         classes += [subclass for subclass in subclasses if subclass not in classes]
     found = [item for item in gc.get_referrers(*classes) if issubclass(type(item), kinds)]
     groups = optimizer.param_groups  # shared with its wrappers
-    return sorted(
-        (
-            item
-            for item in found
-            if not isinstance(item, LRScheduler)
-            or getattr(item.optimizer, "param_groups", None) is groups
-        ),
-        key=_name,
-    )
+    scalers = [item for item in found if not isinstance(item, LRScheduler)]
+    schedulers = [item for item in found if isinstance(item, LRScheduler)]
+    ours = [item for item in schedulers if getattr(item.optimizer, "param_groups", None) is groups]
+    return sorted(ours + scalers, key=_name)
 
 
 def _calling_scaler() -> GradScaler | None:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from training import MLP, SCHEDULES, assert_close, batch, part, sgd, usual
 
-from mpitrain.errors import Disagreement, NotInThisVersion, UsageError
+from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.mpi
@@ -87,12 +87,11 @@ def test_a_wrong_option_is_refused_with_its_remedy(comm, options, error, message
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_a_param_group_added_later_is_refused_and_the_remedy_works(comm, schedule):
-    """What the refusal says: wrap all, freeze what trains later, unfreeze it then."""
+def test_a_duplicate_group_is_refused_and_unfreezing_equals_adding(comm, schedule):
     model, oracle = MLP(), MLP()
     opt = DistributedOptimizer(sgd(model.parameters()), model, comm, schedule)
-    with pytest.raises(NotInThisVersion, match="before wrapping.*frozen first.*unfrozen later"):
-        opt.add_param_group({"params": [torch.nn.Parameter(torch.ones(2))]})
+    with pytest.raises(UsageError, match="cannot add parameters.*more than one parameter group"):
+        opt.add_param_group({"params": [model[0].bias]})
     inner = sgd([*oracle[2].parameters(), *oracle[4].parameters()])  # plain torch: adds it later
     for net in (model, oracle):
         net[0].requires_grad_(False)

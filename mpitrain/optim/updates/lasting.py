@@ -126,6 +126,10 @@ class Lasting(ABC):
             for slot in gradients.arena.slots:
                 slot.own = slot.view
 
+    def close(self):
+        """Leave the model and the wrapped optimizer as plain torch objects. Collective."""
+        self.dissolve()
+
     def detach(self):
         """Remove the hooks from the model, whose parameters are there when it returns. Local."""
         self._finish()

@@ -235,11 +235,22 @@ class Sharded(Lasting):
         if self._in_pieces:
             self.inner.state.update(whole)
 
+    def close(self):
+        """Gather the state, and give each parameter its own memory again. Collective."""
+        known = set(map(id, self.gradients.params))
+        added = {param: has for param, has in self.inner.state.items() if id(param) not in known}
+        self.dissolve()
+        self.inner.state.update(added)
+        for slot in self._values.slots if self._in_pieces else ():
+            if _inside(slot):
+                slot.param.data = slot.view.clone()
+
     def detach(self):
         """Remove the hooks from the model, whose parameters are there when it returns. Local."""
         super().detach()
         if self._guard is not None:
             self._guard.remove()
+            self._guard = None
             self.inner.state.clear()  # pieces are of no use without the others'
 
 

@@ -56,6 +56,8 @@ class Whole:
     def detach(self):
         """Leave the model alone: nothing to do."""
 
+    close = detach
+
     def clip_grad_norm_(self, max_norm, norm_type):
         """Scale the gradients to a norm of at most `max_norm`; return the norm before."""
         self.gradients.settle()

@@ -162,13 +162,15 @@ def test_sparse_gradients_are_the_mean_of_all_ranks_rows(schedule):
             assert same(seen[step], mean_of([local_grads(rank, step) for rank in range(4)]))
 
 
-def test_two_wrappers_on_one_parameter_are_refused_and_a_dead_one_lets_go():
+def test_a_second_wrapper_on_one_parameter_closes_the_first_and_a_dead_one_lets_go():
     def program(comm):
         net = Net()
         opt = wrap(net, comm)
         scheduler = torch.optim.lr_scheduler.StepLR(opt, 1)  # holds opt in a cycle
-        with pytest.raises(UsageError, match="belongs to another DistributedOptimizer"):
-            wrap(net, comm)
+        first, opt = opt, wrap(net, comm)
+        with pytest.raises(UsageError, match="closed, by close.. or by a newer one"):
+            first.step()
+        scheduler = torch.optim.lr_scheduler.StepLR(opt, 1)
         dead = weakref.ref(opt)
         del opt, scheduler
 
@@ -176,6 +178,7 @@ def test_two_wrappers_on_one_parameter_are_refused_and_a_dead_one_lets_go():
             gc.collect()
             return dead() is None
         until(gone)
+        assert not any(param._post_accumulate_grad_hooks for param in net.parameters())
         wrap(net, comm)
 
     run(2, program)

@@ -15,7 +15,14 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.bucket_assignment import prices
 from mpitrain.optim import compression_tuner
-from mpitrain.optim.compression_tuner import AFTER, SETTLED, TURN, TURNS, Tried, Worth
+from mpitrain.optim.compression_tuner import (
+    BENCHMARK_STEP,
+    TRIAL_STEPS,
+    TRIALS,
+    WARMUP_STEPS,
+    CompressionBenchmark,
+    CompressionTuner,
+)
 from mpitrain.runtime.progress import record
 
 
@@ -36,13 +43,13 @@ def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, 
 
     def way(name, seconds):
         return lambda part: sent.append((name, part.span.nbytes)) or Slept(clock, seconds)
-    found = Worth(way("dense", dense), way("coded", coded), lambda values: None,
-                  torch.device("cpu"), "'int8'")
+    found = CompressionBenchmark(way("dense", dense), way("coded", coded), lambda values: None,
+                                 torch.device("cpu"), "'int8'")
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always", UserWarning)
-        for step in range(3 * AFTER):
-            found.step(tells=True)
-            assert bool(sent) == (step >= AFTER - 1)
+        for step in range(3 * BENCHMARK_STEP):
+            found.step(warns=True)
+            assert bool(sent) == (step >= BENCHMARK_STEP - 1)
     assert found.gain == pytest.approx(dense / coded)
     assert [name for name, _ in sent].count("dense") == len(sent) / 2
     assert {nbytes for _, nbytes in sent} == {1 << 20}
@@ -69,15 +76,15 @@ def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
 def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pays):
     clock, used = [0.0], [False]
     monkeypatch.setattr(compression_tuner.time, "perf_counter", lambda: clock[0])
-    tried = Tried(lambda use: used.append(use), lambda taken: None)
+    tried = CompressionTuner(lambda use: used.append(use), lambda taken: None)
     for step in range(400):
         slow = 5.0 if step % 50 == 7 else 0.0  # a save now and then
         clock[0] += (packed if used[-1] else plain) + slow
-        tried.step(tells=True)
-        if step < SETTLED - 1:
+        tried.step(warns=True)
+        if step < WARMUP_STEPS - 1:
             assert used == [False]
-    assert used[-1] == pays and len(used) == TURNS + 3
-    assert used[1:TURNS + 1] == [False, True] * (TURNS // 2)
+    assert used[-1] == pays and len(used) == TRIALS + 3
+    assert used[1:TRIALS + 1] == [False, True] * (TRIALS // 2)
 
 
 @pytest.mark.parametrize("pays", [True, False])
@@ -88,7 +95,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
         clocks.now = getattr(clocks, "now", 0.0) + clocks.step()
         return clocks.now
     monkeypatch.setattr(compression_tuner.time, "perf_counter", told)
-    monkeypatch.setattr(compression_tuner, "SETTLED", 4)
+    monkeypatch.setattr(compression_tuner, "WARMUP_STEPS", 4)
     monkeypatch.setattr(threaded.UntimedControl, "timed", True)
 
     def program(comm):
@@ -96,10 +103,10 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
         net = torch.nn.Linear(64, 64, bias=False)
         opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net, comm,
                                       schedule="wait_free", compressor="auto")
-        code = next(iter(opt._method.codes.values()))
+        code = next(iter(opt._parts.strategy.codecs.values()))
         clocks.step = lambda: 1 + comm.rank if code.pays != pays else 0.5
         sent = []
-        for step in range(4 + TURN * TURNS + 6):
+        for step in range(4 + TRIAL_STEPS * TRIALS + 6):
             opt.zero_grad()
             net(torch.randn(4, 64, generator=torch.Generator().manual_seed(
                 9 * step + comm.rank))).square().mean().backward()

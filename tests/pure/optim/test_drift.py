@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from mpitrain.comm.threaded import run
-from mpitrain.optim import drift
+from mpitrain.optim import consistency
 from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
@@ -47,7 +47,7 @@ def nothing(net, rank, step):
     (rounded, {}, False), (nothing, {}, False)])
 def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, parts):
     said = []
-    monkeypatch.setattr(drift, "warn", said.append)
+    monkeypatch.setattr(consistency, "warn", said.append)
     torch.manual_seed(0)
     nets = [Net(**options) for _ in range(SIZE)]
 

@@ -7,7 +7,7 @@ import torch
 
 from mpitrain import LocalSGD
 from mpitrain.comm.threaded import run
-from mpitrain.errors import Disagreement, NotInThisVersion
+from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
@@ -134,9 +134,9 @@ def test_of_ranks_that_step_by_themselves_only_what_the_program_sets_is_compared
 
 def test_parameters_that_came_later_are_refused():
     def change(opt, step):
-        opt.inner.add_param_group({"params": [torch.nn.Parameter(torch.ones(1))]})
+        opt.param_groups[0]["params"].append(torch.nn.Parameter(torch.ones(1)))
 
     def program(comm):
-        with pytest.raises(NotInThisVersion, match="each rank's own"):
+        with pytest.raises(UsageError, match="not averaged: call add_param_group"):
             steps(comm, change)
     run(SIZE, program)

@@ -1,0 +1,188 @@
+"""Builds and releases everything that depends on an optimizer's ranks and parameter list."""
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+
+import torch
+from torch.nn.parameter import is_lazy
+
+from mpitrain import compressors, trace
+from mpitrain.comm import replicas
+from mpitrain.comm.announcing import FirstStep
+from mpitrain.errors import UsageError
+from mpitrain.gradients import left_behind
+from mpitrain.gradients import schedule as schedules
+from mpitrain.gradients.arena import BUCKET_BYTES
+from mpitrain.gradients.bucket_assignment.trials import Trials, crowded
+from mpitrain.gradients.exchange import Gradients
+from mpitrain.gradients.hooks import Hooks
+from mpitrain.gradients.phases import Phases
+from mpitrain.gradients.reducer_state import ChangeTracker
+from mpitrain.gradients.rows import exchange_rows, sparse_parameters
+from mpitrain.optim import updates
+from mpitrain.optim.consistency import ConsistencyCheck
+from mpitrain.optim.joining import Joining
+from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
+from mpitrain.optim.strategy import Strategy
+from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import disable_dynamo
+
+
+class Replica:
+    """The tensors of a model and its optimizer at one moment."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
+        self.optimizer, self.model = optimizer, model
+        self.params = [param for group in optimizer.param_groups for param in group["params"]]
+        self.names = replicas.names(model, self.params)
+        self.ids, self.group_count = set(map(id, self.params)), len(optimizer.param_groups)
+        self.parameters = dict(
+            (*model.named_parameters(), *zip(self.names, self.params, strict=True))
+        )
+        self.tensors: dict[str, torch.Tensor] = {**self.parameters, **dict(model.named_buffers())}
+        self.lazy = {name for name, tensor in self.tensors.items() if is_lazy(tensor)}
+
+    def check(self, options: Options, size: int) -> None:
+        """Raise UsageError if these tensors cannot be trained with `options` on `size` ranks."""
+        check_combination(options, self.optimizer)
+        if hasattr(options["synchronizer"], "check"):
+            options["synchronizer"].check(size, options["compressor"])
+        if self.lazy and {*map(id, filter(is_lazy, self.params))} - {
+            *map(id, self.model.parameters())
+        }:
+            raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")
+        if size > 1:
+            check_storage(self.parameters)
+            if options["compressor"] is not None:  # raises for a pattern without a match
+                compressors.assign_compressors(options["compressor"], self.shaped(), self.names)
+
+    def shaped(self) -> list[torch.nn.Parameter]:
+        """Return `params` with an empty, frozen placeholder for each uninitialized one."""
+        return [
+            torch.nn.Parameter(torch.empty(0, device=p.device), False) if is_lazy(p) else p
+            for p in self.params
+        ]
+
+    def compare(self, options: Options, comm: Comm, first_group: int = 0) -> None:
+        """Raise Disagreement if ranks differ, in hyperparameters only from `first_group` on."""
+        groups = [
+            group if number >= first_group else {"params": group["params"]}
+            for number, group in enumerate(self.optimizer.param_groups)
+        ]
+        optimizer = SimpleNamespace(param_groups=groups) if first_group else self.optimizer
+        replicas.compare(replicas.facts(self.model, optimizer, self.names, options), comm)
+
+    def new_tensors(self, old: "Replica | None" = None) -> dict[str, torch.Tensor]:
+        """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""
+        added = self.ids - old.ids if old else ()
+        return {
+            name: tensor.data if old else tensor  # a write to `data` does not invalidate a graph
+            for name, tensor in self.tensors.items()
+            if name not in self.lazy and (old is None or name in old.lazy or id(tensor) in added)
+        }
+
+
+class Coordinator:
+    """The hooks, buckets, channels, strategy, update, autotuning, join state and checks.
+
+    The constructor is collective and needs equal replicas. The method `on_lazy_init` is held
+    weakly, and called when a lazy module has created its parameters. `release()` removes the hooks
+    and returns the channels without communicating; it also runs when this object is collected.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        comm: Comm,
+        options: Options,
+        sync: SchedulerSync,
+        on_lazy_init: Callable[[], object],
+    ) -> None:
+        self.replica, optimizer, model = replica, replica.optimizer, replica.model
+        params, names = replica.shaped(), replica.names
+        if options["schedule"] in DEFERRED and replica.lazy.intersection(names):
+            options = {**options, "schedule": "wait_free"}  # they need the shape of every parameter
+        self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
+        self.release = weakref.finalize(self, cleanup.close)
+        self.release.atexit = False
+        hooks = Hooks(params)
+        self.strategy = strategy = Strategy(
+            comm, model, optimizer, params, names, options, sync, hooks.feed, cleanup
+        )
+        channel, group = strategy.channel, strategy.gradient_comm
+        control = None if strategy.between_nodes else comm.control  # it spans all ranks
+        schedule = schedules.AUTO if options["schedule"] == "auto" else options["schedule"]
+        tune_buckets = options["bucket_bytes"] == "auto"
+        self.gradients = gradients = Gradients(
+            *(params, names, channel, strategy.transport, schedules.TABLE[schedule]),
+            BUCKET_BYTES if tune_buckets else options["bucket_bytes"],
+            on_begin=control.start if control else lambda: None,
+            buffers=strategy.buffers,
+            sparse=sparse_parameters(model, params),
+            rows=lambda sparse: exchange_rows(sparse, channel, group.rank, group.size),
+            place=(group.rank, group.size),
+            **{**updates.layout(schedule, group.size, strategy.on_device), **strategy.layout},
+        )
+        self.changes = ChangeTracker(gradients, control)
+        update = updates.make(schedule, optimizer, gradients, model, comm, options["shard_state"])
+        self.update = update
+        cleanup.callback(group.retire, channel, update.detach)
+        tuned = options["schedule"], crowded(comm.local_size), tune_buckets and comm.size > 1
+        self.autotuner = Trials(gradients, *tuned, comm, update.synchronize)
+        self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)
+        self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync)
+        self.first_step: FirstStep | None = FirstStep(comm)
+        if trace.started():  # before the gradient hooks, which wait at the end of backward
+            cleanup.callback(Phases(model).detach)
+        cleanup.callback(hooks.detach)
+        if group.size > 1 and (strategy.between_nodes or not strategy.rounds.local):
+            hooks.attach(gradients)
+        if isinstance(rounds := strategy.rounds, LocalRounds):
+            cleanup.callback(rounds.extended_timeout.close)
+            warns = comm.rank == 0 and comm.size > 1
+            for handle in UnsyncedWarning(rounds).watch(model) if warns else ():
+                cleanup.callback(handle.remove)
+        self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
+
+    def _watch_lazy_modules(self, callback: Callable[[], Callable[[], object] | None]) -> None:
+        def hook(module: torch.nn.Module, args: object) -> None:  # runs after torch's own
+            if (method := callback()) is not None:
+                method()
+
+        for name in {name.rpartition(".")[0] for name in self.replica.lazy}:
+            module = self.replica.model.get_submodule(name)
+            self._cleanup.callback(left_behind.before(module, disable_dynamo(hook)).remove)
+
+    def end_first_step(self) -> None:
+        """Stop extending the timeout for the first step."""
+        if self.first_step is not None:
+            self.first_step.end()
+            self.first_step = None
+
+    def finish(self, average: bool) -> None:
+        """Complete everything in flight and gather sharded state. Collective.
+
+        With `average`, optimizer state that differs between ranks is averaged too.
+        """
+        with self._without_new_groups():
+            if self.gradients.keeper is not None:  # gathering would overwrite local gradients
+                self.gradients.settle(self.changes.unchanged_on_all_ranks)
+            self.gradients.end()
+            self.update.close()
+            self.strategy.average() if average else self.strategy.drain()
+        self.joining.close()
+
+    @contextmanager
+    def _without_new_groups(self) -> Iterator[None]:
+        """Hide the groups that the updates in flight were computed without."""
+        groups, known = self.replica.optimizer.param_groups, self.replica.ids
+        everything = list(groups)
+        groups[:] = [g for g in groups if not g["params"] or known & set(map(id, g["params"]))]
+        try:
+            yield
+        finally:
+            groups[:] = everything
