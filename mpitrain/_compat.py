@@ -7,11 +7,13 @@ own. To rename a released module, class, function or constant, add it to one of 
 import importlib
 import importlib.util
 import sys
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, TypeVar, cast
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Released module: its place today.
 MOVED = {
@@ -512,6 +514,19 @@ class _Finder:
         """Return the code that `python -m` runs."""
         spec = self._current_spec(fullname)
         return spec.loader.get_code(spec.name)
+
+
+def renamed_arguments(**new_names: str) -> Callable[[Function], Function]:
+    """Let a function accept the old names of its arguments, given as old="new"."""
+
+    def decorate(function: Function) -> Function:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **{new_names.get(key, key): kwargs[key] for key in kwargs})
+
+        return cast(Function, call)
+
+    return decorate
 
 
 def install() -> None:

@@ -14,6 +14,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
+from mpitrain._compat import renamed_arguments
 from mpitrain.compressors.protocol import (
     Codec,
     Compressor,
@@ -26,8 +27,10 @@ from mpitrain.compressors.protocol import (
 )
 
 ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
+_released_keywords = renamed_arguments(code="codec", left="residual", runs="segments", seat="ctx")
 
 
+@_released_keywords
 def two_step(
     codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
@@ -91,6 +94,7 @@ def all_gather(
                 residual[before.end : after.begin] = 0
 
 
+@_released_keywords
 def gathered(
     codec: Codec, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:

@@ -125,8 +125,8 @@ def load_mpi(variables=os.environ, timeout=None):
             _finalizes = True
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
-        raise UsageError(f"MPI does not load: {error}; install mpitrain[mpich] or "
-                         "mpitrain[openmpi], or mpi4py built for this site's MPI") from None
+        raise UsageError(f"MPI does not load: {error}; pip install mpi4py and mpich (or "
+                         "openmpi), or build mpi4py for this site's MPI") from None
     if not MPI.Is_initialized():
         if me.local_rank == 0 and (warning := rdma.memlock_warning()):
             mpi_lifecycle.warn(me.rank, warning)

@@ -61,6 +61,16 @@ def test_every_row_of_the_tables_leads_somewhere():
             getattr(importlib.import_module(f"mpitrain.{old}"), pair.partition("=")[0])
 
 
+def test_the_documented_exchange_takes_its_released_keywords():
+    import torch
+    from mpitrain.compressors.talks import gathered, two_step
+
+    for exchange in (two_step, gathered):
+        exchange(code=mpitrain.Int8(), values=torch.ones(8), left=None, runs=[], seat=None).close()
+        with pytest.raises(TypeError, match="nothing"):
+            exchange(nothing=1)
+
+
 @pytest.mark.parametrize("name", ["nothing", "bench.nothing", "optimizer.nothing"])
 def test_an_unknown_module_is_not_found(name):
     with pytest.raises(ModuleNotFoundError):

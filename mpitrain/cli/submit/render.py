@@ -11,7 +11,7 @@ from mpitrain.cli.submit.plan import Quoted
 from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
-REMEDY = "pip install 'mpitrain[cli]'"
+REMEDY = "pip install jinja2 tomli"
 
 
 def render(folder, template, values, explain=False):
