@@ -1,8 +1,8 @@
 """Builds and releases everything that depends on an optimizer's ranks and parameter list."""
 
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import torch
@@ -40,9 +40,8 @@ class Replica:
         self.params = [param for group in optimizer.param_groups for param in group["params"]]
         self.names = replicas.names(model, self.params)
         self.ids, self.group_count = set(map(id, self.params)), len(optimizer.param_groups)
-        self.parameters = dict(
-            (*model.named_parameters(), *zip(self.names, self.params, strict=True))
-        )
+        self.parameters = dict(model.named_parameters())
+        self.parameters.update(zip(self.names, self.params, strict=True))
         self.tensors: dict[str, torch.Tensor] = {**self.parameters, **dict(model.named_buffers())}
         self.lazy = {name for name, tensor in self.tensors.items() if is_lazy(tensor)}
 
@@ -51,9 +50,8 @@ class Replica:
         check_combination(options, self.optimizer)
         if hasattr(options["synchronizer"], "check"):
             options["synchronizer"].check(size, options["compressor"])
-        if self.lazy and {*map(id, filter(is_lazy, self.params))} - {
-            *map(id, self.model.parameters())
-        }:
+        in_model = set(map(id, self.model.parameters()))
+        if any(is_lazy(p) and id(p) not in in_model for p in self.params):
             raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")
         if size > 1:
             check_storage(self.parameters)
@@ -168,21 +166,15 @@ class Coordinator:
 
         With `average`, optimizer state that differs between ranks is averaged too.
         """
-        with self._without_new_groups():
+        groups, known = self.replica.optimizer.param_groups, self.replica.ids
+        all_groups = list(groups)  # updates in flight were computed without the new groups
+        groups[:] = [g for g in groups if not g["params"] or known & set(map(id, g["params"]))]
+        try:
             if self.gradients.keeper is not None:  # gathering would overwrite local gradients
                 self.gradients.settle(self.changes.unchanged_on_all_ranks)
             self.gradients.end()
             self.update.close()
-            self.strategy.average() if average else self.strategy.drain()
-        self.joining.close()
-
-    @contextmanager
-    def _without_new_groups(self) -> Iterator[None]:
-        """Hide the groups that the updates in flight were computed without."""
-        groups, known = self.replica.optimizer.param_groups, self.replica.ids
-        everything = list(groups)
-        groups[:] = [g for g in groups if not g["params"] or known & set(map(id, g["params"]))]
-        try:
-            yield
+            (self.strategy.average if average else self.strategy.drain)()
         finally:
-            groups[:] = everything
+            groups[:] = all_groups
+        self.joining.close()

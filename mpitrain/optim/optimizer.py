@@ -43,7 +43,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     The wrapper shares `param_groups`, `state` and `defaults` with `optimizer`, so schedulers,
     GradScaler and torch's `clip_grad_norm_` work with it. An earlier DistributedOptimizer that
     has any of the same parameters is closed. Lazy modules are broadcast in their first forward,
-    which all ranks must therefore run.
+    which all ranks must therefore run; until then "priority" and "dear" act as "wait_free".
 
     Args:
         optimizer: Any torch optimizer. Only its parameters have their gradients reduced.
@@ -207,8 +207,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         All ranks must call it, and all get the same norm. It also works with "dear".
         """
-        norm: torch.Tensor = self._parts.update.clip_grad_norm_(max_norm, norm_type)
-        return norm
+        return self._parts.update.clip_grad_norm_(max_norm, norm_type)
 
     def synchronize(self, gradients: bool = True) -> None:
         """Wait until all gradients are averaged and all parameters are updated.
@@ -304,7 +303,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        self.close() if error_type is None else self._release()
+        if error_type is None:
+            self.close()
+        self._release()
 
     @property
     def _parts(self) -> Coordinator:
@@ -315,12 +316,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
         return self._coordinator
 
-    def _build(self, replica: Replica, old: Replica | None = None) -> Coordinator:
+    def _build(self, replica: Replica, old: Replica | None = None) -> None:
         replicas.broadcast_parameters(replica.new_tensors(old), self.comm)
-        parts = Coordinator(replica, self.comm, self._options, self.companions, self._refresh)
+        sync = self.companions
+        self._coordinator = Coordinator(replica, self.comm, self._options, sync, self._refresh)
         _owners.update(dict.fromkeys(replica.ids, self))
-        self._coordinator = parts
-        return parts
 
     def _release(self) -> None:
         if (parts := self._coordinator) is not None:
@@ -337,9 +337,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         old = self._parts
         old.finish(average=False)
         self._release()
-        new = self._build(replica, old.replica)
-        new.strategy.continue_from(old.strategy)
-        new.gradients.syncing = old.gradients.syncing
+        self._build(replica, old.replica)
+        self._parts.strategy.continue_from(old.strategy)
+        self.gradients.syncing = old.gradients.syncing
 
     def _refresh(self) -> Coordinator:
         """Rebuild if lazy modules were initialized or the wrapped optimizer has new parameters."""
@@ -415,8 +415,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             UsageError: The state is sharded; use `full_state_dict`.
         """
-        parts = self._coordinator
-        return self._with_strategy(parts.update.state_dict()) if parts else self.inner.state_dict()
+        return self._with_strategy(self._update.state_dict())
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, which must all call it.
@@ -425,12 +424,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
         so take the model's state dict afterwards.
         """
         if self._coordinator is None:
-            return self.inner.state_dict()
+            return self.state_dict()
         self._coordinator.strategy.average()
         return self._with_strategy(self._coordinator.update.full_state_dict())
 
     def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        if not self._parts.strategy.stateful:
+        if self._coordinator is None or not self._parts.strategy.stateful:
             return state_dict
         extra = {"plan": self.communication_plan(), "method": self._parts.strategy.state_dict()}
         return {**state_dict, "mpitrain": extra}
@@ -474,8 +473,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def communication_plan(self) -> dict[str, Any]:
         """Return the schedule and the bucket assignment as plain values, for `resume_plan`."""
-        plan: dict[str, Any] = self._parts.autotuner.plan(self.comm)
-        return plan
+        return self._parts.autotuner.plan(self.comm)
 
     def resume_plan(self, plan: dict[str, Any] | None) -> None:
         """Skip autotuning and use `plan`, if it was made for these ranks, options and parameters.
@@ -494,7 +492,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def save_requested(self) -> bool:
         """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
-        return bool(self._saves[1] > self._saves[0])
+        return self._saves[1] > self._saves[0]
 
     @property
     def sharded(self) -> bool:
@@ -516,7 +514,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         if (parts := self._coordinator) is None:
             return self._last_layout
-        layout: dict[str, Any] = parts.autotuner.described()
+        layout = parts.autotuner.described()
         layout["settled"] |= parts.strategy.rounds.local  # local steps reduce no gradients
         return {**layout, "schedule": "wait_free"} if parts.update.replaced else layout
 
@@ -534,13 +532,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     param_groups: Any = property(lambda self: self.inner.param_groups)
     defaults: Any = property(lambda self: self.inner.defaults)
-    state: Any = property(
-        lambda self: self._state_holder().state,
-        lambda self, state: setattr(self._state_holder(), "state", state),
-    )
-
-    def _state_holder(self) -> Any:
-        return self._coordinator.update if self._coordinator else self.inner
+    state: Any = property(lambda self: self._update.state)
+    state = state.setter(lambda self, state: setattr(self._update, "state", state))
+    _update = property(lambda self: self._coordinator.update if self._coordinator else self.inner)
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
