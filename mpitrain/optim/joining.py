@@ -63,7 +63,8 @@ class Joining:
         gradients = self._gradients
         if self._rounds.local and gradients.attached:
             raise UsageError("opt.join() with between='nodes': ranks of a node need each other in "
-                             "every backward; leave out `between`, or give all as many batches")
+                             "every backward; leave out `between`, or give all ranks the same "
+                             "number of batches")
         if not gradients.attached:
             yield from self._apart(actions)
             return
@@ -124,7 +125,7 @@ class Joining:
                 continue
             if theirs != action:
                 raise UsageError(f"in opt.join() rank {self._comm.rank} is at {action!r} while "
-                                 f"rank {leader} is at {theirs!r}: all ranks run the same program")
+                                 f"rank {leader} is at {theirs!r}: all must make the same calls")
             return told, leader
 
     def _begin_pass(self):
@@ -190,8 +191,8 @@ class Joining:
         """Do what the others do until all are done."""
         if all(self._attendance.present):
             if self._norms and self._last is None:
-                raise UsageError("a rank without any batch cannot follow sync batch norm, whose "
-                                 "order it has not seen: give every rank a batch")
+                raise UsageError("in opt.join() a rank without any batch does not know the order "
+                                 "of the SyncBatchNorm layers: give every rank a batch")
             for told in self._last or ():
                 self._exchange(*told)
             self._pass(self._keeps, actions)

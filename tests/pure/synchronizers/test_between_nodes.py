@@ -84,6 +84,6 @@ def test_what_it_cannot_do_is_refused():
         net = network()
         opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
                                       synchronizer=mt.LocalSGD(between="nodes"))
-        with pytest.raises(UsageError, match="as many batches"), opt.join():
+        with pytest.raises(UsageError, match="the same number of batches"), opt.join():
             pass
     run(4, program, nodes=(0, 0, 1, 1))
