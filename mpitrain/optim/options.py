@@ -1,6 +1,6 @@
 """Checks the arguments of `DistributedOptimizer` before any rank communicates."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -51,7 +51,7 @@ def check_options(
     return options
 
 
-def check_storage(tensors: dict[str, torch.Tensor]) -> None:
+def check_storage(tensors: Mapping[str, torch.Tensor]) -> None:
     """Raise UsageError for a parameter that cannot be replicated, such as a DTensor."""
     for name, param in tensors.items():
         if param.layout is torch.strided and not is_lazy(param) and not has_storage(param):
