@@ -399,8 +399,9 @@ RENAMED = {
     "LONGEST=MAX_PAUSE MEETS=WAITING NEXT=POLL_FRACTION ROUND=ROUND_STEPS SOONEST=MIN_POLL "
     "Said=Report TRAINS=TRAINING training=training_ranks",
     "synchronizers.cocod": "Added=OverlapUpdate",
-    "synchronizers.coded": "Coded=CompressedTransport ENOUGH=WARN_SCORE EVERY=EARLY_CHECK_STEPS "
-    "FIRST=CHECK_STEPS PROBED=PROBE_STEP tensors_of=tensor_bounds",
+    "synchronizers.coded": "Coded=CompressedTransport PROBED=PROBE_STEP tensors_of=tensor_bounds "
+    "ENOUGH=compressors.error_feedback:WARN_SCORE FIRST=compressors.error_feedback:CHECK_STEPS "
+    "EVERY=compressors.error_feedback:EARLY_CHECK_STEPS",
     "synchronizers.diloco": "Outer=OuterSGD",
     "synchronizers.easgd": "Spring=ElasticUpdate",
     "synchronizers.flights": "Flight=ReduceBuffer Flights=ReduceQueue ROUND=ROUND_STEPS "

@@ -1,6 +1,7 @@
-"""Stores error-feedback residuals and per-parameter compressor state between steps.
+"""Applies error feedback, and stores its residuals and other compressor state between steps.
 
 Error feedback adds what a compressor did not send (the residual) to the next step's gradients.
+`synchronizers.compressed` calls it for each bucket.
 
 A backward pass encodes its gradients before it is known whether the step will happen: GradScaler
 may skip it, or the program may clear the gradients. Writes are therefore pending until `commit`.
@@ -8,6 +9,7 @@ A further pass of the same step continues from the pending values, and `discard`
 Methods do not communicate unless they say so.
 """
 
+import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from typing import Any, Protocol
@@ -16,8 +18,11 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
+from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
+EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
+WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
 
@@ -28,6 +33,58 @@ class GradientLayout(Protocol):
     flats: dict[Kind, Tensor]
     kinds: list[Kind]  # of each slot
     slots: list[Any]  # each has the parameter's `index` and a `view` of its flat buffer
+
+
+class ErrorFeedback:
+    """Wraps an exchange: adds the previous residual to its input, and stores the new residual."""
+
+    def __init__(self) -> None:
+        self._scores: dict[Compressor, int] = {}
+
+    def run(
+        self,
+        exchange: Callable[..., ExchangeSteps],
+        compressor: Compressor,
+        values: Tensor,
+        spans: tuple[Tensor, Tensor],
+        segments: Sequence[Segment],
+        context: RankContext,
+    ) -> ExchangeSteps:
+        """Compress and average `values`. `spans` is the result of `ResidualBuffer.spans`."""
+        (previous, residual), step = spans, context.turn
+        unused = [slice(each.begin, each.end) for each in segments if not each.used]
+        postponed = [previous[where].clone() for where in unused]
+        values.add_(previous, alpha=context.scale)
+        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
+            values[where] = 0
+        check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
+        norm = torch.linalg.vector_norm(values) if check else None
+        yield from exchange(compressor, values, residual, segments, context)
+        if norm is not None:
+            residual_norm = float(torch.linalg.vector_norm(residual))
+            self._check_growth(compressor, float(norm), residual_norm, context.rank)
+        if context.scale != 1:
+            residual.div_(context.scale)
+        for where, rest in zip(unused, postponed, strict=True):
+            residual[where].add_(rest)
+
+    def _check_growth(
+        self, compressor: Compressor, norm: float, residual: float, rank: int
+    ) -> None:
+        before = self._scores.get(compressor, 0)
+        score = before + (3 if residual > norm else 1) if residual >= norm > 0 else 0
+        self._scores[compressor] = score
+        if before < WARN_SCORE <= score and rank == 0:
+            warnings.warn(
+                f"compressor={compressor!r}: the error-feedback residual is {residual / norm:.3g} "
+                "times the input and grows without end; send more (levels, share, a lower "
+                "threshold), or use a compressor without error feedback",
+                stacklevel=2,
+            )
+
+
+def has_feedback(kind: Kind) -> bool:
+    return kind != "flags" and kind[2] is not None and kind[2].feedback
 
 
 class ResidualBuffer:

@@ -1,12 +1,12 @@
 """The transport that sends buckets compressed.
 
 Small tensors, flags and late gradients are passed to the dense transport. A timing probe, whose
-part belongs to no bucket, changes no compressor state.
+part belongs to no bucket, changes no compressor state. Error feedback is implemented in
+`compressors.error_feedback`; this module applies it to buckets.
 """
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
@@ -23,6 +23,7 @@ from mpitrain.compressors import (
     Segment,
 )
 from mpitrain.compressors.cast import is_active
+from mpitrain.compressors.error_feedback import ErrorFeedback, has_feedback
 from mpitrain.compressors.exchange import (
     ACCUMULATION_DTYPES,
     all_gather,
@@ -39,8 +40,6 @@ from mpitrain.utils.protocols import Work
 
 PROBE_STEP = 1 << 30  # the step number of a timing probe: after every warm-up
 MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as the longest
-EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
-WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
 
 
 class CompressedTransport:
@@ -59,13 +58,10 @@ class CompressedTransport:
         scale: Callable[[], float] = lambda: 1.0,
     ) -> None:
         self.algorithm = dense.algorithm
-        self.residuals = ResidualBuffer(
-            lambda kind: kind != "flags" and kind[2] is not None and kind[2].feedback
-        )
+        self.residuals = ResidualBuffer(has_feedback)
         self._dense, self._pipeline, self._context = dense, pipeline, context
         self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
-        self._scores: dict[Compressor, int] = {}
-        self._chunks = ChunkGather(context)
+        self._feedback, self._chunks = ErrorFeedback(), ChunkGather(context)
 
     def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
@@ -158,49 +154,12 @@ class CompressedTransport:
         if hasattr(compressor, "prepare"):
             compressor.prepare(values, segments, context)
         if compressor.feedback:
-            yield from self._with_feedback(exchange, part, values, segments, context)
+            spans = self.residuals.spans(part.bucket.kind, span)
+            yield from self._feedback.run(exchange, compressor, values, spans, segments, context)
         else:
             yield from exchange(compressor, values, None, segments, context)
         if values is not span:
             span.copy_(values)
-
-    def _with_feedback(
-        self,
-        exchange: Callable[..., ExchangeSteps],
-        part: Part,
-        values: torch.Tensor,
-        segments: Sequence[Segment],
-        context: RankContext,
-    ) -> ExchangeSteps:
-        """Add the previous residual to `values`, run `exchange`, and store the new residual."""
-        compressor, step = part.bucket.kind[2], context.turn
-        previous, residual = self.residuals.spans(part.bucket.kind, part.span)
-        unused = [slice(each.begin, each.end) for each in segments if not each.used]
-        postponed = [previous[where].clone() for where in unused]
-        values.add_(previous, alpha=context.scale)
-        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
-            values[where] = 0
-        check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
-        norm = torch.linalg.vector_norm(values) if check else None
-        yield from exchange(compressor, values, residual, segments, context)
-        if norm is not None:
-            self._check_growth(compressor, float(norm), float(torch.linalg.vector_norm(residual)))
-        if context.scale != 1:
-            residual.div_(context.scale)
-        for where, rest in zip(unused, postponed, strict=True):
-            residual[where].add_(rest)
-
-    def _check_growth(self, compressor: Compressor, norm: float, residual: float) -> None:
-        before = self._scores.get(compressor, 0)
-        score = before + (3 if residual > norm else 1) if residual >= norm > 0 else 0
-        self._scores[compressor] = score
-        if before < WARN_SCORE <= score and self._context.rank == 0:
-            warnings.warn(
-                f"compressor={compressor!r}: the error-feedback residual is {residual / norm:.3g} "
-                "times the input and grows without end; send more (levels, share, a lower "
-                "threshold), or use a compressor without error feedback",
-                stacklevel=2,
-            )
 
 
 class ChunkGather:
