@@ -126,7 +126,8 @@ def test_the_drawing_is_what_the_command_prints(environ):
 def test_the_snippets_of_the_schedules_run():
     """In one process: each schedule is made as the page makes it."""
     program = ["import torch, mpitrain as mt", "comm = mt.init()", "model = torch.nn.Linear(4, 1)",
-               "batches = [(torch.randn(2, 4), torch.randn(2, 1))]"]
+               "batches = [(torch.randn(2, 4), torch.randn(2, 1))]",
+               "backbone = torch.nn.Linear(4, 4)", "sgd = torch.optim.SGD(model.parameters())"]
     for snippet in re.findall("```python\n(.*?)```", SCHEDULES, re.DOTALL):
         program.append(re.sub(r"^( *)\.\.\.$", r"\1torch.nn.functional.mse_loss(model(x), y)"
                               r".backward(); optimizer.step()", snippet, flags=re.MULTILINE))
