@@ -29,7 +29,7 @@ from mpitrain.optim.options import check_options
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 
-_owners: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id(parameter)
+_wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -41,8 +41,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
     None while its bucket is in flight; afterwards it is the average, or None if no rank used `p`.
 
     The wrapper shares `param_groups`, `state` and `defaults` with `optimizer`, so schedulers,
-    GradScaler and torch's `clip_grad_norm_` work with it. An earlier DistributedOptimizer that
-    has any of the same parameters is closed. Lazy modules are broadcast in their first forward,
+    GradScaler and torch's `clip_grad_norm_` work with it. An earlier wrapper of the same
+    parameters is closed if both would reduce them in backward, or if it shards `optimizer`; on one
+    rank and with local steps it stays open. Lazy modules are broadcast in their first forward,
     which all ranks must therefore run; until then "priority" and "dear" act as "wait_free".
 
     Args:
@@ -112,9 +113,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         replica = Replica(optimizer, model)
         replica.check(self._options, self.comm.size)
         polling.possible = True
-        self._close_previous_owners(replica)
         replica.compare(self._options, self.comm)
+        self._close_conflicting(replica)
         self._build(replica)
+        _wrappers[id(self)] = self
 
     # -- a training step -------------------------------------------------------------------------
 
@@ -320,7 +322,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         replicas.broadcast_parameters(replica.new_tensors(old), self.comm)
         sync = self.companions
         self._coordinator = Coordinator(replica, self.comm, self._options, sync, self._refresh)
-        _owners.update(dict.fromkeys(replica.ids, self))
 
     def _release(self) -> None:
         if (parts := self._coordinator) is not None:
@@ -328,8 +329,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._waited_before = self.waited
             self._last_traffic, self._last_layout = self.traffic, self.layout
             self._coordinator = None
-            for param_id in parts.replica.ids:
-                _owners.pop(param_id, None)
             parts.end_first_step()
             parts.release()
 
@@ -358,9 +357,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             change()
             replica = Replica(self.inner, old.model)
             replica.check(self._options, self.comm.size)
-            for name, param in zip(replica.names, replica.params, strict=True):
-                if _owners.get(id(param), self) is not self:
-                    raise UsageError(f"{name!r} belongs to another DistributedOptimizer; close it")
+            for name in self._conflicts(replica, self.gradients.attached):
+                raise UsageError(f"{name!r} belongs to another DistributedOptimizer; close it")
         except Exception as error:
             problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
         if problem := next(filter(None, self.comm.all_gather_object(problem)), None):
@@ -380,15 +378,27 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._refresh()
         return closure and (lambda: losses.pop() if losses else closure())
 
-    def _close_previous_owners(self, replica: Replica) -> None:
-        owners: dict[int, DistributedOptimizer] = {}  # by the first index that each one owns
-        for index, param in enumerate(replica.params):
-            if (owner := _owners.get(id(param))) is not None and owner not in owners.values():
-                owners[index] = owner
+    def _conflicts(self, replica: Replica, hooked: bool) -> dict[str, DistributedOptimizer]:
+        """Return, by a shared parameter, the wrappers that rule out one with or without hooks."""
+        found, names = {}, dict(zip(map(id, replica.params), replica.names, strict=True))
+        for other in [reference() for reference in _wrappers.valuerefs()]:
+            if other is not None and other is not self and (parts := other._coordinator):
+                shards = other.inner is self.inner and other.sharded
+                shared = [names[param_id] for param_id in parts.replica.ids & names.keys()]
+                if shared and (shards or hooked and parts.gradients.attached):
+                    found[min(shared)] = other
+        return found
+
+    def _close_conflicting(self, replica: Replica) -> None:
+        owners, gather = self._conflicts(replica, self.comm.size > 1), self.comm.all_gather_object
+        if self._options["synchronizer"] is not None and any(gather(bool(owners))):
+            self._build(replica, replica)  # only a built synchronizer shows whether it needs hooks
+            owners = self._conflicts(replica, self.gradients.attached)
+            self._release()
         # An abandoned optimizer may have been collected on some ranks only.
-        alive = self.comm.all_gather_object([i for i in owners if owners[i].comm is self.comm])
-        for index, owner in owners.items():
-            if all(index in indices for indices in alive):
+        alive = gather([name for name in owners if owners[name].comm is self.comm])
+        for name, owner in sorted(owners.items()):
+            if all(name in names for names in alive):
                 owner.close()
             elif owner.comm is self.comm or not (
                 owner.sharded or owner._parts.strategy.rounds.local
@@ -396,8 +406,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 owner._release()
             else:
                 raise UsageError(
-                    f"parameter {replica.names[index]!r} belongs to a DistributedOptimizer with "
-                    "per-rank state on another communicator: call its close() on all ranks first"
+                    f"parameter {name!r} belongs to a DistributedOptimizer with per-rank "
+                    "state on another communicator: call its close() on all ranks first"
                 )
 
     def _check_not_in_join(self, action: str) -> None:

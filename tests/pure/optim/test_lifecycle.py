@@ -114,6 +114,37 @@ def test_a_new_optimizer_replaces_one_that_is_still_alive(options, same_inner):
     assert_equals_plain_torch(program, **options)
 
 
+@pytest.mark.parametrize("size, first, second", [
+    (1, "bsp", "bsp"), (2, "local_sgd", "local_sgd"), (2, "bsp", "local_sgd"),
+    (2, "local_sgd", "bsp"),
+])
+def test_two_optimizers_share_parameters_unless_both_reduce_in_backward(size, first, second):
+    def program(comm):
+        net = network()
+        inners = [sgd(net.parameters()), sgd(net[2].parameters())]
+        opts = inners if comm is None else [
+            mt.DistributedOptimizer(inner, net, comm, synchronizer=name)
+            for inner, name in zip(inners, (first, second), strict=True)]
+        for step in range(4):
+            if step == 2:
+                opts[1].add_param_group({"params": net[0].bias})
+            train(net, opts[step % 2], [0], [step])  # equal batches, so that averaging is exact
+        return values(net)
+    expected = program(None)
+    torch.testing.assert_close(run(size, program), [expected] * size, rtol=0, atol=1e-12)
+
+
+def test_an_optimizer_stays_open_if_the_ranks_disagree_on_the_next():
+    def program(comm):
+        net = network()
+        first = mt.DistributedOptimizer(sgd(net.parameters()), net, comm)
+        with pytest.raises(Disagreement, match="check_every"):
+            mt.DistributedOptimizer(sgd(net.parameters()), net, comm, check_every=comm.rank)
+        train(net, first, [comm.rank], range(1))
+    network()
+    run(2, program)
+
+
 def test_the_old_optimizer_may_be_gone_on_some_ranks_only():
     def program(wrap, ranks):
         net = network()
