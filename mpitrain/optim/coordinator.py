@@ -128,7 +128,7 @@ class Coordinator:
         self.changes = ChangeTracker(gradients, control)
         update = updates.make(schedule, optimizer, gradients, model, comm, options["shard_state"])
         self.update = update
-        cleanup.callback(group.retire, channel, update.detach)
+        cleanup.callback(group.retire, channel, update.detach if comm.size > 1 else lambda: None)
         tuned = options["schedule"], crowded(comm.local_size), tune_buckets and comm.size > 1
         self.autotuner = Trials(gradients, *tuned, comm, update.synchronize)
         self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)

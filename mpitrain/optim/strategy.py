@@ -75,6 +75,8 @@ class Strategy:
         self.codecs: dict[int, Compressor] = {}  # by parameter index
         self._meter = Meter(comm.size)
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
+        # Not a method, through which `cleanup` would keep this object and the model alive.
+        self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
         self._carryover = ResidualCarryover(params, self._loss_scale)
         cleanup.callback(self._carryover.remove_hooks)
         self._states: list[tuple[str, ResidualBuffer]] = []  # (kind, per-parameter state)
@@ -154,9 +156,6 @@ class Strategy:
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
         channel.all_reduce(flat, what="residuals").wait()
-
-    def _loss_scale(self) -> float:
-        return self._sync.scaler.get_scale() if self._sync.scaler is not None else 1.0
 
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""

@@ -157,14 +157,17 @@ def test_the_old_optimizer_may_be_gone_on_some_ranks_only():
     assert_equals_plain_torch(program, schedule="dear")
 
 
-def test_a_model_that_holds_its_optimizer_is_collected():
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_model_that_holds_its_optimizer_is_collected(size):
     def program(comm):
         net = network()
+        if size == 1:
+            net.register_buffer("count", torch.zeros(1))
         net.optimizer = mt.DistributedOptimizer(sgd(net.parameters()), net, comm)
         train(net, net.optimizer, [comm.rank], range(1))
         return weakref.ref(net)
     network()
-    nets = run(2, program)
+    nets = run(size, program)
     until(lambda: gc.collect() >= 0 and not any(net() for net in nets))
 
 
