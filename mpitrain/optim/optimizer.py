@@ -374,7 +374,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "averaged: call add_param_group() on the DistributedOptimizer, on all ranks"
             )
         with torch.enable_grad():  # its forward may rebuild, which must precede the update
-            losses = [closure()] if closure else []
+            losses = [closure()] if closure and self._parts.replica.lazy else []
         self._refresh()
         return closure and (lambda: losses.pop() if losses else closure())
 

@@ -268,6 +268,19 @@ def test_a_refused_group_changes_nothing():
     assert_equals_plain_torch(program, schedule="dear")
 
 
+def test_a_group_added_on_one_rank_leaves_the_closure_to_the_wrapped_optimizer():
+    class Ignoring(torch.optim.SGD):
+        def step(self, closure=None):
+            pass
+
+    def program(comm):
+        net = network()
+        opt = mt.DistributedOptimizer(Ignoring(net[2].parameters()), net, comm)
+        opt.inner.add_param_group({"params": net[0].parameters()})
+        opt.step(lambda: 1 / 0)
+    run(1, program)
+
+
 class Lazy(torch.nn.LazyLinear):
     """Draws from a generator of its own, because threaded ranks share the global one."""
 
