@@ -24,6 +24,7 @@ from mpitrain.utils.user_code import warn
 
 DRIFT_INTERVAL = 8  # steps
 DRIFT_TOLERANCE = 1e-3  # of the mean weight; above rounding, which may differ between processors
+_MUTABLE = torch.Tensor, list
 SCALE, FORMAT = "the scale of the GradScaler", "the memory format of the model"
 REMEDY = (
     "the replicas diverge from here on. Make the same changes to model and optimizer on all "
@@ -106,9 +107,6 @@ class Hyperparameters:
             facts = list(zip(self._subjects, self._values, strict=True))
             self._checksum = Checksum(sum(self._hashes), facts, self._checksum.compare)
         return self._checksum
-
-
-_MUTABLE = torch.Tensor, list
 
 
 def _comparable(value: Any) -> Any:

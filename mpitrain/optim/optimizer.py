@@ -398,11 +398,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # An abandoned optimizer may have been collected on some ranks only.
         alive = gather([name for name in owners if owners[name].comm is self.comm])
         for name, owner in sorted(owners.items()):
+            per_rank = owner.sharded or owner._parts.strategy.rounds.local
             if all(name in names for names in alive):
                 owner.close()
-            elif owner.comm is self.comm or not (
-                owner.sharded or owner._parts.strategy.rounds.local
-            ):
+            elif owner.comm is self.comm or not per_rank:
                 owner._release()
             else:
                 raise UsageError(
