@@ -134,6 +134,18 @@ def test_two_optimizers_share_parameters_unless_both_reduce_in_backward(size, fi
     torch.testing.assert_close(run(size, program), [expected] * size, rtol=0, atol=1e-12)
 
 
+def test_local_steps_take_over_the_sharded_state_of_the_same_torch_optimizer():
+    def program(comm):
+        net = network()
+        opt = inner = sgd(net.parameters())
+        for options in ({"schedule": "dear"}, {"synchronizer": "local_sgd"}):
+            opt = mt.DistributedOptimizer(inner, net, comm, **options) if comm else inner
+            train(net, opt, [0], range(2))
+        return values(net)
+    expected = program(None)
+    torch.testing.assert_close(run(2, program), [expected] * 2, rtol=0, atol=1e-12)
+
+
 def test_an_optimizer_stays_open_if_the_ranks_disagree_on_the_next():
     def program(comm):
         net = network()
