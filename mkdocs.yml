@@ -42,7 +42,7 @@ plugins:
               warn_missing_types: false
             filters:  # private members, and methods that only mpitrain calls
               - "!^_(?!_call__)"
-              - "!^(chosen|fail|lane|note_step|retire)$"
+              - "!^(chosen|fail|gradients|lane|note_step|retire)$"
               - "!^(check_state_dict|follow_scheduler|follow_state)$"
               - "!^(exchange|follow|forward|listen)$"
               - "!communication_state$"

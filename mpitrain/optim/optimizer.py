@@ -173,7 +173,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             parts.autotuner.step()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients, as in torch.
+        """Clear the gradients as in torch: to None, or to zeros if `set_to_none` is False.
 
         It communicates only to complete a backward that raised on all ranks, or to take in a
         parameter group that was added to the wrapped optimizer directly.
