@@ -205,7 +205,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self.gradients.changed()
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
-        """Clip the averaged gradients like torch's function, and return their norm before.
+        """Clip the averaged gradients to `max_norm`, and return their previous `norm_type` norm.
 
         All ranks must call it, and all get the same norm. It also works with "dear".
         """
@@ -264,7 +264,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- changing the parameters, and closing ----------------------------------------------------
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a parameter group as in torch, and broadcast its parameters from rank 0.
+        """Add `param_group` as in torch, and broadcast its parameters from rank 0.
 
         All ranks must call it, outside `join`. It ends a round of local steps like `synchronize`
         and restarts autotuning. The other parameters keep their optimizer state, residuals and
