@@ -87,7 +87,7 @@ class Joining:
                 norm.listen(None)
 
     def _apart(self, actions):
-        """Do it for ranks that go their own ways, which follow at meetings: `synchronizers.apart`.
+        """Do it for ranks that go their own ways, which follow at meetings: `local_base`.
 
         They follow no backward and no clipping, for those are each rank's own.
         """

@@ -33,11 +33,13 @@ def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
     assert re.findall(r"\d+\.\d+", verdict) == ([speedup] if option else [])
 
 
-def test_the_speeds_are_those_of_the_page_of_figures():
-    rows = cells("performance.md")
+def test_the_assumed_speeds_are_as_the_page_says():
+    page = " ".join((DOCS / "choosing.md").read_text().split())
+    speeds = dict(re.findall(r"`(\w+)` (\d+\.\d)", page))
+    summing = re.search(r"messages of `top_k` runs at (\d+\.\d)", page)[1]
     for name, row in constants.COMPRESSORS.items():
-        assert row.speed == float(rows[f"`{name}`"][-1])
-        assert row.sum_speed in (float("inf"), float(rows["`top_k`"][1]))
+        assert row.speed == float(speeds[name])
+        assert row.sum_speed in (float("inf"), float(summing))
 
 
 def test_what_must_be_saved_is_as_the_page_says():

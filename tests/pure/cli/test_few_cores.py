@@ -95,7 +95,7 @@ def predicted(profile, size, each, rate, method="wait_free", update=None):
     ("resnet50", 4, 1, 1, 1.422), ("resnet50", 4, 2, 1, 0.989), ("bert_base", 2, 1, 10, 0.967),
     ("bert_base", 2, 1, 1, 3.962)])
 def test_plain_steps_take_what_was_measured(profile, size, each, rate, measured):
-    """Measured: docs/performance.md, training steps between nodes."""
+    """Measured with tests/cluster/steps.py: replays on emulated nodes, `wait_free`."""
     assert predicted(profile, size, each, rate) == pytest.approx(measured, rel=0.1)
 
 
@@ -106,7 +106,7 @@ def test_plain_steps_take_what_was_measured(profile, size, each, rate, measured)
     ("text", 4, 0.1, "local_sgd(every=16)+int8", 0.0204),
     ("text", 4, 0.1, "diloco(every=32)", 0.0222)])
 def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, method, measured):
-    """Measured: docs/performance.md, methods on slow networks; `text` alone 15.3 ms, not 12."""
+    """Measured with tests/cluster/steps.py --methods; `text` alone 15.3 ms, not 12."""
     update = 0.0033 if profile == "text" else None
     assert predicted(profile, size, 1, rate, method, update) == pytest.approx(measured, rel=0.1)
 
