@@ -36,13 +36,16 @@ class BuildWithNative(build_py):
         try:
             NATIVE["build"](output)
         except NATIVE["BuildError"] as error:
-            print(f"mpitrain: native part not built: {error}; the Python executor is used",
-                  file=sys.stderr)
+            print(
+                f"mpitrain: native part not built: {error}; the Python executor is used",
+                file=sys.stderr,
+            )
         try:
             NATIVE["build_cuda"](output.with_name(NATIVE["CUDA_OUTPUT"].name))
         except NATIVE["BuildError"] as error:
-            print(f"mpitrain: not built for GPUs: {error}; torch's kernels are used",
-                  file=sys.stderr)
+            print(
+                f"mpitrain: not built for GPUs: {error}; torch's kernels are used", file=sys.stderr
+            )
 
 
 class PlatformWheel(bdist_wheel):

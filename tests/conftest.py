@@ -51,13 +51,20 @@ def prove_once(request, proofs):
     def remembered(optimizer, examples, steps, ahead=False):
         if not type(optimizer).__module__.startswith("torch.optim."):
             return run_trial(optimizer, examples, steps, ahead)
-        groups = [{name: value for name, value in group.items() if name != "params"}
-                  for group in optimizer.param_groups]
-        key = type(optimizer), repr(groups), ahead, *(
-            (one.value.shape, one.value.dtype, one.value.device, one.group) for one in examples)
+        groups = [
+            {name: value for name, value in group.items() if name != "params"}
+            for group in optimizer.param_groups
+        ]
+        key = (
+            type(optimizer),
+            repr(groups),
+            ahead,
+            *((one.value.shape, one.value.dtype, one.value.device, one.group) for one in examples),
+        )
         if key not in proofs:
             proofs[key] = run_trial(optimizer, examples, steps, ahead)
         return proofs[key]
+
     checked.run_trial = remembered
     yield
     checked.run_trial = run_trial

@@ -10,14 +10,21 @@ import torch
 import mpitrain
 
 BATCH = 6
-KINDS = {"sgd": lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9),
-         "adamw": lambda params: torch.optim.AdamW(params, lr=0.01)}
+KINDS = {
+    "sgd": lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9),
+    "adamw": lambda params: torch.optim.AdamW(params, lr=0.01),
+}
 
 
 def model(device=None):
     generator = torch.Generator().manual_seed(3)
-    made = torch.nn.Sequential(torch.nn.Linear(8, 24), torch.nn.Tanh(), torch.nn.Linear(24, 24),
-                               torch.nn.Tanh(), torch.nn.Linear(24, 3))
+    made = torch.nn.Sequential(
+        torch.nn.Linear(8, 24),
+        torch.nn.Tanh(),
+        torch.nn.Linear(24, 24),
+        torch.nn.Tanh(),
+        torch.nn.Linear(24, 3),
+    )
     for module in made:
         for name, param in list(module.named_parameters()):
             values = torch.randn(param.shape, generator=generator) * 0.3
@@ -36,8 +43,9 @@ def alone(size, kind, steps, clip=None):
     net = model()
     optimizer = KINDS[kind](net.parameters())
     for step in range(steps):
-        x, y = (torch.cat(parts) for parts in zip(*(batch(step, r) for r in range(size)),
-                                                  strict=True))
+        x, y = (
+            torch.cat(parts) for parts in zip(*(batch(step, r) for r in range(size)), strict=True)
+        )
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(net(x), y).backward()
         if clip:
@@ -59,13 +67,21 @@ def train(comm, device, net, optimizer, steps, clip=None):
 
 
 @pytest.mark.few(4)
-@pytest.mark.parametrize("schedule, kind, options", [
-    ("at_end", "adamw", {}), ("wait_free", "sgd", {}), ("priority", "sgd", {}),
-    ("dear", "adamw", {}), ("dear", "sgd", {"shard_state": False})])
+@pytest.mark.parametrize(
+    "schedule, kind, options",
+    [
+        ("at_end", "adamw", {}),
+        ("wait_free", "sgd", {}),
+        ("priority", "sgd", {}),
+        ("dear", "adamw", {}),
+        ("dear", "sgd", {"shard_state": False}),
+    ],
+)
 def test_training_on_a_device_is_training_in_one_process(comm, device, schedule, kind, options):
     net = model(device)
-    optimizer = mpitrain.DistributedOptimizer(KINDS[kind](net.parameters()), net,
-                                              schedule=schedule, bucket_bytes=800, **options)
+    optimizer = mpitrain.DistributedOptimizer(
+        KINDS[kind](net.parameters()), net, schedule=schedule, bucket_bytes=800, **options
+    )
     train(comm, device, net, optimizer, 4)
     for mine, expected in zip(net.parameters(), alone(comm.size, kind, 4), strict=True):
         torch.testing.assert_close(device.read(mine.detach()), expected, rtol=2e-4, atol=2e-6)
@@ -73,8 +89,9 @@ def test_training_on_a_device_is_training_in_one_process(comm, device, schedule,
 
 def test_gradients_are_means_on_the_device_when_backward_returns(comm, device):
     net = model(device)
-    optimizer = mpitrain.DistributedOptimizer(KINDS["sgd"](net.parameters()), net,
-                                              schedule="wait_free", bucket_bytes=800)
+    optimizer = mpitrain.DistributedOptimizer(
+        KINDS["sgd"](net.parameters()), net, schedule="wait_free", bucket_bytes=800
+    )
     train(comm, device, net, optimizer, 3, clip=0.05)
     for mine, expected in zip(net.parameters(), alone(comm.size, "sgd", 3, clip=0.05), strict=True):
         torch.testing.assert_close(device.read(mine.detach()), expected, rtol=2e-4, atol=2e-6)
@@ -98,8 +115,9 @@ def joined(comm, device):
             store = norm._parameters if name in norm._parameters else norm._buffers
             store[name] = torch.nn.Parameter(kept) if name in norm._parameters else kept
     net.insert(2, norm)
-    optimizer = mpitrain.DistributedOptimizer(KINDS["sgd"](net.parameters()), net,
-                                              schedule="wait_free", bucket_bytes=800)
+    optimizer = mpitrain.DistributedOptimizer(
+        KINDS["sgd"](net.parameters()), net, schedule="wait_free", bucket_bytes=800
+    )
     with optimizer.join():
         for step in range(2 + comm.rank):
             x, y = batch(step, comm.rank)

@@ -13,16 +13,29 @@ import torch
 
 from mpitrain.collectives.step import chunk_bounds
 
-DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64,
-          torch.complex128, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8,
-          torch.bool)
+DTYPES = (
+    torch.float64,
+    torch.float32,
+    torch.float16,
+    torch.bfloat16,
+    torch.complex64,
+    torch.complex128,
+    torch.int64,
+    torch.int32,
+    torch.int16,
+    torch.int8,
+    torch.uint8,
+    torch.bool,
+)
 OPS = {"sum": np.sum, "mean": np.mean, "max": np.max, "min": np.min, "prod": np.prod}
 
 
 def numbers(comm, count, dtype):
     """What every rank contributes: small integers, so that every result is exact."""
-    whole = [torch.arange(count) % 3 + 1 + (rank if dtype.itemsize > 1 else rank % 2)
-             for rank in range(comm.size)]
+    whole = [
+        torch.arange(count) % 3 + 1 + (rank if dtype.itemsize > 1 else rank % 2)
+        for rank in range(comm.size)
+    ]
     return [(values % 2 == 0) if dtype is torch.bool else values.to(dtype) for values in whole]
 
 
@@ -33,15 +46,23 @@ def fold(op, values):
         every = np.stack([v.numpy() for v in values])
         return torch.from_numpy(every.any(0) if op in ("sum", "max") else every.all(0))
     wide = torch.complex128 if dtype.is_complex else torch.float64
-    return torch.from_numpy(OPS[op](np.stack([v.to(wide).numpy() for v in values]), axis=0)
-                            ).to(dtype)
+    return torch.from_numpy(OPS[op](np.stack([v.to(wide).numpy() for v in values]), axis=0)).to(
+        dtype
+    )
 
 
 @pytest.mark.few(7)
-@pytest.mark.parametrize("dtype, op", [
-    (dtype, op) for dtype in DTYPES for op in OPS
-    if not (op == "mean" and not (dtype.is_floating_point or dtype.is_complex))
-    and not (op in ("max", "min") and dtype.is_complex)], ids=str)
+@pytest.mark.parametrize(
+    "dtype, op",
+    [
+        (dtype, op)
+        for dtype in DTYPES
+        for op in OPS
+        if not (op == "mean" and not (dtype.is_floating_point or dtype.is_complex))
+        and not (op in ("max", "min") and dtype.is_complex)
+    ],
+    ids=str,
+)
 def test_all_reduce_on_a_device_equals_numpy(comm, device, dtype, op):
     values = numbers(comm, 150, dtype)
     x = device.on(values[comm.rank])
@@ -63,15 +84,16 @@ def test_all_reduce_on_a_device_takes_any_length_and_algorithm(comm, device, cou
     assert torch.equal(device.read(x), fold("sum", values))
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.uint8],
-                         ids=str)
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.bfloat16, torch.int64, torch.uint8], ids=str
+)
 @pytest.mark.parametrize("algorithm", ["auto", "library"])
 def test_every_verb_on_a_device(comm, device, dtype, algorithm):
     count, last = 501, comm.size - 1
     values = numbers(comm, count, dtype)
     mine, total, bounds = values[comm.rank], fold("sum", values), chunk_bounds(count, comm.size)
     chunk = comm.reduce_scatter(device.on(mine), algorithm=algorithm)
-    assert torch.equal(device.read(chunk), total[bounds[comm.rank]:bounds[comm.rank + 1]])
+    assert torch.equal(device.read(chunk), total[bounds[comm.rank] : bounds[comm.rank + 1]])
     every = comm.all_gather(device.on(mine), algorithm=algorithm)
     assert torch.equal(device.read(every), torch.stack(values))
     x = device.on(mine)
@@ -98,8 +120,10 @@ def test_a_swap_on_a_device(comm, device):
         to, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
         flat = device.on(torch.full((2 * 150,), float(comm.rank)))
         lane.swap(flat, to, source).wait()
-        assert torch.equal(device.read(flat), torch.tensor(
-            [float(comm.rank), float(source)]).repeat_interleave(150))
+        assert torch.equal(
+            device.read(flat),
+            torch.tensor([float(comm.rank), float(source)]).repeat_interleave(150),
+        )
 
 
 def test_strided_tensors_and_lists_are_copied_on_the_device(comm, device):
@@ -116,7 +140,8 @@ def test_strided_tensors_and_lists_are_copied_on_the_device(comm, device):
 
 
 def test_what_the_stream_was_given_before_the_call_comes_first_and_what_comes_later_waits(
-        comm, device):
+    comm, device
+):
     for turn in range(5):
         x = device.on(torch.zeros(500))
         device.later(x, comm.rank + turn)

@@ -28,12 +28,48 @@ WHERE = torch.device("privateuseone", 0)
 POISON = 0x5B
 NOT_AN_ADDRESS = 1 << 60
 # what reads and writes no elements
-_FREE = {"__get__", "__set__", "__getitem__", "__len__", "view", "detach", "numel", "dim", "size",
-         "stride", "is_contiguous", "is_conj", "is_neg", "element_size", "new_empty", "as_strided",
-         "storage_offset", "untyped_storage", "requires_grad_", "register_hook", "resolve_conj",
-         "resolve_neg", "register_post_accumulate_grad_hook", "is_floating_point", "is_complex",
-         "empty_like", "has_names", "reshape", "expand", "unbind", "nelement", "backward", "split",
-         "t", "transpose", "_is_view", "narrow", "view_as", "__hash__", "is_inference"}
+_FREE = {
+    "__get__",
+    "__set__",
+    "__getitem__",
+    "__len__",
+    "view",
+    "detach",
+    "numel",
+    "dim",
+    "size",
+    "stride",
+    "is_contiguous",
+    "is_conj",
+    "is_neg",
+    "element_size",
+    "new_empty",
+    "as_strided",
+    "storage_offset",
+    "untyped_storage",
+    "requires_grad_",
+    "register_hook",
+    "resolve_conj",
+    "resolve_neg",
+    "register_post_accumulate_grad_hook",
+    "is_floating_point",
+    "is_complex",
+    "empty_like",
+    "has_names",
+    "reshape",
+    "expand",
+    "unbind",
+    "nelement",
+    "backward",
+    "split",
+    "t",
+    "transpose",
+    "_is_view",
+    "narrow",
+    "view_as",
+    "__hash__",
+    "is_inference",
+}
 
 
 class Hazard(AssertionError):
@@ -46,9 +82,10 @@ class FakeDevice(devices.Device):
     def __init__(self, seed=0, late=(0.0001, 0.0008)):
         chance = random.Random(seed)
         self.current, self._in, self._out, self._fold = (
-            Stream(name, chance, late) for name in ("current", "inward", "outward", "folding"))
-        self._windows = []   # (file, tensor): memory that other processes map
-        self._host = {}      # what the host has seen to be done
+            Stream(name, chance, late) for name in ("current", "inward", "outward", "folding")
+        )
+        self._windows = []  # (file, tensor): memory that other processes map
+        self._host = {}  # what the host has seen to be done
         self._accesses = []  # (storage, begin, end, stream name, number, whether it writes)
         self._lock = threading.RLock()
         self.copied_in = self.copied_out = 0  # elements
@@ -65,12 +102,24 @@ class FakeDevice(devices.Device):
             return self.current.put(lambda: None)
 
     def copy_in(self, flat, host, copies, after):
-        return self._copy(self._in, flat, copies, after, writes=False, copy=lambda d, h: (
-            _raw(host)[h].copy_(_raw(flat)[d])))
+        return self._copy(
+            self._in,
+            flat,
+            copies,
+            after,
+            writes=False,
+            copy=lambda d, h: _raw(host)[h].copy_(_raw(flat)[d]),
+        )
 
     def copy_out(self, flat, host, copies, after):
-        return self._copy(self._out, flat, copies, after, writes=True, copy=lambda d, h: (
-            _raw(flat)[d].copy_(_raw(host)[h])))
+        return self._copy(
+            self._out,
+            flat,
+            copies,
+            after,
+            writes=True,
+            copy=lambda d, h: _raw(flat)[d].copy_(_raw(host)[h]),
+        )
 
     def address(self, flat):
         return _raw(flat).data_ptr()  # for an MPI that takes such pointers
@@ -89,6 +138,7 @@ class FakeDevice(devices.Device):
         def set_word():
             self.ended(before)
             ctypes.c_uint32.from_address(address).value = 1
+
         self._in.put(set_word)
 
     def call(self, function, address):
@@ -103,15 +153,18 @@ class FakeDevice(devices.Device):
 
     def share(self, flat):
         address = _raw(flat).data_ptr()
-        file, window = next((file, window) for file, window in self._windows
-                            if 0 <= address - window.data_ptr() < len(window))
+        file, window = next(
+            (file, window)
+            for file, window in self._windows
+            if 0 <= address - window.data_ptr() < len(window)
+        )
         return f"{file.name} {address - window.data_ptr()} ".encode()
 
     def open(self, record, flat):
         name, begin, _ = record.split(b" ", 2)
         end = int(begin) + flat.nbytes
         whole = torch.from_file(name.decode(), shared=True, size=end, dtype=torch.uint8)
-        return whole[int(begin):].view(flat.dtype).as_subclass(FakeTensor)
+        return whole[int(begin) :].view(flat.dtype).as_subclass(FakeTensor)
 
     def compute(self, function, tensors, after):
         with self._lock:
@@ -182,8 +235,11 @@ class FakeDevice(devices.Device):
             for place in copies:
                 part = slice(place.device, place.device + place.count)
                 self._note(stream, [_raw(flat)[part]], writes)
-                event = stream.put(lambda part=part, place=place: copy(
-                    part, slice(place.host, place.host + place.count)))
+                event = stream.put(
+                    lambda part=part, place=place: copy(
+                        part, slice(place.host, place.host + place.count)
+                    )
+                )
                 if writes:
                     self.copied_out += place.count
                 else:
@@ -199,16 +255,28 @@ class FakeDevice(devices.Device):
                 continue
             storage = StorageWeakRef(raw.untyped_storage())
             begin = raw.data_ptr()
-            end = begin + (1 + sum((n - 1) * s for n, s in zip(
-                raw.shape, raw.stride(), strict=True))) * raw.element_size()
+            end = (
+                begin
+                + (1 + sum((n - 1) * s for n, s in zip(raw.shape, raw.stride(), strict=True)))
+                * raw.element_size()
+            )
             for other, lo, hi, name, number, wrote in self._accesses:
-                if (other == storage and lo < end and begin < hi and (wrote or writes)
-                        and stream.clock.get(name, 0) < number and name != stream.name):
-                    raise Hazard(f"the {stream.name} stream {'writes' if writes else 'reads'} what "
-                                 f"the {name} stream {'writes' if wrote else 'reads'}, and no "
-                                 "event is between them")
-            self._accesses.append((storage, begin, end, stream.name,
-                                   stream.clock.get(stream.name, 0) + 1, writes))
+                if (
+                    other == storage
+                    and lo < end
+                    and begin < hi
+                    and (wrote or writes)
+                    and stream.clock.get(name, 0) < number
+                    and name != stream.name
+                ):
+                    raise Hazard(
+                        f"the {stream.name} stream {'writes' if writes else 'reads'} what "
+                        f"the {name} stream {'writes' if wrote else 'reads'}, and no "
+                        "event is between them"
+                    )
+            self._accesses.append(
+                (storage, begin, end, stream.name, stream.clock.get(stream.name, 0) + 1, writes)
+            )
 
 
 _device = None  # the FakeDevice of this process
@@ -246,12 +314,14 @@ class FakeTensor(torch.Tensor):
 
 def _maker(make):
     """Return torch's `make`, which gives FakeTensors where it is told to make them on WHERE."""
+
     @functools.wraps(make)  # torch hands it on by its name
     def made(*args, **kwargs):
         there = kwargs.get("device") == WHERE or WHERE in args[1:]
         args = [torch.device("cpu") if arg is WHERE else arg for arg in args]
         found = make(*args, **_here(kwargs))
         return found.as_subclass(FakeTensor) if there else found
+
     return made
 
 
@@ -266,8 +336,11 @@ def install(monkeypatch, made=None):
     monkeypatch.setattr(torch.amp, "is_autocast_available", lambda kind: kind == "cpu")
     monkeypatch.setattr(torch.Tensor, "to", _maker(torch.Tensor.to))
     wrapper = torch.Tensor._make_wrapper_subclass
-    monkeypatch.setattr(torch.Tensor, "_make_wrapper_subclass", staticmethod(
-        lambda cls, *args, **kwargs: wrapper(cls, *args, **_here(kwargs))))
+    monkeypatch.setattr(
+        torch.Tensor,
+        "_make_wrapper_subclass",
+        staticmethod(lambda cls, *args, **kwargs: wrapper(cls, *args, **_here(kwargs))),
+    )
     return _device
 
 

@@ -20,14 +20,14 @@ ENVIRONMENTS = {"mpich": ".venv", "openmpi": ".venv-openmpi"}
 class Suite(NamedTuple):
     """Some tests, run by processes of their own."""
 
-    name: str                 # pure, a number of ranks, system ...
-    only: str = ""            # pytest's -k: a part of them
-    marks: str = ""           # pytest's -m
-    note: str = ""            # which part it is, for people
-    mpi: str = ""             # mpich or openmpi: that environment; else the caller's
-    variables: tuple = ()     # ("NAME", "value") of the environment
-    part: int = 0             # of pure: 1 for the folders of FIRST, 2 for the others, 0 for all
-    after: int = 0            # it starts when so many suites of its turn have ended
+    name: str  # pure, a number of ranks, system ...
+    only: str = ""  # pytest's -k: a part of them
+    marks: str = ""  # pytest's -m
+    note: str = ""  # which part it is, for people
+    mpi: str = ""  # mpich or openmpi: that environment; else the caller's
+    variables: tuple = ()  # ("NAME", "value") of the environment
+    part: int = 0  # of pure: 1 for the folders of FIRST, 2 for the others, 0 for all
+    after: int = 0  # it starts when so many suites of its turn have ended
 
     @property
     def title(self):
@@ -37,8 +37,10 @@ class Suite(NamedTuple):
 
 
 # tests/mpi where there are more ranks than 2: what has other rounds, pieces or nodes there
-ROUNDS = ("test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
-          "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps")
+ROUNDS = (
+    "test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
+    "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps"
+)
 # of these, what an odd number of ranks changes
 ODD = "test_verbs or test_slots or test_joining or test_swap or twenty_steps"
 FAILURES = "test_faults or test_harness"  # they wait for deadlines
@@ -51,38 +53,52 @@ LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
 
 TEST = [
-    [Suite("pure", marks="not long", part=1, note="(part 1)"),
-     Suite("pure", marks="not long", part=2, note="(part 2)"),
-     Suite("system", f"not ({ENDS})", "not long", note="(the commands)"),
-     Suite("system", "test_launch or test_exits", "not long", note="(how jobs start and end)"),
-     Suite("system", FAILURES, "not long", note="(how jobs fail)")],
+    [
+        Suite("pure", marks="not long", part=1, note="(part 1)"),
+        Suite("pure", marks="not long", part=2, note="(part 2)"),
+        Suite("system", f"not ({ENDS})", "not long", note="(the commands)"),
+        Suite("system", "test_launch or test_exits", "not long", note="(how jobs start and end)"),
+        Suite("system", FAILURES, "not long", note="(how jobs fail)"),
+    ],
     [Suite("2", marks="not long")],
     [Suite("3", ODD, "not long", note="(what an odd number changes)")],
     [Suite("4", "test_stages", "not long", note="(algorithms by stages)")],
 ]
 REST = [  # of a landing; what finds most comes first
-    [Suite("system", f"not ({ENDS} or {STARTS})", LONG, note="(the long ones)"),
-     Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
-     Suite("slurm", FAULTS, "not rare", note="(faults)"),
-     Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
-     Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi", after=3)],
+    [
+        Suite("system", f"not ({ENDS} or {STARTS})", LONG, note="(the long ones)"),
+        Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
+        Suite("slurm", FAULTS, "not rare", note="(faults)"),
+        Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
+        Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
+    ],
     [Suite("rdma", marks="not rare")],
     [Suite("cluster", marks="not rare")],
-    [Suite("2", marks=LONG, note="(the long ones)"),
-     Suite("pure", marks=LONG, note="(the long ones)"),
-     Suite("system", ENDS, LONG, note="(how jobs end, the long ones)"),
-     Suite("3", "test_verbs or twenty_steps", "not rare", "(without the native part)",
-           variables=PYTHON, after=1),
-     Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=3),
-     Suite("5", "twenty_steps", "not rare", "(a few)", after=4)],
+    [
+        Suite("2", marks=LONG, note="(the long ones)"),
+        Suite("pure", marks=LONG, note="(the long ones)"),
+        Suite("system", ENDS, LONG, note="(how jobs end, the long ones)"),
+        Suite(
+            "3",
+            "test_verbs or twenty_steps",
+            "not rare",
+            "(without the native part)",
+            variables=PYTHON,
+            after=1,
+        ),
+        Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=3),
+        Suite("5", "twenty_steps", "not rare", "(a few)", after=4),
+    ],
 ]
 ALL = [
     [Suite("pure", part=1, note="(part 1)"), Suite("pure", part=2, note="(part 2)")],
     [Suite("system", mpi="mpich"), Suite("slurm", mpi="mpich")],
     [Suite("system", mpi="openmpi"), Suite("slurm", mpi="openmpi")],
     *([Suite(ranks, mpi=mpi)] for mpi in ENVIRONMENTS for ranks in "2345"),
-    *([Suite("3", note="(without the native part)", mpi=mpi, variables=PYTHON)]
-      for mpi in ENVIRONMENTS),
+    *(
+        [Suite("3", note="(without the native part)", mpi=mpi, variables=PYTHON)]
+        for mpi in ENVIRONMENTS
+    ),
     *([Suite(f"torch-{ranks}", mpi="mpich")] for ranks in "34"),
     *([Suite("cluster", mpi=mpi)] for mpi in ENVIRONMENTS),
     *([Suite("site", mpi=mpi)] for mpi in ENVIRONMENTS),
@@ -126,15 +142,26 @@ def python(mpi):
 
 def note(suite, counts, seconds):
     """Note in RECORD, which is in git, how a suite of `all` has ended."""
-    commit = subprocess.run(["git", "describe", "--always"], cwd=ROOT, text=True,
-                            capture_output=True, check=False).stdout.strip()
-    changed = subprocess.run(["git", "diff", "--quiet", "HEAD", "--", ".",
-                              f":!{RECORD.relative_to(ROOT)}"], cwd=ROOT, check=False).returncode
-    known = record() | {suite.title: (time.strftime("%Y-%m-%d"), commit + "-dirty" * bool(changed),
-                                      f"{seconds:.0f} s", counts)}
+    commit = subprocess.run(
+        ["git", "describe", "--always"], cwd=ROOT, text=True, capture_output=True, check=False
+    ).stdout.strip()
+    changed = subprocess.run(
+        ["git", "diff", "--quiet", "HEAD", "--", ".", f":!{RECORD.relative_to(ROOT)}"],
+        cwd=ROOT,
+        check=False,
+    ).returncode
+    known = record() | {
+        suite.title: (
+            time.strftime("%Y-%m-%d"),
+            commit + "-dirty" * bool(changed),
+            f"{seconds:.0f} s",
+            counts,
+        )
+    }
     titles = {each.title for turn in ALL for each in turn} | {suite.title}
-    lines = [" | ".join((title, *facts)) for title, facts in sorted(known.items())
-             if title in titles]  # a suite that was divided is gone
+    lines = [
+        " | ".join((title, *facts)) for title, facts in sorted(known.items()) if title in titles
+    ]  # a suite that was divided is gone
     RECORD.write_text("\n".join(["suite | when | commit | took | result", *lines, ""]))
 
 
@@ -142,10 +169,12 @@ def left_out():
     """Say what `test` has left out, and when that ran last."""
     known, why = record(), refusal()
     last = min(known.get(each.title, ("",))[0] for turn in ALL for each in turn)
-    return ("left out, for `make test-all`: tests marked long; on 3 ranks and more what 2 have "
-            "shown; other MPIs;\nemulated nodes; RDMA and NFS; a stand-in for CUDA; "
-            f"jobs in Slurm{f': {why}' if why else ' but one'} "
-            f"(its oldest part ran last: {last or 'never'})")
+    return (
+        "left out, for `make test-all`: tests marked long; on 3 ranks and more what 2 have "
+        "shown; other MPIs;\nemulated nodes; RDMA and NFS; a stand-in for CUDA; "
+        f"jobs in Slurm{f': {why}' if why else ' but one'} "
+        f"(its oldest part ran last: {last or 'never'})"
+    )
 
 
 def record():

@@ -28,13 +28,30 @@ import plans
 ROOT = Path(__file__).resolve().parent.parent
 SKIPPED = ROOT / "build" / "skipped.txt"
 HANGS = 600  # seconds after which a single test does: a busy machine may start torch for minutes
-SECONDS = {"pure": 900, "ranks": 1200, "cuda": 1200, "system": 1800, "slurm": 1800, "cluster": 900,
-           "site": 1500, "stand-in": 1500, "torch-3": 1200, "torch-4": 1200, "rdma": 5400,
-           "intel": 900}
-FOLDERS = {"cuda": ("2", "tests/cuda"), "torch-3": ("3", "tests/torch"),
-           "torch-4": ("4", "tests/torch")}  # that ranks run: how many, and where
-SCRIPTS = {"site": ["tests/site_mpi.sh"], "stand-in": ["tests/cuda/stand_in/run.sh"],
-           "intel": ["tests/intel_mpi.sh"]}
+SECONDS = {
+    "pure": 900,
+    "ranks": 1200,
+    "cuda": 1200,
+    "system": 1800,
+    "slurm": 1800,
+    "cluster": 900,
+    "site": 1500,
+    "stand-in": 1500,
+    "torch-3": 1200,
+    "torch-4": 1200,
+    "rdma": 5400,
+    "intel": 900,
+}
+FOLDERS = {
+    "cuda": ("2", "tests/cuda"),
+    "torch-3": ("3", "tests/torch"),
+    "torch-4": ("4", "tests/torch"),
+}  # that ranks run: how many, and where
+SCRIPTS = {
+    "site": ["tests/site_mpi.sh"],
+    "stand-in": ["tests/cuda/stand_in/run.sh"],
+    "intel": ["tests/intel_mpi.sh"],
+}
 # Images of containers set it; then each of a thousand starts compiles the sources anew.
 ENVIRON = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 OUTCOMES = ("passed", "failed", "skipped")
@@ -44,7 +61,7 @@ def main(arguments):
     """Run the suites; return 0 if nothing failed."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that `turn` ends what it started
     split = arguments.index("--") if "--" in arguments else len(arguments)
-    names, options = arguments[:split] or ["test"], arguments[split + 1:]
+    names, options = arguments[:split] or ["test"], arguments[split + 1 :]
     plan = names[0] if names[0] in plans.TABLE else None
     turns = plans.turns(plan) if plan else [[plans.Suite(name)] for name in names]
     for suite in (suite for suites in turns for suite in suites):
@@ -72,13 +89,22 @@ def turn(suites, options, quiet):
             while waiting or running:
                 ended = len(suites) - len(waiting) - len(running)
                 for place in [place for place, suite in waiting.items() if suite.after <= ended]:
-                    running.append(Running(waiting.pop(place), options, Path(folder, str(place)),
-                                           quiet or place > 0))
+                    running.append(
+                        Running(
+                            waiting.pop(place),
+                            options,
+                            Path(folder, str(place)),
+                            quiet or place > 0,
+                        )
+                    )
                 for each in [each for each in running if each.ended()]:
                     running.remove(each)
                     outcomes = each.outcomes()
-                    print(f"--- {each.suite.title}: {counts(outcomes.values())} "
-                          f"in {each.seconds:.0f} s", flush=True)
+                    print(
+                        f"--- {each.suite.title}: {counts(outcomes.values())} "
+                        f"in {each.seconds:.0f} s",
+                        flush=True,
+                    )
                     yield each.suite, outcomes, each.seconds
                 time.sleep(0.1)
         finally:
@@ -97,9 +123,14 @@ class Running:
         self.began, self.seconds, self.late = time.monotonic(), 0.0, False
         print(f"--- {suite.title}", flush=True)
         self.process = subprocess.Popen(
-            command(suite, options, self.report), cwd=ROOT, stdin=subprocess.DEVNULL,
-            stdout=self.output, stderr=self.output and subprocess.STDOUT, start_new_session=True,
-            env={**ENVIRON, "OMP_NUM_THREADS": "1", **dict(suite.variables)})
+            command(suite, options, self.report),
+            cwd=ROOT,
+            stdin=subprocess.DEVNULL,
+            stdout=self.output,
+            stderr=self.output and subprocess.STDOUT,
+            start_new_session=True,
+            env={**ENVIRON, "OMP_NUM_THREADS": "1", **dict(suite.variables)},
+        )
 
     def ended(self):
         """Return whether it has; after its limit it is ended."""
@@ -112,8 +143,8 @@ class Running:
     def end(self):
         """Ask it to end, then kill it."""
         for _ in range(2):
-            os.killpg(self.process.pid, signal.SIGINT)   # mpitrain launch takes the second for an
-            time.sleep(1)                                # order
+            os.killpg(self.process.pid, signal.SIGINT)  # mpitrain launch takes the second for an
+            time.sleep(1)  # order
         try:
             self.process.wait(10)
         except subprocess.TimeoutExpired:
@@ -141,27 +172,54 @@ def command(suite, options, report):
     """Return the command line of a suite."""
     python = plans.python(suite.mpi)
     hangs = 0 if suite.name == "rdma" else HANGS  # its commands have their own time limit
-    pytest = ["-m", "pytest", "-q", "-rfE", f"--color={'yes' if sys.stdout.isatty() else 'no'}",
-              "-o", f"faulthandler_timeout={hangs}", f"--junitxml={report}"]
+    pytest = [
+        "-m",
+        "pytest",
+        "-q",
+        "-rfE",
+        f"--color={'yes' if sys.stdout.isatty() else 'no'}",
+        "-o",
+        f"faulthandler_timeout={hangs}",
+        f"--junitxml={report}",
+    ]
     pytest += ["-k", suite.only] if suite.only else []
     pytest += ["-m", suite.marks] if suite.marks else []
     pytest += options
     if suite.name.isdigit() or suite.name in FOLDERS:
         ranks, folder = FOLDERS.get(suite.name, (suite.name, "tests/mpi"))
-        return [python, "-m", "mpitrain", "launch", "-n", ranks, "--no-tag-output",
-                *pytest, "--with-mpi", *naming(suite.only, folder)]
+        return [
+            python,
+            "-m",
+            "mpitrain",
+            "launch",
+            "-n",
+            ranks,
+            "--no-tag-output",
+            *pytest,
+            "--with-mpi",
+            *naming(suite.only, folder),
+        ]
     if suite.name == "pure":
         files = [*sorted(ROOT.glob("tests/pure/**/test_*.py")), ROOT / "tests/test_architecture.py"]
-        return [python, *pytest, *(str(path.relative_to(ROOT)) for path in files if suite.part
-                                   in (0, 1 if path.parent.name in plans.FIRST else 2))]
+        return [
+            python,
+            *pytest,
+            *(
+                str(path.relative_to(ROOT))
+                for path in files
+                if suite.part in (0, 1 if path.parent.name in plans.FIRST else 2)
+            ),
+        ]
     if suite.name == "system":
         return [python, *pytest, *naming(suite.only, "tests/system")]
     if suite.name in ("cluster", "slurm", "rdma"):
         return [python, *pytest, f"tests/{suite.name}"]
     if suite.name in SCRIPTS:
         return [*SCRIPTS[suite.name], *[suite.mpi or "mpich"] * (suite.name == "site")]
-    sys.exit(f"unknown suite {suite.name!r}: choose {', '.join([*plans.TABLE, *SECONDS])}, "
-             "where ranks is a number of them")
+    sys.exit(
+        f"unknown suite {suite.name!r}: choose {', '.join([*plans.TABLE, *SECONDS])}, "
+        "where ranks is a number of them"
+    )
 
 
 def naming(words, folder):
@@ -170,8 +228,11 @@ def naming(words, folder):
     The others need not be imported, which takes some seconds of processor on every rank.
     """
     words = words.split(" or ") if words and not words.startswith("not ") else []
-    named = [path for path in sorted((ROOT / folder).glob("test_*.py"))
-             if any(word in f"{path.stem} {path.read_text('utf-8')}" for word in words)]
+    named = [
+        path
+        for path in sorted((ROOT / folder).glob("test_*.py"))
+        if any(word in f"{path.stem} {path.read_text('utf-8')}" for word in words)
+    ]
     return [str(path.relative_to(ROOT)) for path in named] or [folder]
 
 
@@ -182,8 +243,13 @@ def read(report):
     outcomes = {}
     for case in ET.parse(report).iter("testcase"):
         kinds = {child.tag for child in case}
-        outcome = ("failed" if kinds & {"failure", "error"}
-                   else "skipped" if "skipped" in kinds else "passed")
+        outcome = (
+            "failed"
+            if kinds & {"failure", "error"}
+            else "skipped"
+            if "skipped" in kinds
+            else "passed"
+        )
         name = f"{case.get('classname')}::{case.get('name')}"
         if outcomes.get(name) != "failed":
             outcomes[name] = outcome
@@ -202,8 +268,9 @@ def verdict(seen):
     for test, suite, outcome in every:
         if outcome == "failed":
             print(f"FAILED ({suite}) {test}")
-    skipped = [test for test, runs in seen.items()
-               if all(outcome == "skipped" for _, outcome in runs)]
+    skipped = [
+        test for test, runs in seen.items() if all(outcome == "skipped" for _, outcome in runs)
+    ]
     if skipped:
         SKIPPED.parent.mkdir(exist_ok=True)
         SKIPPED.write_text("".join(f"{test}\n" for test in skipped))

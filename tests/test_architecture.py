@@ -86,8 +86,9 @@ def may_import(module, target, layers=LAYERS):
 
 def wrong_imports(module, tree):
     """Return what `module` imports and may not."""
-    known = max((name for name in THIRD_PARTY if f".{module}.".startswith(f".{name}.")), key=len,
-                default="")
+    known = max(
+        (name for name in THIRD_PARTY if f".{module}.".startswith(f".{name}.")), key=len, default=""
+    )
     wrong = set()
     for name in imported(tree):
         top, _, rest = name.partition(".")
@@ -104,18 +105,31 @@ def wrong_imports(module, tree):
 def reads_environment(tree):
     """Return the lines on which a source reads the process's environment."""
     names = {"environ", "environb", "getenv"}
-    return [node.lineno for node in ast.walk(tree)
-            if (isinstance(node, ast.Attribute) and node.attr in names
-                and isinstance(node.value, ast.Name) and node.value.id == "os")
-            or (isinstance(node, ast.ImportFrom) and node.module == "os"
-                and names & {alias.name for alias in node.names})]
+    return [
+        node.lineno
+        for node in ast.walk(tree)
+        if (
+            isinstance(node, ast.Attribute)
+            and node.attr in names
+            and isinstance(node.value, ast.Name)
+            and node.value.id == "os"
+        )
+        or (
+            isinstance(node, ast.ImportFrom)
+            and node.module == "os"
+            and names & {alias.name for alias in node.names}
+        )
+    ]
 
 
 def long_functions(tree, most):
     """Return the names of the functions of more than `most` lines."""
-    return [node.name for node in ast.walk(tree)
-            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
-            and node.end_lineno - node.lineno + 1 > most]
+    return [
+        node.name
+        for node in ast.walk(tree)
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
+        and node.end_lineno - node.lineno + 1 > most
+    ]
 
 
 def test_every_part_has_a_layer():
@@ -133,13 +147,21 @@ def test_modules_import_only_from_lower_layers():
     assert not {name: wrong for name, tree in modules() if (wrong := wrong_imports(name, tree))}
 
 
-@pytest.mark.parametrize("module, source", [
-    ("collectives.ring", "import numpy"), ("collectives.ring", "from mpitrain.utils import rdma"),
-    ("executors.engine.lane", "def f():\n    from mpitrain.comm import communicator"),
-    ("gradients.hooks", "import mpi4py"), ("optim.optimizer", "from mpitrain.cli import main"),
-    ("errors", "import mpitrain.config"), ("start", "import torch"), ("comm.world", "import click"),
-    ("checkpoint.save", "from mpitrain import Sampler"),
-    ("cli.reports.merge", "from mpitrain.cli.bench import options")])
+@pytest.mark.parametrize(
+    "module, source",
+    [
+        ("collectives.ring", "import numpy"),
+        ("collectives.ring", "from mpitrain.utils import rdma"),
+        ("executors.engine.lane", "def f():\n    from mpitrain.comm import communicator"),
+        ("gradients.hooks", "import mpi4py"),
+        ("optim.optimizer", "from mpitrain.cli import main"),
+        ("errors", "import mpitrain.config"),
+        ("start", "import torch"),
+        ("comm.world", "import click"),
+        ("checkpoint.save", "from mpitrain import Sampler"),
+        ("cli.reports.merge", "from mpitrain.cli.bench import options"),
+    ],
+)
 def test_a_wrong_import_is_found(module, source):
     assert wrong_imports(module, ast.parse(source))
 
@@ -147,27 +169,43 @@ def test_a_wrong_import_is_found(module, source):
 def test_the_project_itself_uses_no_old_import_path():
     from mpitrain._compat import resolve
 
-    old = {f"{path.relative_to(ROOT)}: {name}" for path in sources("mpitrain", "jobs")
-           for name in imported(parsed(path)) if name.startswith("mpitrain.")
-           and resolve(name.partition(".")[2]) != name.partition(".")[2]}
+    old = {
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in sources("mpitrain", "jobs")
+        for name in imported(parsed(path))
+        if name.startswith("mpitrain.")
+        and resolve(name.partition(".")[2]) != name.partition(".")[2]
+    }
     assert not old
 
 
 def test_few_modules_read_the_environment():
-    readers = {name: lines for name, tree in modules()
-               if name not in ENVIRONMENT and (lines := reads_environment(tree))}
+    readers = {
+        name: lines
+        for name, tree in modules()
+        if name not in ENVIRONMENT and (lines := reads_environment(tree))
+    }
     assert not readers
 
 
-@pytest.mark.parametrize("source", ["import os\nx = os.environ['A']", "from os import getenv",
-                                    "import os\ndef f(e=os.environ): pass"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import os\nx = os.environ['A']",
+        "from os import getenv",
+        "import os\ndef f(e=os.environ): pass",
+    ],
+)
 def test_a_reader_of_the_environment_is_found(source):
     assert reads_environment(ast.parse(source))
 
 
 def test_functions_fit_a_screen():
-    long = {str(path): names for path in sources("mpitrain", "jobs")
-            if (names := long_functions(parsed(path), FUNCTION_LINES))}
+    long = {
+        str(path): names
+        for path in sources("mpitrain", "jobs")
+        if (names := long_functions(parsed(path), FUNCTION_LINES))
+    }
     assert not long
 
 
@@ -178,15 +216,30 @@ def test_a_long_function_is_found():
 
 def test_lines_fit_their_columns():
     files = [*sources("mpitrain", "jobs", "tests", "native"), *(ROOT / "native").glob("*.[ch]*")]
-    wide = [f"{path.relative_to(ROOT)}:{number}" for path in files
-            for number, line in enumerate(path.read_text().splitlines(), 1) if len(line) > COLUMNS]
+    wide = [
+        f"{path.relative_to(ROOT)}:{number}"
+        for path in files
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if len(line) > COLUMNS
+    ]
     assert not wide
 
 
 def test_every_public_name_is_offered():
-    promised = {"init", "shutdown", "is_initialized", "Sampler", "DistributedOptimizer",
-                "SyncBatchNorm", "Checkpoints", "broadcast_parameters",
-                "broadcast_optimizer_state", "record", "errors", "__version__"}
+    promised = {
+        "init",
+        "shutdown",
+        "is_initialized",
+        "Sampler",
+        "DistributedOptimizer",
+        "SyncBatchNorm",
+        "Checkpoints",
+        "broadcast_parameters",
+        "broadcast_optimizer_state",
+        "record",
+        "errors",
+        "__version__",
+    }
     import mpitrain
 
     assert promised <= set(mpitrain.__all__)
@@ -195,19 +248,36 @@ def test_every_public_name_is_offered():
 def test_editors_see_the_names_that_programs_get():
     import mpitrain
 
-    lazy = {f"mpitrain.{home}.{name}" for home, names in mpitrain._HOMES.items()
-            for name in names.split()}
-    block = next(node for node in parsed(ROOT / "mpitrain" / "__init__.py").body
-                 if isinstance(node, ast.If))
+    lazy = {
+        f"mpitrain.{home}.{name}"
+        for home, names in mpitrain._HOMES.items()
+        for name in names.split()
+    }
+    block = next(
+        node for node in parsed(ROOT / "mpitrain" / "__init__.py").body if isinstance(node, ast.If)
+    )
     assert imported(block) == lazy
     assert set(mpitrain.__all__) == {name.rpartition(".")[2] for name in lazy} | {
-        "errors", "__version__"}
+        "errors",
+        "__version__",
+    }
 
 
-@pytest.mark.parametrize("module", ["mpitrain", "mpitrain.collectives", "mpitrain.start",
-                                    "mpitrain.cli", "mpitrain.config"])
+@pytest.mark.parametrize(
+    "module",
+    ["mpitrain", "mpitrain.collectives", "mpitrain.start", "mpitrain.cli", "mpitrain.config"],
+)
 def test_importing_it_imports_nothing_heavy(module):
     heavy = subprocess.run(
-        [sys.executable, "-c", f"import sys, {module}; print(*sorted({{'torch', 'numpy', 'mpi4py', "
-         "'h5py'} & set(sys.modules)))"], cwd=ROOT, capture_output=True, text=True, check=True)
+        [
+            sys.executable,
+            "-c",
+            f"import sys, {module}; print(*sorted({{'torch', 'numpy', 'mpi4py', "
+            "'h5py'} & set(sys.modules)))",
+        ],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     assert heavy.stdout.strip() == ""

@@ -24,11 +24,13 @@ def typed(sources: set[str], untyped: set[str]) -> list[str]:
 
 def main() -> int:
     """Run mypy, as setup.cfg has it; return its exit code."""
-    sources = {str(path.relative_to(ROOT)) for folder in FOLDERS
-               for path in (ROOT / folder).rglob("*.py")}
+    sources = {
+        str(path.relative_to(ROOT)) for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")
+    }
     files = typed(sources, set(LIST.read_text().split()))
-    return subprocess.run([sys.executable, "-m", "mypy", *files, __file__], cwd=ROOT,
-                          check=False).returncode
+    return subprocess.run(
+        [sys.executable, "-m", "mypy", *files, __file__], cwd=ROOT, check=False
+    ).returncode
 
 
 if __name__ == "__main__":

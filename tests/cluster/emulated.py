@@ -52,16 +52,46 @@ class Cluster:
         """
         hosts = ",".join(f"node{node}:{ranks}" for node, ranks in enumerate(layout, 1))
         if self.mpi == "openmpi":
-            how = ["--host", hosts, "--map-by", "slot", "--bind-to", "none",
-                   "--prtemca", "plm_ssh_agent", str(HERE / "agent")]
+            how = [
+                "--host",
+                hosts,
+                "--map-by",
+                "slot",
+                "--bind-to",
+                "none",
+                "--prtemca",
+                "plm_ssh_agent",
+                str(HERE / "agent"),
+            ]
         else:
             how = ["-launcher", "ssh", "-launcher-exec", str(HERE / "agent"), "-hosts", hosts]
-        command = [str(SCRIPT), "exec", "1", "timeout", "-k", "5", str(timeout),
-                   str(Path(sys.executable).with_name("mpiexec")), *how, "-n", str(sum(layout)),
-                   sys.executable, "-m", "mpi4py", str(HERE / "programs" / program),
-                   *map(str, words)]
-        done = subprocess.run(command, env=self._environment(variables), stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=timeout + 30, check=False)
+        command = [
+            str(SCRIPT),
+            "exec",
+            "1",
+            "timeout",
+            "-k",
+            "5",
+            str(timeout),
+            str(Path(sys.executable).with_name("mpiexec")),
+            *how,
+            "-n",
+            str(sum(layout)),
+            sys.executable,
+            "-m",
+            "mpi4py",
+            str(HERE / "programs" / program),
+            *map(str, words),
+        ]
+        done = subprocess.run(
+            command,
+            env=self._environment(variables),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout + 30,
+            check=False,
+        )
         assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
@@ -73,14 +103,21 @@ class Cluster:
         return {"MPITRAIN_TABLE": str(table)}
 
     def _environment(self, variables):
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "MPITRAIN_CLUSTER": self.name,
-                       "PYTHONPATH": os.pathsep.join(filter(None, [
-                           str(ROOT), os.environ.get("PYTHONPATH")]))}
+        environment = {
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "MPITRAIN_CLUSTER": self.name,
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
+        }
         if self.mpi == "openmpi":
-            environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-                            "OMPI_MCA_btl": "self,sm,tcp", "OMPI_MCA_osc": "^ucx",
-                            "OMPI_MCA_btl_tcp_if_include": "eth0",
-                            "OMPI_MCA_mpi_yield_when_idle": "1"}
+            environment |= {
+                "OMPI_ALLOW_RUN_AS_ROOT": "1",
+                "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+                "OMPI_MCA_btl": "self,sm,tcp",
+                "OMPI_MCA_osc": "^ucx",
+                "OMPI_MCA_btl_tcp_if_include": "eth0",
+                "OMPI_MCA_mpi_yield_when_idle": "1",
+            }
             # a policy of oversubscribing puts all ranks on the first node
             environment.pop("PRTE_MCA_rmaps_default_mapping_policy", None)
         return environment | (variables or {})
@@ -101,9 +138,14 @@ def seconds_of(text):
 
 def script(name, *words):
     """Run cluster.sh for the cluster `name`; return what it printed."""
-    done = subprocess.run([str(SCRIPT), *map(str, words)], capture_output=True, text=True,
-                          env={**os.environ, "MPITRAIN_CLUSTER": name},
-                          stdin=subprocess.DEVNULL, check=False)
+    done = subprocess.run(
+        [str(SCRIPT), *map(str, words)],
+        capture_output=True,
+        text=True,
+        env={**os.environ, "MPITRAIN_CLUSTER": name},
+        stdin=subprocess.DEVNULL,
+        check=False,
+    )
     if done.returncode:
         raise RuntimeError(f"cluster.sh {' '.join(map(str, words))}: {done.stderr}")
     return done.stdout
@@ -128,6 +170,10 @@ def _lives(process):
 def _library():
     """Return openmpi or mpich: which MPI this environment's mpi4py loads."""
     code = "from mpi4py import MPI; print(MPI.Get_library_version())"
-    done = subprocess.run([sys.executable, "-c", "import mpi4py; mpi4py.rc.initialize = False; "
-                           + code], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", "import mpi4py; mpi4py.rc.initialize = False; " + code],
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     return "openmpi" if "Open MPI" in done.stdout else "mpich"

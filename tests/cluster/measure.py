@@ -17,8 +17,15 @@ from pathlib import Path
 
 from emulated import Cluster, seconds_of
 
-ALGORITHMS = ("auto", "hierarchical", "ring", "recursive_doubling", "rabenseifner", "direct",
-              "library")
+ALGORITHMS = (
+    "auto",
+    "hierarchical",
+    "ring",
+    "recursive_doubling",
+    "rabenseifner",
+    "direct",
+    "library",
+)
 UNITS = {"K": 10, "M": 20, "G": 30}
 
 
@@ -31,7 +38,7 @@ def ratio(above, below):
     """Return (median, low, high) of the ratios of pairs: the 95 % interval of the median."""
     ratios = sorted(a / b for a, b in zip(above, below, strict=True))
     n = len(ratios)
-    half = 0.98 * n ** 0.5  # 1.96 standard deviations of a binomial count, in places
+    half = 0.98 * n**0.5  # 1.96 standard deviations of a binomial count, in places
     low, high = max(0, int(n / 2 - half)), min(n - 1, int(n / 2 + half + 0.5))
     return statistics.median(ratios), ratios[low], ratios[high]
 
@@ -48,7 +55,8 @@ def line(size, seconds, rate, nodes):
         return text
     if "ring" in median:
         text += "; ring/hierarchical {:.2f} [{:.2f}, {:.2f}]".format(
-            *ratio(seconds["ring"], seconds["hierarchical"]))
+            *ratio(seconds["ring"], seconds["hierarchical"])
+        )
     share = 2 * (nodes - 1) / nodes * nbytes(size) * 8
     if rate:
         text += f"; {100 * share / median['hierarchical'] / rate:.0f} % of the rate"
@@ -71,12 +79,26 @@ def main():
     print("  size" + "".join(f" {name[:9]:>9}" for name in options.algorithms))
     with Cluster(len(options.layout)) as cluster, tempfile.TemporaryDirectory() as folder:
         cluster.shape(options.rate, options.delay)
-        variables = cluster.tune(options.layout, Path(folder, "table.json"), options.tune,
-                                 "--sizes", ",".join(options.sizes), "--collectives", "all_reduce")
+        variables = cluster.tune(
+            options.layout,
+            Path(folder, "table.json"),
+            options.tune,
+            "--sizes",
+            ",".join(options.sizes),
+            "--collectives",
+            "all_reduce",
+        )
         for size in options.sizes:
-            text = cluster.launch(options.layout, "all_reduce.py", nbytes(size), options.times,
-                                  options.dtype, *options.algorithms, timeout=600,
-                                  variables=variables)
+            text = cluster.launch(
+                options.layout,
+                "all_reduce.py",
+                nbytes(size),
+                options.times,
+                options.dtype,
+                *options.algorithms,
+                timeout=600,
+                variables=variables,
+            )
             print(line(size, seconds_of(text), rate, len(options.layout)), flush=True)
 
 

@@ -29,10 +29,19 @@ def main():
     with Cluster(len(options.layout)) as cluster, tempfile.TemporaryDirectory() as folder:
         cluster.shape(options.rate, options.delay)
         print(f"nodes of {options.layout} ranks, {options.rate}, {options.delay} us one way")
-        variables = cluster.tune(options.layout, Path(folder, "table.json"), options.tune,
-                                 "--sizes", "4K,1M,16M")
-        print(cluster.launch(options.layout, options.program, *sys.argv[place + 1:],
-                             timeout=options.timeout, variables=variables), flush=True)
+        variables = cluster.tune(
+            options.layout, Path(folder, "table.json"), options.tune, "--sizes", "4K,1M,16M"
+        )
+        print(
+            cluster.launch(
+                options.layout,
+                options.program,
+                *sys.argv[place + 1 :],
+                timeout=options.timeout,
+                variables=variables,
+            ),
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

@@ -12,8 +12,7 @@ LAYOUTS = [(2, 2), (1, 1, 1, 1), (3, 1), (1, 2)]
 MESSAGE = 8 << 20
 
 
-@pytest.mark.parametrize("executor", [
-    "native", pytest.param("python", marks=pytest.mark.rare)])
+@pytest.mark.parametrize("executor", ["native", pytest.param("python", marks=pytest.mark.rare)])
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_every_verb_is_right_on_nodes(cluster, layout, executor):
     variables = {"MPITRAIN_EXECUTOR": executor}
@@ -31,8 +30,9 @@ def test_hierarchical_sends_only_a_nodes_share(cluster, layout, tmp_path):
     sent = {}
     for times in (1, 4):
         before = [cluster.sent(node + 1) for node in range(len(layout))]
-        cluster.launch(layout, "all_reduce.py", MESSAGE, times, "float32", "hierarchical",
-                       variables=variables)
+        cluster.launch(
+            layout, "all_reduce.py", MESSAGE, times, "float32", "hierarchical", variables=variables
+        )
         sent[times] = [cluster.sent(node + 1) - before[node] for node in range(len(layout))]
     nodes = len(layout)
     for more, less in zip(sent[4], sent[1], strict=True):
@@ -47,8 +47,9 @@ def test_hierarchical_beats_the_flat_ring_between_slow_links(nodes, nbytes, dela
     Of a short message the rounds count, so far apart that they outweigh the ranks' turns on a core.
     """
     nodes.shape("1gbit", delay)
-    seconds = seconds_of(nodes.launch((2, 2), "all_reduce.py", nbytes, times, "float32", "ring",
-                                      "hierarchical"))
+    seconds = seconds_of(
+        nodes.launch((2, 2), "all_reduce.py", nbytes, times, "float32", "ring", "hierarchical")
+    )
     ratios = [a / b for a, b in zip(seconds["ring"], seconds["hierarchical"], strict=True)]
     assert statistics.median(ratios) > 1.1, seconds
 
@@ -56,10 +57,12 @@ def test_hierarchical_beats_the_flat_ring_between_slow_links(nodes, nbytes, dela
 def test_a_rate_and_a_delay_are_what_was_asked(nodes):
     """8 MiB are no faster than a link of 1 Gbit/s; 50 us each way are felt by 8 bytes."""
     nodes.shape("1gbit", 50)
-    long = min(seconds_of(nodes.launch((1, 1), "all_reduce.py", MESSAGE, 10, "float32",
-                                       "ring"))["ring"])
-    short = medians(nodes.launch((1, 1), "all_reduce.py", 8, 20, "float32",
-                                 "recursive_doubling"))["recursive_doubling"]
+    long = min(
+        seconds_of(nodes.launch((1, 1), "all_reduce.py", MESSAGE, 10, "float32", "ring"))["ring"]
+    )
+    short = medians(nodes.launch((1, 1), "all_reduce.py", 8, 20, "float32", "recursive_doubling"))[
+        "recursive_doubling"
+    ]
     assert 0.5e9 / 8 < MESSAGE / long < 1.05e9 / 8  # half: the machine may be busy
     assert short > 50e-6
 

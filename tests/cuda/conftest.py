@@ -17,11 +17,17 @@ if "CUDA_STAND_IN" in os.environ:
     everywhere()
 
 _spec = importlib.util.spec_from_file_location(
-    "ranks_conftest", Path(__file__).parents[1] / "mpi" / "conftest.py")
+    "ranks_conftest", Path(__file__).parents[1] / "mpi" / "conftest.py"
+)
 _ranks = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(_ranks)
-globals().update({name: thing for name, thing in vars(_ranks).items()
-                  if name.startswith("pytest_") or name == "comm"})
+globals().update(
+    {
+        name: thing
+        for name, thing in vars(_ranks).items()
+        if name.startswith("pytest_") or name == "comm"
+    }
+)
 
 SLOW = 50_000_000  # clock cycles: some 30 ms, longer than the call that must wait for it
 
@@ -52,8 +58,12 @@ class Gpu:
             return tensor.cpu()
 
 
-WAYS = {"through_host_memory": None, "by_gates": "gates", "by_pointers": "aware",
-        "by_mapping": "mapped"}  # what `mpitrain tune` calls them in its table
+WAYS = {
+    "through_host_memory": None,
+    "by_gates": "gates",
+    "by_pointers": "aware",
+    "by_mapping": "mapped",
+}  # what `mpitrain tune` calls them in its table
 
 
 @pytest.fixture(params=WAYS)

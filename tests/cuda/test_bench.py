@@ -5,13 +5,16 @@ import pytest
 from mpitrain.cli.bench import contenders, limits, measure, peers, step
 from mpitrain.errors import UsageError
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.parametrize(
-    "device", ["through_host_memory", "by_gates"], indirect=True)]
+pytestmark = [
+    pytest.mark.mpi(min_size=2),
+    pytest.mark.parametrize("device", ["through_host_memory", "by_gates"], indirect=True),
+]
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
-@pytest.mark.parametrize("name", ["all_reduce", "reduce_scatter", "all_gather", "broadcast",
-                                  "reduce", "all_to_all"])
+@pytest.mark.parametrize(
+    "name", ["all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce", "all_to_all"]
+)
 def test_every_collective_is_checked_and_timed(comm, device, name, dtype):
     task = contenders.Task(comm, name, 3000, dtype, on_device=True)
     entered = [contenders.ours(task, "auto"), contenders.ours(task, "library")]
@@ -29,8 +32,23 @@ def test_what_cannot_be_measured_there_says_why(comm, device):
 
 
 def test_a_step_is_timed_beside_ddp_and_all_ways_hold_the_same_model(comm, device):
-    chosen = step.check(["step", "--device", "gpu", "--model", "gpt_small", "--rounds", "1",
-                         "--steps", "1", "--schedule", "dear", "--bucket-bytes", "4M"])
+    chosen = step.check(
+        [
+            "step",
+            "--device",
+            "gpu",
+            "--model",
+            "gpt_small",
+            "--rounds",
+            "1",
+            "--steps",
+            "1",
+            "--schedule",
+            "dear",
+            "--bucket-bytes",
+            "4M",
+        ]
+    )
     text = step.compared(chosen, comm, {"when": "", "how": "", "where": ""})
     assert all(f"\n{name} " in text for name in ("alone", "no_exchange", "dear", "ddp"))
     peers.end(comm)

@@ -6,15 +6,18 @@ from device_training import BATCH, alone, batch, model
 
 import mpitrain
 
-pytestmark = [pytest.mark.mpi(min_size=2),
-              pytest.mark.parametrize("device", ["through_host_memory", "by_gates"], indirect=True)]
+pytestmark = [
+    pytest.mark.mpi(min_size=2),
+    pytest.mark.parametrize("device", ["through_host_memory", "by_gates"], indirect=True),
+]
 SCHEDULES = pytest.mark.parametrize("schedule", ["wait_free", "priority", "dear"])
 
 
 def wrapped(device, make, schedule):
     net = model(device)
-    return net, mpitrain.DistributedOptimizer(make(net.parameters()), net, schedule=schedule,
-                                              bucket_bytes=800)
+    return net, mpitrain.DistributedOptimizer(
+        make(net.parameters()), net, schedule=schedule, bucket_bytes=800
+    )
 
 
 def losses(comm, device, net, steps, start=0):
@@ -31,8 +34,9 @@ def assert_like(device, net, expected, rtol=2e-4, atol=2e-6):
 
 @SCHEDULES
 def test_a_fused_optimizer_steps_as_one_process(comm, device, schedule):
-    net, optimizer = wrapped(device, lambda params: torch.optim.AdamW(params, lr=0.01, fused=True),
-                             schedule)
+    net, optimizer = wrapped(
+        device, lambda params: torch.optim.AdamW(params, lr=0.01, fused=True), schedule
+    )
     for loss in losses(comm, device, net, 4):
         optimizer.zero_grad()
         loss.backward()
@@ -43,11 +47,12 @@ def test_a_fused_optimizer_steps_as_one_process(comm, device, schedule):
 
 @SCHEDULES
 def test_a_scaled_step_that_overflows_on_one_rank_is_left_out_on_all(comm, device, schedule):
-    net, optimizer = wrapped(device, lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9),
-                             schedule)
-    scaler = torch.amp.GradScaler("cuda", init_scale=2.0 ** 10)
+    net, optimizer = wrapped(
+        device, lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9), schedule
+    )
+    scaler = torch.amp.GradScaler("cuda", init_scale=2.0**10)
     for step, loss in enumerate(losses(comm, device, net, 4)):
-        for last in (False, True):   # once with an overflow, then as it should be
+        for last in (False, True):  # once with an overflow, then as it should be
             optimizer.zero_grad()
             bad = float("inf") if not last and comm.rank == step % comm.size else 1.0
             scaler.scale(loss * bad).backward(retain_graph=not last)
@@ -88,8 +93,9 @@ def test_a_run_continues_on_the_device_from_its_checkpoint(comm, device, schedul
     path = comm.broadcast_object(str(tmp_path))
 
     def run(steps, start, save):
-        net, optimizer = wrapped(device, lambda params: torch.optim.AdamW(params, lr=0.01),
-                                 schedule)
+        net, optimizer = wrapped(
+            device, lambda params: torch.optim.AdamW(params, lr=0.01), schedule
+        )
         checkpoints = mpitrain.Checkpoints(path)
         assert checkpoints.load(model=net, optimizer=optimizer) == start
         for loss in losses(comm, device, net, steps, start):

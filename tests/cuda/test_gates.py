@@ -14,8 +14,10 @@ def gates(device):
     return device
 
 
-pytestmark = [pytest.mark.mpi(min_size=2),
-              pytest.mark.parametrize("device", ["by_gates"], indirect=True)]
+pytestmark = [
+    pytest.mark.mpi(min_size=2),
+    pytest.mark.parametrize("device", ["by_gates"], indirect=True),
+]
 
 
 def late(comm):

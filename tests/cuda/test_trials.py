@@ -5,9 +5,11 @@ import pytest
 from mpitrain.cli.doctor import gates, mapping, pointers
 
 pytestmark = pytest.mark.mpi(min_size=2)
-TRIALS = {"by_pointers": lambda comm, device: pointers.trial(comm.mpi, pointers.CudaMemory),
-          "by_mapping": lambda comm, device: mapping.trial(comm, device.on),
-          "by_gates": lambda comm, device: gates.trial(comm)}
+TRIALS = {
+    "by_pointers": lambda comm, device: pointers.trial(comm.mpi, pointers.CudaMemory),
+    "by_mapping": lambda comm, device: mapping.trial(comm, device.on),
+    "by_gates": lambda comm, device: gates.trial(comm),
+}
 
 
 @pytest.mark.parametrize("device, trial", TRIALS.items(), indirect=["device"], ids=TRIALS)

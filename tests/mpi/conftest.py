@@ -24,8 +24,12 @@ END_SECONDS = 120.0  # one rank may have to read torch from the disk after the o
 
 
 def pytest_addoption(parser):
-    parser.addoption("--agree-seconds", type=float, default=AGREE_SECONDS,
-                     help="how long a rank whose test failed waits for the others")
+    parser.addoption(
+        "--agree-seconds",
+        type=float,
+        default=AGREE_SECONDS,
+        help="how long a rank whose test failed waits for the others",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -65,8 +69,10 @@ class Ranks:
         if not _completes(self.comm.Iallgatherv(mine, [everything, counts]), deadline):
             return None
         starts = [sum(counts[:rank]) for rank in range(self.size)]
-        return [pickle.loads(everything[start:start + n])
-                for start, n in zip(starts, counts, strict=True)]
+        return [
+            pickle.loads(everything[start : start + n])
+            for start, n in zip(starts, counts, strict=True)
+        ]
 
     def abort(self, text):
         """Print `text` and end every rank."""
@@ -106,8 +112,10 @@ def pytest_runtest_protocol(item, nextitem):
     patience = item.config.getoption("--agree-seconds") if failure else float("inf")
     everywhere = ranks.gather(failure, patience)
     if everywhere is None:
-        ranks.abort(f"{item.nodeid} failed on rank {ranks.rank} of {ranks.size} while others "
-                    f"wait:\n{failure}")
+        ranks.abort(
+            f"{item.nodeid} failed on rank {ranks.rank} of {ranks.size} while others "
+            f"wait:\n{failure}"
+        )
     if any(everywhere):
         told = next((report for report in reports if report.failed), reports[-2])  # the call's
         for report in reports:
@@ -130,8 +138,9 @@ def _merged(everywhere):
     for rank, text in enumerate(everywhere):
         if text:
             where.setdefault(text, []).append(str(rank))
-    return "\n".join(f"rank {', '.join(ranks)} of {len(everywhere)}:\n{text}"
-                     for text, ranks in where.items())
+    return "\n".join(
+        f"rank {', '.join(ranks)} of {len(everywhere)}:\n{text}" for text, ranks in where.items()
+    )
 
 
 def pytest_unconfigure(config):

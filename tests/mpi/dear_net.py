@@ -30,7 +30,7 @@ def batch(size, step):
 
 
 def mine(comm, x):
-    return x[comm.rank * BATCH:(comm.rank + 1) * BATCH]
+    return x[comm.rank * BATCH : (comm.rank + 1) * BATCH]
 
 
 alive = []  # an optimizer that is dropped waits for its parameters: these tests must not
@@ -123,5 +123,7 @@ OPTIMIZERS = {
     "fused": lambda p: torch.optim.AdamW(p, lr=0.01, fused=True),
     "adagrad": lambda p: torch.optim.Adagrad(p, lr=0.1),
     "adafactor": lambda p: torch.optim.Adafactor(p, lr=0.01),
-    "muon": muon, "lamb": Lamb, "sign": Sign,
+    "muon": muon,
+    "lamb": Lamb,
+    "sign": Sign,
 }

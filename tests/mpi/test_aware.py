@@ -42,8 +42,7 @@ def test_several_are_under_way_at_once(comm, device):
     works = [comm.all_reduce(x, async_op=True) for x in xs]
     for place in (3, 0, 5, 1, 4, 2):
         works[place].wait()
-        assert (device.read(xs[place])
-                == sum(place + rank for rank in range(comm.size))).all()
+        assert (device.read(xs[place]) == sum(place + rank for rank in range(comm.size))).all()
 
 
 class NoFold(Held):
@@ -54,8 +53,9 @@ class NoFold(Held):
         return after
 
 
-@pytest.mark.parametrize("faulty, right", [(Undetected, True), (UndetectedNoProducer, False),
-                                           (NoFold, False)])
+@pytest.mark.parametrize(
+    "faulty, right", [(Undetected, True), (UndetectedNoProducer, False), (NoFold, False)]
+)
 def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
     monkeypatch.setattr(comm._caller, "aware", True)
     with a_device(monkeypatch, comm, faulty(comm.rank)) as device:
@@ -63,5 +63,6 @@ def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
         device.later(x, comm.rank + 1.0)
         comm.all_reduce(x, algorithm="ring", async_op=True).wait()
         found = comm.all_gather_object(
-            bool((device.read(x) == comm.size * (comm.size + 1) / 2).all()))
+            bool((device.read(x) == comm.size * (comm.size + 1) / 2).all())
+        )
         assert all(found) == right

@@ -14,9 +14,23 @@ from torch.distributed import ReduceOp
 from mpitrain import backend
 from mpitrain.backend import rendezvous
 
-DTYPES = [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int64, torch.int32,
-          torch.int16, torch.int8, torch.uint8, torch.uint16, torch.uint32, torch.uint64,
-          torch.float8_e5m2, torch.bool, torch.complex64]
+DTYPES = [
+    torch.float64,
+    torch.float32,
+    torch.float16,
+    torch.bfloat16,
+    torch.int64,
+    torch.int32,
+    torch.int16,
+    torch.int8,
+    torch.uint8,
+    torch.uint16,
+    torch.uint32,
+    torch.uint64,
+    torch.float8_e5m2,
+    torch.bool,
+    torch.complex64,
+]
 ARITHMETIC = [kind for kind in DTYPES if kind not in (torch.bool, torch.complex64)]
 FOLDS = {ReduceOp.SUM: sum, ReduceOp.PRODUCT: numpy.prod, ReduceOp.MIN: min, ReduceOp.MAX: max}
 
@@ -60,8 +74,10 @@ def test_all_reduce(rank, size, op):
             continue
         x = of(rank, kind)
         dist.all_reduce(x, op)
-        exact = [FOLDS[op](column) for column in zip(*(plain(of(r, kind)) for r in range(size)),
-                                                     strict=True)]
+        exact = [
+            FOLDS[op](column)
+            for column in zip(*(plain(of(r, kind)) for r in range(size)), strict=True)
+        ]
         # 2 * 3 * 2 * 3 is between two numbers of 8 bits; the nearest is the same in any order
         assert plain(x) == plain(torch.tensor(exact, dtype=torch.float64).to(kind)), kind
 
@@ -80,9 +96,15 @@ def test_a_factor_is_applied_before_the_sum(rank, size):
     assert plain(x) == plain(sum(of(r) for r in range(size)) / 2)
 
 
-@pytest.mark.parametrize("op, fold", [(ReduceOp.BAND, numpy.bitwise_and),
-                                      (ReduceOp.BOR, numpy.bitwise_or),
-                                      (ReduceOp.BXOR, numpy.bitwise_xor)], ids=str)
+@pytest.mark.parametrize(
+    "op, fold",
+    [
+        (ReduceOp.BAND, numpy.bitwise_and),
+        (ReduceOp.BOR, numpy.bitwise_or),
+        (ReduceOp.BXOR, numpy.bitwise_xor),
+    ],
+    ids=str,
+)
 def test_bits_are_combined(rank, size, op, fold):
     x = torch.tensor([0b1100 + rank, 0b1010 << rank])
     dist.all_reduce(x, op)
@@ -98,8 +120,10 @@ def test_strided_tensors_are_reduced_where_they_lie(rank, size):
 
 def test_sparse_tensors_are_added(rank, size):
     x = torch.sparse_coo_tensor([[0, rank + 1]], [[1.0, 2.0], [3.0, 4.0]], (size + 2, 2))
-    dense = sum(torch.sparse_coo_tensor([[0, r + 1]], [[1.0, 2.0], [3.0, 4.0]], x.shape).to_dense()
-                for r in range(size))
+    dense = sum(
+        torch.sparse_coo_tensor([[0, r + 1]], [[1.0, 2.0], [3.0, 4.0]], x.shape).to_dense()
+        for r in range(size)
+    )
     dist.all_reduce(x)
     assert x.to_dense().tolist() == dense.tolist()
 
@@ -137,8 +161,11 @@ def test_reduce_scatter_leaves_its_input_alone(rank, size, op):
     dist.reduce_scatter_tensor(output, source, op)
     mine = numpy.array([2 * rank, 2 * rank + 1])
     parts = [mine * (r + 1) for r in range(size)]
-    expected = {ReduceOp.SUM: sum(parts), ReduceOp.AVG: sum(parts) / size,
-                ReduceOp.BOR: numpy.bitwise_or.reduce(parts)}[op]
+    expected = {
+        ReduceOp.SUM: sum(parts),
+        ReduceOp.AVG: sum(parts) / size,
+        ReduceOp.BOR: numpy.bitwise_or.reduce(parts),
+    }[op]
     assert torch.equal(source, before)
     numpy.testing.assert_allclose(output.numpy(), expected, rtol=1e-6)
 
@@ -158,16 +185,18 @@ def test_gather_and_scatter(rank, size):
     dist.group.WORLD.gather_single(whole, torch.full((2,), float(rank)), options).wait()
     assert rank != 1 or whole.tolist() == [r for r in range(size) for _ in range(2)]
     mine = torch.empty(2, 2).t()
-    dist.scatter(mine, [torch.full((2, 2), float(r)) for r in range(size)] if rank == 1 else None,
-                 src=1)
+    dist.scatter(
+        mine, [torch.full((2, 2), float(r)) for r in range(size)] if rank == 1 else None, src=1
+    )
     assert mine.tolist() == [[rank, rank]] * 2
 
 
 @pytest.fixture(params=["library", "direct"])
 def either_way(request, monkeypatch):
     """Of an all-to-all: as on one node, and as between nodes."""
-    monkeypatch.setattr("mpitrain.backend.ops.beats_library",
-                        lambda nodes: request.param == "direct")
+    monkeypatch.setattr(
+        "mpitrain.backend.ops.beats_library", lambda nodes: request.param == "direct"
+    )
 
 
 def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_way):
@@ -175,8 +204,9 @@ def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_
     dist.all_to_all_single(x, x, async_op=True).wait()
     assert torch.equal(x, (10 * torch.arange(size) + rank).repeat_interleave(50_000))
     got = torch.empty(size * (rank == 0))
-    dist.all_to_all_single(got, torch.tensor([rank + 1.0]), [int(rank == 0)] * size,
-                           [1] + [0] * (size - 1))
+    dist.all_to_all_single(
+        got, torch.tensor([rank + 1.0]), [int(rank == 0)] * size, [1] + [0] * (size - 1)
+    )
     assert got.tolist() == list(range(1, size + 1)) * (rank == 0)
 
 
@@ -188,8 +218,12 @@ def test_all_to_all(rank, size, either_way):
     dist.all_to_all_single(even, torch.arange(size) + 10 * rank)
     assert even.tolist() == [10 * r + rank for r in range(size)]
     rows = torch.empty((rank + 1) * size, 2)
-    dist.all_to_all_single(rows, torch.full((size * (size + 1) // 2, 2), float(rank)),
-                           [rank + 1] * size, [r + 1 for r in range(size)])
+    dist.all_to_all_single(
+        rows,
+        torch.full((size * (size + 1) // 2, 2), float(rank)),
+        [rank + 1] * size,
+        [r + 1 for r in range(size)],
+    )
     assert rows[:, 0].tolist() == [r for r in range(size) for _ in range(rank + 1)]
 
 
@@ -209,14 +243,18 @@ def test_a_message_from_anybody_tells_its_sender(rank, size):
         return
     x = torch.empty(1, dtype=torch.int64)
     assert sorted((dist.recv(x), x.item()) for _ in range(size - 1)) == [
-        (r, r) for r in range(1, size)]
+        (r, r) for r in range(1, size)
+    ]
 
 
 def test_batches_of_messages(rank, size):
     x = torch.empty(3)
-    works = dist.batch_isend_irecv([
-        dist.P2POp(dist.irecv, x, (rank - 1) % size),
-        dist.P2POp(dist.isend, torch.full((3,), float(rank)), (rank + 1) % size)])
+    works = dist.batch_isend_irecv(
+        [
+            dist.P2POp(dist.irecv, x, (rank - 1) % size),
+            dist.P2POp(dist.isend, torch.full((3,), float(rank)), (rank + 1) % size),
+        ]
+    )
     for work in works:
         work.wait()
     assert x.tolist() == [(rank - 1) % size] * 3
@@ -261,9 +299,13 @@ def test_callbacks_run_in_order_and_may_communicate(rank, size):
             order.append(number)
             dist.all_reduce(x, async_op=True).get_future().wait()
             return x
+
         return call
-    made = [dist.all_reduce(torch.ones(1000) * number, async_op=True).get_future().then(
-        again(number)) for number in range(5)]
+
+    made = [
+        dist.all_reduce(torch.ones(1000) * number, async_op=True).get_future().then(again(number))
+        for number in range(5)
+    ]
     assert [future.wait()[0].item() for future in made] == [n * size**2 for n in range(5)]
     assert order == sorted(order)
 
@@ -319,8 +361,9 @@ def test_a_communicator_and_a_group_take_turns(rank, size):
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_store_that_all_ranks_share(rank, size, nodes):
     comm = dist.group.WORLD.rank_set.comm
-    place = SimpleNamespace(rank=rank, size=size, node_count=nodes,
-                            broadcast_object=comm.broadcast_object)
+    place = SimpleNamespace(
+        rank=rank, size=size, node_count=nodes, broadcast_object=comm.broadcast_object
+    )
     store = rendezvous.store_of(place)
     store.set(f"from {rank}", str(rank))
     assert [store.get(f"from {r}") for r in range(size)] == [str(r).encode() for r in range(size)]

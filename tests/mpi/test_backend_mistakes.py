@@ -37,17 +37,24 @@ def test_bits_of_floats_are_refused():
         dist.all_reduce(torch.ones(1), ReduceOp.BXOR)
 
 
-@pytest.mark.parametrize("call", [
-    lambda x, rank: dist.send(x, rank), lambda x, rank: dist.recv(x, rank),
-    lambda x, rank: dist.gather(x, dst=rank), lambda x, rank: dist.scatter(x, src=rank),
-    lambda x, rank: dist.broadcast(x, rank), lambda x, rank: dist.reduce(x, rank)],
-    ids=["send", "recv", "gather", "scatter", "broadcast", "reduce"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x, rank: dist.send(x, rank),
+        lambda x, rank: dist.recv(x, rank),
+        lambda x, rank: dist.gather(x, dst=rank),
+        lambda x, rank: dist.scatter(x, src=rank),
+        lambda x, rank: dist.broadcast(x, rank),
+        lambda x, rank: dist.reduce(x, rank),
+    ],
+    ids=["send", "recv", "gather", "scatter", "broadcast", "reduce"],
+)
 def test_a_rank_that_is_none(size, call):
     with pytest.raises(ValueError, match=f"{size + 1}: give a rank from 0 to {size - 1}"):
         call(torch.ones(1), size + 1)
 
 
-@pytest.mark.parametrize("tag", [-1, 2 ** 40])
+@pytest.mark.parametrize("tag", [-1, 2**40])
 def test_a_tag_that_mpi_has_not(size, tag):
     for call in (dist.recv, lambda x, tag: dist.send(x, (dist.get_rank() + 1) % size, tag=tag)):
         with pytest.raises(ValueError, match="takes tags from 0 to"):
@@ -68,6 +75,7 @@ def test_lengths_that_do_not_fit_are_refused_before_anything_moves(size):
 def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):
     def fail(*_):
         raise Timeout("nobody came")
+
     for name in ("run", "barrier"):
         monkeypatch.setattr(dist.group.WORLD._ctx, name, fail)
     for call in (lambda: dist.all_reduce(torch.ones(1)), dist.barrier):
@@ -97,8 +105,10 @@ def test_backward_raises_the_error_of_a_hooks_callback(as_view):
     def hook(state, bucket):
         future = dist.all_reduce(bucket.buffer(), async_op=True).get_future()
         return future.then(decode).then(lambda done: done.value())
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1),
-                                                      gradient_as_bucket_view=as_view)
+
+    model = torch.nn.parallel.DistributedDataParallel(
+        torch.nn.Linear(2, 1), gradient_as_bucket_view=as_view
+    )
     model.register_comm_hook(None, hook)
     with pytest.raises(RuntimeError, match="LookupError: no codebook"):
         model(torch.ones(1, 2)).sum().backward()
@@ -122,13 +132,18 @@ def without_storage(kind, size):
 def test_a_tensor_without_storage_is_refused(size, kind):
     x, rank = without_storage(kind, size), dist.get_rank()
     parts = None if rank else [torch.ones(size) for _ in range(size)]
-    for call in (lambda: dist.all_reduce(x), lambda: dist.broadcast(x, 0),
-                 lambda: dist.gather(x, parts), lambda: dist.scatter(x, parts),
-                 lambda: dist.all_to_all_single(x, torch.ones(size)),
-                 lambda: dist.all_to_all_single(torch.ones(size), x),
-                 lambda: dist.all_gather_into_tensor(x, torch.ones(1)),
-                 lambda: dist.all_gather_into_tensor(torch.ones(size * size), x),
-                 lambda: dist.reduce_scatter_tensor(torch.ones(1), x),
-                 lambda: dist.send(x, (rank + 1) % size), lambda: dist.recv(x, (rank + 1) % size)):
+    for call in (
+        lambda: dist.all_reduce(x),
+        lambda: dist.broadcast(x, 0),
+        lambda: dist.gather(x, parts),
+        lambda: dist.scatter(x, parts),
+        lambda: dist.all_to_all_single(x, torch.ones(size)),
+        lambda: dist.all_to_all_single(torch.ones(size), x),
+        lambda: dist.all_gather_into_tensor(x, torch.ones(1)),
+        lambda: dist.all_gather_into_tensor(torch.ones(size * size), x),
+        lambda: dist.reduce_scatter_tensor(torch.ones(1), x),
+        lambda: dist.send(x, (rank + 1) % size),
+        lambda: dist.recv(x, (rank + 1) % size),
+    ):
         with pytest.raises(ValueError, match="storage|meta"):
             call()

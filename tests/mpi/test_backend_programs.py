@@ -74,22 +74,30 @@ def train(model, optimizer=torch.optim.SGD, unused=False, **options):
     update = optimizer(model.parameters(), lr=0.5, **options)
     for step in range(STEPS):
         update.zero_grad()
-        loss_of(model, batch(step, dist.get_rank()), *((step % 2 == 0,) if unused else ())
-                ).backward()
+        loss_of(
+            model, batch(step, dist.get_rank()), *((step % 2 == 0,) if unused else ())
+        ).backward()
         update.step()
 
 
 def assert_same(model, expected, **tolerance):
-    for (name, mine), theirs in zip(model.state_dict().items(), expected.state_dict().values(),
-                                    strict=True):
+    for (name, mine), theirs in zip(
+        model.state_dict().items(), expected.state_dict().values(), strict=True
+    ):
         whole = mine.full_tensor() if hasattr(mine, "full_tensor") else mine
-        torch.testing.assert_close(whole, theirs, msg=lambda text, name=name: f"{name}: {text}",
-                                   **(tolerance or {"rtol": 1e-4, "atol": 1e-6}))
+        torch.testing.assert_close(
+            whole,
+            theirs,
+            msg=lambda text, name=name: f"{name}: {text}",
+            **(tolerance or {"rtol": 1e-4, "atol": 1e-6}),
+        )
 
 
-@pytest.mark.parametrize("options", [
-    {}, {"static_graph": True}, {"gradient_as_bucket_view": True, "bucket_cap_mb": 0.0005}],
-    ids=["plain", "static", "tiny buckets"])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"static_graph": True}, {"gradient_as_bucket_view": True, "bucket_cap_mb": 0.0005}],
+    ids=["plain", "static", "tiny buckets"],
+)
 def test_ddp(options):
     model = DistributedDataParallel(Net(), **options)
     train(model)
@@ -120,8 +128,10 @@ def test_ddp_that_accumulates():
         torch.testing.assert_close(mine.grad, theirs.grad)
 
 
-@pytest.mark.parametrize("hook, tolerance", [(default_hooks.allreduce_hook, 1e-5),
-                                             (default_hooks.fp16_compress_hook, 2e-3)])
+@pytest.mark.parametrize(
+    "hook, tolerance",
+    [(default_hooks.allreduce_hook, 1e-5), (default_hooks.fp16_compress_hook, 2e-3)],
+)
 def test_ddp_with_a_communication_hook(hook, tolerance):
     model = DistributedDataParallel(Net(), bucket_cap_mb=0.0005)
     model.register_comm_hook(None, hook)
@@ -138,8 +148,9 @@ def test_ddp_with_a_hook_that_gloo_has_in_another_language():
 
 def test_ddp_with_power_sgd_leaves_every_rank_the_same():
     model = DistributedDataParallel(Net(), bucket_cap_mb=0.0005)
-    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=2,
-                                        min_compression_rate=1)
+    state = powerSGD_hook.PowerSGDState(
+        None, matrix_approximation_rank=1, start_powerSGD_iter=2, min_compression_rate=1
+    )
     model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     train(model)
     flat = torch.cat([p.detach().view(-1) for p in model.parameters()])
@@ -172,10 +183,14 @@ def test_a_sharded_optimizer_takes_the_same_steps():
     assert_same(model.module, alone())
 
 
-@pytest.mark.parametrize("policy, tolerance", [
-    (MixedPrecisionPolicy(), 1e-5),
-    (MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32), 3e-2)],
-    ids=["float32", "bfloat16"])
+@pytest.mark.parametrize(
+    "policy, tolerance",
+    [
+        (MixedPrecisionPolicy(), 1e-5),
+        (MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32), 3e-2),
+    ],
+    ids=["float32", "bfloat16"],
+)
 def test_fsdp(policy, tolerance):
     model = Net()
     for part in (model.first, model.last, model):
@@ -201,8 +216,9 @@ def test_fsdp_within_groups_that_have_the_whole_model():
 
 def test_fsdp_of_a_model_that_is_parallel_in_itself():
     model, mesh = Net(), grid("data", "model")
-    parallelize_module(model, mesh["model"], {"first": ColwiseParallel(),
-                                              "some": RowwiseParallel()})
+    parallelize_module(
+        model, mesh["model"], {"first": ColwiseParallel(), "some": RowwiseParallel()}
+    )
     fully_shard(model, mesh=mesh["data"])
     update, place = torch.optim.SGD(model.parameters(), lr=0.5), mesh["data"].get_local_rank()
     expected = Net()
@@ -245,16 +261,19 @@ def test_a_checkpoint_of_all_ranks(tmp_path):
     fully_shard(model)
     before = {name: value.full_tensor() for name, value in model.state_dict().items()}
     checkpoint.save({"model": model.state_dict()}, checkpoint_id=f"{folder[0]}/now")
-    checkpoint.async_save({"model": model.state_dict()},
-                          checkpoint_id=f"{folder[0]}/later").result()
+    checkpoint.async_save(
+        {"model": model.state_dict()}, checkpoint_id=f"{folder[0]}/later"
+    ).result()
     for name in ("now", "later"):
         for parameter in model.parameters():
             torch.nn.init.zeros_(parameter)
         state = {"model": model.state_dict()}
         checkpoint.load(state, checkpoint_id=f"{folder[0]}/{name}")
         model.load_state_dict(state["model"])
-        assert all(torch.equal(before[name], value.full_tensor())
-                   for name, value in model.state_dict().items())
+        assert all(
+            torch.equal(before[name], value.full_tensor())
+            for name, value in model.state_dict().items()
+        )
 
 
 @pytest.mark.mpi(min_size=2)

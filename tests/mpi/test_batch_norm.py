@@ -17,9 +17,20 @@ NORMS = {1: torch.nn.BatchNorm1d, 2: torch.nn.BatchNorm2d, 3: torch.nn.BatchNorm
 def batches(comm, dims, uneven=False, dtype=torch.float64, seed=0):
     """Return the inputs of all ranks, for a layer of 3 channels."""
     generator = torch.Generator().manual_seed(seed)
-    return [(2 + 3 * torch.randn(2 + (rank if uneven else 0), 3, *range(2, 2 + dims),
-                                 generator=generator, dtype=torch.float64)).to(dtype)
-            for rank in range(comm.size)]
+    return [
+        (
+            2
+            + 3
+            * torch.randn(
+                2 + (rank if uneven else 0),
+                3,
+                *range(2, 2 + dims),
+                generator=generator,
+                dtype=torch.float64,
+            )
+        ).to(dtype)
+        for rank in range(comm.size)
+    ]
 
 
 def norm(dims, dtype=torch.float64, **options):
@@ -34,10 +45,14 @@ def norm(dims, dtype=torch.float64, **options):
 @pytest.mark.few(7)
 @pytest.mark.parametrize("dims", NORMS)
 @pytest.mark.parametrize("uneven", [False, True])
-@pytest.mark.parametrize("options", [{}, {"affine": False}, {"momentum": None}, {"eps": 0.1},
-                                     {"track_running_stats": False}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"affine": False}, {"momentum": None}, {"eps": 0.1}, {"track_running_stats": False}],
+    ids=str,
+)
 def test_output_gradients_and_running_statistics_are_those_of_the_whole_batch(
-        comm, dims, uneven, options):
+    comm, dims, uneven, options
+):
     oracle = norm(dims, **options)
     layer = SyncBatchNorm.convert(copy.deepcopy(oracle), comm)
     for step in range(3):
@@ -48,7 +63,7 @@ def test_output_gradients_and_running_statistics_are_those_of_the_whole_batch(
         mine = parts[comm.rank].clone().requires_grad_()
         z = layer(mine)
         (z * torch.sin(z)).sum().backward()
-        lo = sum(len(part) for part in parts[:comm.rank])
+        lo = sum(len(part) for part in parts[: comm.rank])
         rows = slice(lo, lo + len(mine))
         torch.testing.assert_close(z, y[rows], rtol=1e-10, atol=1e-12)
         torch.testing.assert_close(mine.grad, whole.grad[rows], rtol=1e-9, atol=1e-11)
@@ -70,7 +85,7 @@ def test_narrow_dtypes_keep_their_dtype_and_the_accuracy_of_it(comm, dtype, tole
     parts = batches(comm, 2, dtype=dtype)
     z = layer(parts[comm.rank])
     assert z.dtype == dtype
-    y = oracle(torch.cat(parts).float())[2 * comm.rank:2 * comm.rank + 2]
+    y = oracle(torch.cat(parts).float())[2 * comm.rank : 2 * comm.rank + 2]
     torch.testing.assert_close(z.float(), y, rtol=tolerance, atol=tolerance)
 
 
@@ -82,9 +97,16 @@ class ResNet(torch.nn.Module):
         torch.manual_seed(3)
         conv = torch.nn.Conv2d
         self.stem = torch.nn.Sequential(conv(1, 4, 3, padding=1), torch.nn.BatchNorm2d(4))
-        self.blocks = torch.nn.ModuleList(torch.nn.Sequential(
-            conv(4, 4, 3, padding=1, bias=False), torch.nn.BatchNorm2d(4), torch.nn.ReLU(),
-            conv(4, 4, 3, padding=1, bias=False), torch.nn.BatchNorm2d(4)) for _ in range(2))
+        self.blocks = torch.nn.ModuleList(
+            torch.nn.Sequential(
+                conv(4, 4, 3, padding=1, bias=False),
+                torch.nn.BatchNorm2d(4),
+                torch.nn.ReLU(),
+                conv(4, 4, 3, padding=1, bias=False),
+                torch.nn.BatchNorm2d(4),
+            )
+            for _ in range(2)
+        )
         self.head = torch.nn.Linear(4, 3)
         self.double()
 
@@ -99,8 +121,13 @@ class ResNet(torch.nn.Module):
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority", "dear"])
 def test_a_residual_network_trains_as_in_one_process(comm, schedule):
     model, oracle = SyncBatchNorm.convert(ResNet(), comm), ResNet()
-    opt = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model,
-                               comm, schedule, bucket_bytes=700)
+    opt = DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
+        model,
+        comm,
+        schedule,
+        bucket_bytes=700,
+    )
     inner = torch.optim.SGD(oracle.parameters(), lr=0.05, momentum=0.9)
     for step in range(6):
         generator = torch.Generator().manual_seed(step)
@@ -117,7 +144,7 @@ def test_a_residual_network_trains_as_in_one_process(comm, schedule):
 
 def test_a_rank_without_rows_takes_part(comm):
     layer = SyncBatchNorm.convert(norm(1), comm)
-    x = torch.arange(12.0, dtype=torch.float64).view(4, 3)[:0 if comm.rank else 4]
+    x = torch.arange(12.0, dtype=torch.float64).view(4, 3)[: 0 if comm.rank else 4]
     z = layer(x.requires_grad_())
     z.sum().backward()
     assert z.shape == x.shape

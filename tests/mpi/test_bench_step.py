@@ -22,8 +22,17 @@ d,40,0.001,0.001
 def chosen(comm, tmp_path):
     path = tmp_path / "few.csv"
     path.write_text(PROFILE)
-    return step.check(["step", f"--model=replay:{path}", "--schedule=all", "--rounds=3",
-                       "--steps=2", "--peers=ddp,ddp:1K,ddp:best,mpi", "--bucket-bytes=50000"])
+    return step.check(
+        [
+            "step",
+            f"--model=replay:{path}",
+            "--schedule=all",
+            "--rounds=3",
+            "--steps=2",
+            "--peers=ddp,ddp:1K,ddp:best,mpi",
+            "--bucket-bytes=50000",
+        ]
+    )
 
 
 def test_every_way_holds_the_mean_of_the_ranks_gradients(comm, chosen):
@@ -59,8 +68,10 @@ def test_the_comparison_has_a_row_for_each_way_and_says_what_auto_took(comm, cho
     for name in ("alone", "no_exchange", *chosen.schedules, "ddp"):
         assert sum(line.startswith(f"{name} ") for line in text.splitlines()) == 1, name
     assert "t_ar" in text and "t_ag" in text
-    assert any(line.startswith(("auto: at_end, buckets: ", "auto: wait_free, buckets: "))
-               for line in text.splitlines())
+    assert any(
+        line.startswith(("auto: at_end, buckets: ", "auto: wait_free, buckets: "))
+        for line in text.splitlines()
+    )
 
 
 def test_a_computation_that_only_sleeps_is_not_slowed_by_communication(comm, chosen):
@@ -96,7 +107,10 @@ def test_the_overhead_has_a_row_and_a_price_for_each_schedule(comm, chosen):
     chosen.schedules = ["wait_free", "dear"]
     text = overhead.told(chosen, comm, {"when": "", "how": "", "where": ""})
     assert [line.split()[0] for line in text.splitlines() if line[:1].isalpha()][-3:] == [
-        "wait_free", "dear", "waiting"]
+        "wait_free",
+        "dear",
+        "waiting",
+    ]
     assert text.count("one bucket: ") == 2
 
 

@@ -28,8 +28,9 @@ def trained(comm, wrapped, synchronizer):
     net = torch.nn.Sequential(torch.nn.Linear(16, 24), torch.nn.Tanh(), torch.nn.Linear(24, 4))
     net.double()
     model = wrapped(net)
-    opt = DistributedOptimizer(torch.optim.AdamW(net.parameters(), lr=0.01), net, comm,
-                               synchronizer=synchronizer)
+    opt = DistributedOptimizer(
+        torch.optim.AdamW(net.parameters(), lr=0.01), net, comm, synchronizer=synchronizer
+    )
     for step in range(7):
         draw = torch.Generator().manual_seed(97 * step + comm.rank)
         opt.zero_grad()
@@ -44,15 +45,22 @@ def test_ddp_within_a_node_and_rounds_between_are_ours_within_and_between(comm):
     comm = on_nodes(comm)
     ours = trained(comm, lambda net: net, mt.DiLoCo(every=3, between="nodes"))
     dist = peers.gloo_group(comm)
-    groups = [dist.new_group([rank for rank in range(comm.size) if comm.nodes[rank] == node])
-              for node in range(2)]
-    theirs = trained(comm, lambda net: torch.nn.parallel.DistributedDataParallel(
-        net, process_group=groups[comm.node]), mt.DiLoCo(every=3))
+    groups = [
+        dist.new_group([rank for rank in range(comm.size) if comm.nodes[rank] == node])
+        for node in range(2)
+    ]
+    theirs = trained(
+        comm,
+        lambda net: torch.nn.parallel.DistributedDataParallel(net, process_group=groups[comm.node]),
+        mt.DiLoCo(every=3),
+    )
     peers.end(comm)
     for mine, other in zip(ours, theirs, strict=True):
         torch.testing.assert_close(mine, other, rtol=0, atol=1e-12)
     before, after = comm.all_gather(ours[0]), comm.all_gather(ours[1])
     assert all(torch.equal(row, after[0]) for row in after)
     assert not torch.equal(before[0], before[-1])
-    assert all(torch.equal(row, before[comm.nodes.index(node)])
-               for row, node in zip(before, comm.nodes, strict=True))
+    assert all(
+        torch.equal(row, before[comm.nodes.index(node)])
+        for row, node in zip(before, comm.nodes, strict=True)
+    )

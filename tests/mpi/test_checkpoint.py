@@ -26,19 +26,28 @@ class Run:
 
     def __init__(self, comm, seed, schedule="wait_free"):
         torch.manual_seed(seed + comm.rank)
-        self.model = torch.nn.Sequential(torch.nn.Linear(12, 16), torch.nn.Dropout(0.5),
-                                         torch.nn.Linear(16, 1)).double()
+        self.model = torch.nn.Sequential(
+            torch.nn.Linear(12, 16), torch.nn.Dropout(0.5), torch.nn.Linear(16, 1)
+        ).double()
         self.optimizer = mt.DistributedOptimizer(
-            torch.optim.AdamW(self.model.parameters(), lr=0.01), self.model, comm=comm,
-            schedule=schedule, bucket_bytes=512)
+            torch.optim.AdamW(self.model.parameters(), lr=0.01),
+            self.model,
+            comm=comm,
+            schedule=schedule,
+            bucket_bytes=512,
+        )
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 3)
         self.data = mt.Sampler(997, 4, seed=3, comm=comm)
         self.loader = torch.utils.data.DataLoader(torch.arange(997), batch_sampler=self.data)
         self.seen = []
 
     def parts(self):
-        return {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler,
-                "data": self.data}
+        return {
+            "model": self.model,
+            "optimizer": self.optimizer,
+            "scheduler": self.scheduler,
+            "data": self.data,
+        }
 
     def train(self, steps):
         while steps:
@@ -60,7 +69,10 @@ class Run:
         for _, slots in sorted(self.optimizer.full_state_dict()["state"].items()):
             tensors += [slots[key] for key in sorted(slots)]
         return [tensor.numpy().tobytes() for tensor in tensors] + [
-            self.scheduler.get_last_lr(), self.data.state_dict(), torch.get_rng_state().tolist()]
+            self.scheduler.get_last_lr(),
+            self.data.state_dict(),
+            torch.get_rng_state().tolist(),
+        ]
 
 
 SCHEDULES = ["at_end", "wait_free", "priority", "dear"]
@@ -120,10 +132,13 @@ def test_the_file_says_how_gradients_travelled(comm, shared_path, schedule):
     collectives = ["reduce_scatter", "all_gather"] if schedule == "dear" else ["all_reduce"]
     for bucket in plan["buckets"]:
         assert list(bucket["algorithms"]) == collectives
-        assert all(name in {"node", "library", *TABLE[collective]}
-                   for collective, name in bucket["algorithms"].items())
-        assert bucket["nbytes"] >= 8 * sum(run.model.get_parameter(name).numel()
-                                           for name in bucket["parameters"])
+        assert all(
+            name in {"node", "library", *TABLE[collective]}
+            for collective, name in bucket["algorithms"].items()
+        )
+        assert bucket["nbytes"] >= 8 * sum(
+            run.model.get_parameter(name).numel() for name in bucket["parameters"]
+        )
 
 
 @pytest.mark.parametrize("mode", ["shared", "sharded"])
@@ -154,8 +169,14 @@ def test_every_rank_gets_its_own_generators_back(comm, shared_path):
 def test_every_rank_writes_its_share(comm, shared_path, monkeypatch):
     written = []
     real = files.write_at
-    monkeypatch.setattr(files, "write_at", lambda descriptor, data, offset: (
-        written.append(len(data)), real(descriptor, data, offset)))
+    monkeypatch.setattr(
+        files,
+        "write_at",
+        lambda descriptor, data, offset: (
+            written.append(len(data)),
+            real(descriptor, data, offset),
+        ),
+    )
     torch.manual_seed(1)
     model = torch.nn.Linear(2048, 2048, bias=False)  # 16 MiB, 16 blocks
     path = mt.Checkpoints(shared_path, comm=comm).save(1, model=model)
@@ -183,8 +204,10 @@ def test_one_ranks_failure_is_every_ranks(comm, shared_path, monkeypatch, operat
     checkpoints.save(1, model=model)
     last = comm.size - 1
     if comm.rank == last:
+
         def fails(*arguments):
             raise OSError(28, "No space left on device")
+
         monkeypatch.setattr(files, operation, fails)
     with pytest.raises(SaveFailed) as error:
         checkpoints.save(2, model=model)
@@ -274,8 +297,12 @@ def test_the_collective_path_leaves_the_bytes_of_the_shared_one(comm, shared_pat
     monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {})
     run = Run(comm, 1).train(3)
     large = torch.arange(3 << 20).reshape(3, 1 << 10, -1)
-    paths = [mt.Checkpoints(os.path.join(shared_path, mode), mode=mode, comm=comm).save(
-        3, **run.parts(), extra={"large": large}) for mode in ("shared", "collective")]
+    paths = [
+        mt.Checkpoints(os.path.join(shared_path, mode), mode=mode, comm=comm).save(
+            3, **run.parts(), extra={"large": large}
+        )
+        for mode in ("shared", "collective")
+    ]
     if comm.rank == 0:
         with open(paths[0], "rb") as one, open(paths[1], "rb") as other:
             assert one.read() == other.read()

@@ -22,5 +22,6 @@ def test_the_same_seeds_give_the_same_curve_on_real_ranks(comm, method):
     mean = comm.all_reduce(torch.tensor(losses, dtype=torch.float64)) / comm.size
     run = train_ranks(task, options, comm.size, STEPS, SEED, RATE)
     assert (sent, dense) == (run.sent, run.dense)
-    torch.testing.assert_close(mean * task.scale, torch.tensor(run.losses, dtype=torch.float64),
-                               rtol=1e-5, atol=0)
+    torch.testing.assert_close(
+        mean * task.scale, torch.tensor(run.losses, dtype=torch.float64), rtol=1e-5, atol=0
+    )

@@ -15,9 +15,18 @@ WAYS = ("before", "after", "in place", "blocks", "the step")
 # Each way where step() updates at once, and where parameters are awaited. What is compiled is the
 # same for at_end, which only sends later, and for priority, which awaits as dear does: one of each.
 FIRST = [("before", "wait_free"), ("blocks", "dear"), ("the step", "dear")]
-CASES = [*FIRST, *(pytest.param(how, schedule, marks=pytest.mark.long) for how, schedule in (
-    *((how, schedule) for how in WAYS for schedule in ("wait_free", "dear")),
-    ("before", "at_end"), ("blocks", "priority")) if (how, schedule) not in FIRST)]
+CASES = [
+    *FIRST,
+    *(
+        pytest.param(how, schedule, marks=pytest.mark.long)
+        for how, schedule in (
+            *((how, schedule) for how in WAYS for schedule in ("wait_free", "dear")),
+            ("before", "at_end"),
+            ("blocks", "priority"),
+        )
+        if (how, schedule) not in FIRST
+    ),
+]
 BATCH, BLOCKS = 2, 4
 
 
@@ -105,7 +114,7 @@ def test_a_compiled_model_trains_as_one_that_is_not(comm, how, schedule):
     for step in range(8):
         x = batch(comm.size, step)
         opt.zero_grad()
-        run(x[comm.rank * BATCH:(comm.rank + 1) * BATCH]).square().mean().backward()
+        run(x[comm.rank * BATCH : (comm.rank + 1) * BATCH]).square().mean().backward()
         opt.step()
         inner.zero_grad()
         oracle(x).square().mean().backward()
@@ -162,11 +171,23 @@ def test_buckets_leave_between_compiled_blocks(comm, how, schedule):
         assert min(started[1:]) >= 1
 
 
-@pytest.mark.parametrize("how, schedule", [
-    ("before", "wait_free"), ("blocks", "dear"), *(
-        pytest.param(how, schedule, marks=pytest.mark.long) for how, schedule in (
-            ("before", "priority"), ("before", "dear"), ("in place", "dear"),
-            ("blocks in place", "dear"), ("the step", "priority")))])
+@pytest.mark.parametrize(
+    "how, schedule",
+    [
+        ("before", "wait_free"),
+        ("blocks", "dear"),
+        *(
+            pytest.param(how, schedule, marks=pytest.mark.long)
+            for how, schedule in (
+                ("before", "priority"),
+                ("before", "dear"),
+                ("in place", "dear"),
+                ("blocks in place", "dear"),
+                ("the step", "priority"),
+            )
+        ),
+    ],
+)
 def test_no_hook_breaks_a_graph(comm, how, schedule):
     net, oracle = Net(), Net()
     run, opt = wrap(comm, net, how, schedule, aot_eager, fullgraph=True)
@@ -182,9 +203,14 @@ def test_no_hook_breaks_a_graph(comm, how, schedule):
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("how", [
-    "blocks", pytest.param("the step", marks=pytest.mark.long), *(
-        pytest.param(how, marks=pytest.mark.rare) for how in ("blocks in place", "before"))])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "blocks",
+        pytest.param("the step", marks=pytest.mark.long),
+        *(pytest.param(how, marks=pytest.mark.rare) for how in ("blocks in place", "before")),
+    ],
+)
 def test_compiled_blocks_are_awaited_one_by_one_and_a_compiled_step_in_step(comm, how):
     """Seen after step(), in dear, where every parameter is sent: how many are under way."""
     net = Net()

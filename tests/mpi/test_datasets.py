@@ -48,14 +48,18 @@ def joined(comm, alike):
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("build, usual", [
-    (subset, True), (subset, False), (tables, True), (Own, False), (joined, True)])
+@pytest.mark.parametrize(
+    "build, usual", [(subset, True), (subset, False), (tables, True), (Own, False), (joined, True)]
+)
 @pytest.mark.parametrize("alike", [True, False])
 def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike, usual):
     """usual: read by our Sampler; else by that of torch.distributed, as ported programs do."""
     data = build(comm, alike)
-    loader = (DataLoader(data, batch_sampler=mt.Sampler(len(data), 4, comm=comm)) if usual else
-              DataLoader(data, 4, sampler=DistributedSampler(data, comm.size, comm.rank)))
+    loader = (
+        DataLoader(data, batch_sampler=mt.Sampler(len(data), 4, comm=comm))
+        if usual
+        else DataLoader(data, 4, sampler=DistributedSampler(data, comm.size, comm.rank))
+    )
     net = torch.nn.Linear(1, 1)
     opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
     with warnings.catch_warnings(record=True) as said:
@@ -72,9 +76,14 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
     assert all("rank 1 does not train on the data of rank 0" in one for one in told)
 
 
-@pytest.mark.parametrize("seed, shuffle, alike", [
-    (lambda comm: 0, True, True), (lambda comm: comm.rank, True, False),
-    (lambda comm: comm.rank, False, True)])
+@pytest.mark.parametrize(
+    "seed, shuffle, alike",
+    [
+        (lambda comm: 0, True, True),
+        (lambda comm: comm.rank, True, False),
+        (lambda comm: comm.rank, False, True),
+    ],
+)
 def test_ranks_that_read_the_same_batches_are_told(comm, seed, shuffle, alike):
     torch.manual_seed(seed(comm))
     with warnings.catch_warnings(record=True) as said:

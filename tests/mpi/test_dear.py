@@ -81,8 +81,12 @@ def test_3_several_forwards_in_one_step_apply_the_update_once(comm):
 def test_4_each_param_group_is_updated_once_with_its_own_options(comm):
     def make(params):
         first, *rest = params
-        return torch.optim.SGD([{"params": rest, "lr": 0.3, "weight_decay": 0.1},
-                                {"params": [first], "lr": 0.01}], lr=9.0, momentum=0.9)
+        return torch.optim.SGD(
+            [{"params": rest, "lr": 0.3, "weight_decay": 0.1}, {"params": [first], "lr": 0.01}],
+            lr=9.0,
+            momentum=0.9,
+        )
+
     model, _, oracle, _ = pair(comm, make)
     assert_close(model, oracle)
 
@@ -100,10 +104,18 @@ def test_5_accumulation_reduces_each_bucket_once_a_step(comm):
     opt = wrap(comm, model)
     sent, scatter = [], opt.gradients.synchronizer.scatter
     opt.gradients.synchronizer.scatter = lambda p: sent.append(p.index) or scatter(p)
-    train(model, opt, lambda x: mine(comm, x),
-          lambda micro: torch.enable_grad() if micro == 2 else opt.no_sync())
-    train(oracle, torch.optim.AdamW(oracle.parameters(), lr=0.01), lambda x: x,
-          lambda micro: torch.enable_grad())
+    train(
+        model,
+        opt,
+        lambda x: mine(comm, x),
+        lambda micro: torch.enable_grad() if micro == 2 else opt.no_sync(),
+    )
+    train(
+        oracle,
+        torch.optim.AdamW(oracle.parameters(), lr=0.01),
+        lambda x: x,
+        lambda micro: torch.enable_grad(),
+    )
     assert_close(model, oracle)
     buckets = len(opt.gradients.arena.buckets) - 1  # the last one holds the flags
     assert sent == list(range(buckets)) * 3  # and the first step all-reduces
@@ -130,7 +142,7 @@ def test_6_a_parameter_without_gradient_this_step_is_left_alone(comm):
         for step in range(6):
             opt.zero_grad()
             x = part(batch(comm.size, step))
-            for layer in model.layers[:2 + step % 2]:
+            for layer in model.layers[: 2 + step % 2]:
                 x = layer(x).tanh()
             x.square().mean().backward()
             opt.step()
@@ -169,11 +181,15 @@ def test_7_updates_of_exact_gradients_are_those_of_one_process_bit_for_bit(comm,
         return torch.nn.Linear(17, 37)
 
     model, oracle = build(), build()
-    train(model, wrap(comm, model, OPTIMIZERS[name]),
-          lambda m, x: comm.size * m(x[comm.rank].float()).sum())
+    train(
+        model,
+        wrap(comm, model, OPTIMIZERS[name]),
+        lambda m, x: comm.size * m(x[comm.rank].float()).sum(),
+    )
     train(oracle, OPTIMIZERS[name](oracle.parameters()), lambda m, x: m(x.float()).sum())
-    assert all(torch.equal(p, q) for p, q in zip(model.parameters(), oracle.parameters(),
-                                                 strict=True))
+    assert all(
+        torch.equal(p, q) for p, q in zip(model.parameters(), oracle.parameters(), strict=True)
+    )
 
 
 def test_8_what_is_sent_is_what_backward_has_written(comm):
@@ -181,9 +197,14 @@ def test_8_what_is_sent_is_what_backward_has_written(comm):
     found = []
     for schedule, bucket_bytes in (("at_end", 10000), ("dear", 1), ("dear", 500), ("dear", 10000)):
         model = Net()
-        opt = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, comm,
-                                   schedule, "direct" if schedule == "at_end" else "auto",
-                                   bucket_bytes)
+        opt = DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            model,
+            comm,
+            schedule,
+            "direct" if schedule == "at_end" else "auto",
+            bucket_bytes,
+        )
         steps(model, opt, lambda step: mine(comm, batch(comm.size, step)))
         found.append(torch.cat([p.detach().flatten() for p in model.parameters()]))
     if comm.size == 2:  # a sum of two is the same in any order
@@ -198,6 +219,7 @@ def test_9_a_forward_in_another_order_than_the_registration_is_right(comm):
             for layer in reversed(self.layers):
                 x = layer(x).tanh()
             return x
+
     model, _, oracle, _ = pair(comm, build=Reversed)
     assert_close(model, oracle)
 
@@ -207,14 +229,18 @@ def test_9_a_forward_in_another_order_than_the_registration_is_right(comm):
 def test_10_sizes_that_divide_and_sizes_that_do_not(comm, extra):
     def build():
         torch.manual_seed(0)
-        return torch.nn.Sequential(torch.nn.Linear(6, 16 * comm.size + extra, bias=False),
-                                   torch.nn.Linear(16 * comm.size + extra, 1)).double()
+        return torch.nn.Sequential(
+            torch.nn.Linear(6, 16 * comm.size + extra, bias=False),
+            torch.nn.Linear(16 * comm.size + extra, 1),
+        ).double()
+
     model, _, oracle, _ = pair(comm, build=build)
     assert_close(model, oracle)
 
 
 def test_11_a_new_layout_keeps_the_momentum(comm):
     """Unfreezing a layer lays the arena out anew: the state of the others moves with them."""
+
     def train(model, opt, part):
         for step in range(8):
             model.layers[2].requires_grad_(step >= 4)

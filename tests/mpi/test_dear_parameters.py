@@ -24,9 +24,11 @@ TOUCHES = {
     "the module": lambda m, x: m(x),
     "one layer": lambda m, x: m.layers[2](x),
     "functional_call": lambda m, x: torch.func.functional_call(
-        m, {k: v * 1 for k, v in m.named_parameters()}, (x,)),
-    "func.grad": lambda m, x: torch.func.grad(lambda p: torch.func.functional_call(
-        m.layers[2], p, (x,)).sum())(dict(m.layers[2].named_parameters()))["weight"],
+        m, {k: v * 1 for k, v in m.named_parameters()}, (x,)
+    ),
+    "func.grad": lambda m, x: torch.func.grad(
+        lambda p: torch.func.functional_call(m.layers[2], p, (x,)).sum()
+    )(dict(m.layers[2].named_parameters()))["weight"],
     "an average": lambda m, x: torch.stack([p.detach().norm() for p in m.parameters()]),
     "an index": lambda m, x: m.layers[0].weight[1, 2],
     "data": lambda m, x: m.layers[0].weight.data.clone(),
@@ -66,7 +68,11 @@ def test_shapes_are_answered_without_waiting(comm):
     before = on_the_way(model)
     for p in model.parameters():
         assert (p.shape, p.dtype, p.device.type, p.requires_grad) == (
-            p.size(), torch.float64, "cpu", True)
+            p.size(),
+            torch.float64,
+            "cpu",
+            True,
+        )
         assert isinstance(p, torch.nn.Parameter) and p.numel() and p.is_leaf
     assert on_the_way(model) == before > 0
 
@@ -84,16 +90,22 @@ def test_a_moving_average_after_each_step_is_that_of_one_process(comm):
         return average
 
     model, oracle = Net(), Net()
-    assert_close(train(model, wrap(comm, model), lambda x: mine(comm, x)),
-                 train(oracle, torch.optim.AdamW(oracle.parameters(), lr=0.01), lambda x: x))
+    assert_close(
+        train(model, wrap(comm, model), lambda x: mine(comm, x)),
+        train(oracle, torch.optim.AdamW(oracle.parameters(), lr=0.01), lambda x: x),
+    )
 
 
 @pytest.mark.few(2)
-@pytest.mark.parametrize("build", [
-    lambda: torch.nn.TransformerEncoderLayer(6, 2, 12, dropout=0.0, batch_first=True),
-    lambda: torch.nn.LSTM(6, 6, num_layers=2, batch_first=True, bidirectional=True),
-    lambda: torch.nn.GRU(6, 6, batch_first=True),
-], ids=["transformer", "lstm", "gru"])
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda: torch.nn.TransformerEncoderLayer(6, 2, 12, dropout=0.0, batch_first=True),
+        lambda: torch.nn.LSTM(6, 6, num_layers=2, batch_first=True, bidirectional=True),
+        lambda: torch.nn.GRU(6, 6, batch_first=True),
+    ],
+    ids=["transformer", "lstm", "gru"],
+)
 def test_modules_that_hand_their_parameters_to_c_give_one_process(comm, build):
     class Wrapped(torch.nn.Module):
         def __init__(self):
@@ -135,8 +147,10 @@ def test_a_parametrized_weight_gives_one_process(comm):
     def build():
         torch.manual_seed(0)
         layer = torch.nn.Linear(6, 6).double()
-        return torch.nn.Sequential(torch.nn.utils.parametrizations.weight_norm(layer),
-                                   torch.nn.Linear(6, 6).double())
+        return torch.nn.Sequential(
+            torch.nn.utils.parametrizations.weight_norm(layer), torch.nn.Linear(6, 6).double()
+        )
+
     model, _, oracle, _ = pair(comm, build=build)
     assert parametrize.is_parametrized(model[0])
     assert_close(model, oracle)

@@ -35,9 +35,12 @@ READS = {
     "clip": lambda ps: torch.nn.utils.clip_grad_norm_(ps, 1.0),
     "clip foreach": lambda ps: torch.nn.utils.clip_grad_norm_(ps, 1.0, foreach=True),
     "clip value": lambda ps: torch.nn.utils.clip_grad_value_(ps, 1.0),
-    "norm": lambda ps: ps[0].grad.norm(), "copy": lambda ps: ps[0].grad.clone(),
-    "numpy": lambda ps: ps[0].grad.numpy(), "item": lambda ps: ps[0].grad.sum().item(),
-    "scale": lambda ps: ps[0].grad.mul_(2), "add": lambda ps: ps[0].grad.add_(ps[0]),
+    "norm": lambda ps: ps[0].grad.norm(),
+    "copy": lambda ps: ps[0].grad.clone(),
+    "numpy": lambda ps: ps[0].grad.numpy(),
+    "item": lambda ps: ps[0].grad.sum().item(),
+    "scale": lambda ps: ps[0].grad.mul_(2),
+    "add": lambda ps: ps[0].grad.add_(ps[0]),
     "step": lambda ps: torch.optim.SGD(ps, lr=0.1).step(),
 }
 
@@ -92,8 +95,14 @@ def test_the_full_state_dict_is_that_of_one_process_and_goes_both_ways(comm, nam
     alone = make(third.parameters())
     alone.load_state_dict(copy.deepcopy(full))
     for net, optimizer, part in ((model, opt, True), (again, resumed, True), (third, alone, False)):
-        steps(net, optimizer, lambda step, part=part: mine(comm, batch(comm.size, step + 6))
-              if part else batch(comm.size, step + 6), 3)
+        steps(
+            net,
+            optimizer,
+            lambda step, part=part: (
+                mine(comm, batch(comm.size, step + 6)) if part else batch(comm.size, step + 6)
+            ),
+            3,
+        )
     assert_close(again, model)
     assert_close(third, model)
 
@@ -117,8 +126,9 @@ def test_each_rank_holds_its_part_of_the_state_and_nothing_more(comm):
         opt.zero_grad()
         model(torch.ones(1, 100)).sum().backward()
         opt.step()
-    held = sum(value.numel() for state in opt.state.values() for value in state.values()
-               if value.dim())
+    held = sum(
+        value.numel() for state in opt.state.values() for value in state.values() if value.dim()
+    )
     total = 2 * sum(p.numel() for p in model.parameters())
     assert abs(held - total / comm.size) <= 2 * 16 * len(opt.gradients.arena.buckets)
 
@@ -133,8 +143,11 @@ def test_the_learning_rate_of_each_step_is_the_one_that_counts(comm):
             opt.param_groups[0]["momentum"] = 0.5
 
     model, oracle = Net(), Net()
-    train(model, wrap(comm, model, lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9)),
-          lambda x: mine(comm, x))
+    train(
+        model,
+        wrap(comm, model, lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9)),
+        lambda x: mine(comm, x),
+    )
     train(oracle, torch.optim.SGD(oracle.parameters(), lr=0.1, momentum=0.9), lambda x: x)
     assert_close(model, oracle)
 
@@ -164,6 +177,7 @@ def test_lbfgs_takes_its_closure(comm):
             loss = model(part(batch(comm.size, 0))).square().mean()
             loss.backward()
             return loss
+
         for _ in range(3):
             opt.step(closure)
 

@@ -30,8 +30,10 @@ def device(monkeypatch, comm):
 def test_only_what_is_needed_crosses(comm, device):
     x, bounds = on_device(torch.ones(1000)), chunk_bounds(1000, comm.size)
     mine = bounds[comm.rank + 1] - bounds[comm.rank]
-    for verb, inward, outward in ((comm.reduce_scatter, 1000, mine),
-                                  (comm.broadcast, *((0, 1000) if comm.rank else (1000, 0)))):
+    for verb, inward, outward in (
+        (comm.reduce_scatter, 1000, mine),
+        (comm.broadcast, *((0, 1000) if comm.rank else (1000, 0))),
+    ):
         device.copied_in = device.copied_out = 0
         verb(x)
         assert (device.copied_in, device.copied_out) == (inward, outward)
@@ -51,7 +53,7 @@ def test_what_is_bound_on_a_device_is_no_further_user_of_its_memory(comm, device
     bound = comm.lane("bound").bind("all_reduce", x, "sum")
     for turn in (1, 2):
         bound.start().wait(block=True)
-        assert torch.equal(device.read(x), torch.full((1000,), float(comm.size ** turn)))
+        assert torch.equal(device.read(x), torch.full((1000,), float(comm.size**turn)))
     assert storage_use_count(place_of(x)) == users
 
 
@@ -77,6 +79,7 @@ def test_segments_may_be_hierarchical_in_stages(comm, device):
 
 
 # -- that a mistake would be found: devices that do one thing wrong --------------------------------
+
 
 class NoArrival(FakeDevice):
     """The transfer does not wait until the copy to host memory has ended: that comes after it."""
@@ -125,10 +128,14 @@ def test_the_same_program_on_a_right_device_is_not_found_wrong(comm, device):
 
 # -- what is refused ---------------------------------------------------------------------------
 
-@pytest.mark.parametrize("make, message", [
-    (lambda: torch.ones(3, device="meta"), r"'meta': it has no values"),
-    (lambda: torch.ones(3).to_sparse(), r"torch.sparse_coo has no flat buffer.*to_dense"),
-])
+
+@pytest.mark.parametrize(
+    "make, message",
+    [
+        (lambda: torch.ones(3, device="meta"), r"'meta': it has no values"),
+        (lambda: torch.ones(3).to_sparse(), r"torch.sparse_coo has no flat buffer.*to_dense"),
+    ],
+)
 def test_memory_of_other_kinds_is_refused(comm, make, message):
     with pytest.raises(UsageError, match=message):
         comm.all_reduce(make())

@@ -24,8 +24,9 @@ def device(monkeypatch, comm):
 
 def test_an_update_that_does_not_wait_for_the_means_is_found(comm, device, monkeypatch):
     net = model(device)
-    optimizer = mpitrain.DistributedOptimizer(KINDS["sgd"](net.parameters()), net,
-                                              schedule="at_end", bucket_bytes=800)
+    optimizer = mpitrain.DistributedOptimizer(
+        KINDS["sgd"](net.parameters()), net, schedule="at_end", bucket_bytes=800
+    )
     train(comm, device, net, optimizer, 1)
     monkeypatch.setattr(device, "order", lambda event: None)
     with pytest.raises(Hazard, match="outward"):

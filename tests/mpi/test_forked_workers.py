@@ -26,8 +26,9 @@ class Calls(IterableDataset):
 
 
 def in_worker(function):
-    (result,) = DataLoader(Calls(function), batch_size=None, num_workers=1, timeout=60,
-                           multiprocessing_context="fork")
+    (result,) = DataLoader(
+        Calls(function), batch_size=None, num_workers=1, timeout=60, multiprocessing_context="fork"
+    )
     return result
 
 
@@ -36,6 +37,7 @@ def refusal_in_worker(function):
         with pytest.raises(UsageError) as caught:
             function()
         return str(caught.value)
+
     return in_worker(call)
 
 
@@ -51,9 +53,17 @@ def test_a_worker_reads_its_rank_but_cannot_communicate(comm, group):
     bound = comm.bind("all_reduce", x)
     comm.all_reduce(torch.ones(2))  # the next takes the fast path
     assert in_worker(lambda: (dist.get_rank(), dist.get_world_size(), mt.init().rank)) == [
-        comm.rank, comm.size, comm.rank]
-    for call in (lambda: comm.all_reduce(x), bound, lambda: dist.all_reduce(x), dist.barrier,
-                 lambda: dist.send(x, (comm.rank + 1) % comm.size)):
+        comm.rank,
+        comm.size,
+        comm.rank,
+    ]
+    for call in (
+        lambda: comm.all_reduce(x),
+        bound,
+        lambda: dist.all_reduce(x),
+        dist.barrier,
+        lambda: dist.send(x, (comm.rank + 1) % comm.size),
+    ):
         assert REFUSAL in refusal_in_worker(call)
     assert bound().tolist() == [comm.size] * 2
 
@@ -72,8 +82,9 @@ def test_a_worker_leaves_a_collective_in_flight_to_its_rank(comm):
 @pytest.mark.parametrize("schedule", ["priority", "dear"])
 def test_a_worker_forked_after_a_step_sees_the_new_parameters(comm, schedule):
     net = network()
-    optimizer = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, schedule=schedule,
-                                        bucket_bytes=64)
+    optimizer = mt.DistributedOptimizer(
+        sgd(net.parameters()), net, comm, schedule=schedule, bucket_bytes=64
+    )
     for step in range(4):
         optimizer.zero_grad()
         loss_of(net, batch(comm.rank, step)).backward()

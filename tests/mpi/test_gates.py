@@ -36,4 +36,3 @@ def test_wait_does_not_wait_for_the_other_ranks(comm, device):
     if comm.rank == 0:
         lane.all_reduce(word).wait()
     assert (device.read(x) == comm.size * (comm.size + 1) / 2).all()
-

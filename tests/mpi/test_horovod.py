@@ -36,14 +36,22 @@ def test_who_it_is(comm):
     assert hvd.mpi_built() and hvd.mpi_enabled() and not hvd.nccl_built()
 
 
-@pytest.mark.parametrize("op, expected", [
-    (hvd.Average, numpy.mean), (hvd.Sum, numpy.sum), (hvd.Min, min), (hvd.Max, max),
-    (hvd.Product, numpy.prod)])
+@pytest.mark.parametrize(
+    "op, expected",
+    [
+        (hvd.Average, numpy.mean),
+        (hvd.Sum, numpy.sum),
+        (hvd.Min, min),
+        (hvd.Max, max),
+        (hvd.Product, numpy.prod),
+    ],
+)
 def test_allreduce(rank, size, op, expected):
     x = torch.tensor([rank + 1.0, 2.0])
     result = hvd.allreduce(x, op=op, prescale_factor=2.0, postscale_factor=0.5)
     assert result.tolist() == pytest.approx(
-        [expected([2 * (r + 1) for r in range(size)]) / 2, expected([4] * size) / 2])
+        [expected([2 * (r + 1) for r in range(size)]) / 2, expected([4] * size) / 2]
+    )
     assert x.tolist() == [rank + 1, 2]
 
 
@@ -57,8 +65,10 @@ def test_allreduce_in_place_and_in_16_bits(rank, size):
 def test_ranks_may_ask_in_any_order(rank, size):
     names = ["a", "b", "c"]
     order = names if rank % 2 else names[::-1]
-    handles = {name: hvd.allreduce_async(torch.tensor([float(names.index(name))]), name=name,
-                                         op=hvd.Sum) for name in order}
+    handles = {
+        name: hvd.allreduce_async(torch.tensor([float(names.index(name))]), name=name, op=hvd.Sum)
+        for name in order
+    }
     assert [hvd.synchronize(handles[name]).item() for name in names] == [0, size, 2 * size]
 
 
@@ -115,8 +125,9 @@ def test_broadcast_alltoall_reducescatter(rank, size):
     assert received.tolist() == [100 * r + begin + i for r in range(size) for i in range(rank + 1)]
     assert hvd.alltoall(torch.arange(size)).tolist() == [rank] * size
     part = hvd.reducescatter(torch.arange(size + 1.0), op=hvd.Sum)
-    assert part.tolist() == [float(x * size) for x in numpy.array_split(range(size + 1),
-                                                                        size)[rank]]
+    assert part.tolist() == [
+        float(x * size) for x in numpy.array_split(range(size + 1), size)[rank]
+    ]
 
 
 def test_a_process_set(rank, size):
@@ -129,9 +140,14 @@ def test_a_process_set(rank, size):
 
 def test_ranks_outside_of_a_set_and_tensors_without_rows_are_told(rank):
     first = hvd.add_process_set([0])
-    calls = [first.rank] if rank else [
-        lambda: hvd.broadcast(torch.ones(1), 1, process_set=first),
-        lambda: hvd.broadcast_object(1, 1, process_set=first)]
+    calls = (
+        [first.rank]
+        if rank
+        else [
+            lambda: hvd.broadcast(torch.ones(1), 1, process_set=first),
+            lambda: hvd.broadcast_object(1, 1, process_set=first),
+        ]
+    )
     for call in calls:
         with pytest.raises(UsageError, match=rf"rank {rank or 1} is not in ProcessSet\(\[0\]\)"):
             call()
@@ -142,8 +158,9 @@ def test_ranks_outside_of_a_set_and_tensors_without_rows_are_told(rank):
 
 
 def test_ranks_that_have_joined_take_part_with_zeros(rank, size):
-    sums = [hvd.allreduce(torch.ones(1), op=hvd.Sum, name=f"step {i}").item()
-            for i in range(rank + 1)]
+    sums = [
+        hvd.allreduce(torch.ones(1), op=hvd.Sum, name=f"step {i}").item() for i in range(rank + 1)
+    ]
     assert hvd.join() == size - 1
     assert sums == [size - i for i in range(rank + 1)]
     hvd.barrier()
@@ -166,17 +183,23 @@ def loss_of(model, step, rank):
     return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
-@pytest.mark.parametrize("options, tolerance", [
-    ({}, 1e-6), ({"gradient_predivide_factor": 2.0}, 1e-6),
-    ({"compression": hvd.Compression.fp16}, 2e-3)])
+@pytest.mark.parametrize(
+    "options, tolerance",
+    [
+        ({}, 1e-6),
+        ({"gradient_predivide_factor": 2.0}, 1e-6),
+        ({"compression": hvd.Compression.fp16}, 2e-3),
+    ],
+)
 @pytest.mark.parametrize("passes", [1, 2])
 def test_training_as_in_one_process(size, rank, options, tolerance, passes):
     model, alone = net(), net()
     if rank:
         torch.nn.init.zeros_(model[0].weight)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01 * (rank + 1))
-    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(),
-                                         backward_passes_per_step=passes, **options)
+    optimizer = hvd.DistributedOptimizer(
+        optimizer, model.named_parameters(), backward_passes_per_step=passes, **options
+    )
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2)
@@ -211,10 +234,15 @@ def test_the_wrapped_optimizer_is_one_of_its_kind():
     assert not torch.equal(before["0.weight"], model[0].weight)
 
 
-@pytest.mark.parametrize("options, said", [
-    ({"op": hvd.Max}, "op='Max'"), ({"backward_passes_per_step": 0}, "at least 1"),
-    ({"named_parameters": []}, "lacks 4"),
-    ({"op": hvd.Sum, "gradient_predivide_factor": 2.0}, "part of an average")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"op": hvd.Max}, "op='Max'"),
+        ({"backward_passes_per_step": 0}, "at least 1"),
+        ({"named_parameters": []}, "lacks 4"),
+        ({"op": hvd.Sum, "gradient_predivide_factor": 2.0}, "part of an average"),
+    ],
+)
 def test_options_that_cannot_be_meant(options, said):
     with pytest.raises(UsageError, match=said):
         hvd.DistributedOptimizer(torch.optim.SGD(net().parameters(), lr=0.1), **options)
@@ -255,11 +283,15 @@ def test_sparse_allreduce_also_with_a_rank_that_has_joined(rank, size):
         assert result.is_sparse and result.to_dense().tolist() == [size - 1] + [1] * (size - 1)
 
 
-@pytest.mark.parametrize("broadcast", [
-    lambda named: hvd.broadcast_parameters(named, 0),
-    lambda named: hvd.broadcast_parameters(dict(named), 0),
-    lambda named: mpitrain.broadcast_parameters(dict(named)),
-    lambda named: mpitrain.broadcast_parameters(torch.nn.ParameterDict(named))])
+@pytest.mark.parametrize(
+    "broadcast",
+    [
+        lambda named: hvd.broadcast_parameters(named, 0),
+        lambda named: hvd.broadcast_parameters(dict(named), 0),
+        lambda named: mpitrain.broadcast_parameters(dict(named)),
+        lambda named: mpitrain.broadcast_parameters(torch.nn.ParameterDict(named)),
+    ],
+)
 def test_parameters_are_matched_by_name(rank, broadcast):
     named = [("a", torch.tensor([1.0 + 10 * rank])), ("b", torch.tensor([2.0 + 10 * rank]))]
     broadcast(named[::-1] if rank else named)
@@ -330,11 +362,15 @@ def test_with_adasum_an_overflow_on_one_rank_skips_the_step_on_all(rank, size):
     assert p.tolist() == [-2] * size
 
 
-@pytest.mark.parametrize("kind, as_dense", [
-    (torch.optim.SparseAdam, True), (torch.optim.SparseAdam, False), (torch.optim.Adam, True)])
+@pytest.mark.parametrize(
+    "kind, as_dense",
+    [(torch.optim.SparseAdam, True), (torch.optim.SparseAdam, False), (torch.optim.Adam, True)],
+)
 def test_sparse_gradients_train_as_in_one_process(rank, size, kind, as_dense):
-    model, alone = (torch.nn.Embedding.from_pretrained(torch.ones(size + 3, 2), False, sparse=flag)
-                    for flag in (True, kind is torch.optim.SparseAdam))
+    model, alone = (
+        torch.nn.Embedding.from_pretrained(torch.ones(size + 3, 2), False, sparse=flag)
+        for flag in (True, kind is torch.optim.SparseAdam)
+    )
     optimizer = hvd.DistributedOptimizer(kind(model.parameters(), eps=1), sparse_as_dense=as_dense)
     theirs = kind(alone.parameters(), eps=1)
     for step in range(3):
@@ -349,9 +385,13 @@ def test_sparse_gradients_train_as_in_one_process(rank, size, kind, as_dense):
     torch.testing.assert_close(model.weight, alone.weight)
 
 
-@pytest.mark.parametrize("make", [
-    lambda params: torch.optim.SGD(params, lr=0.01),
-    lambda params: torch.optim.LBFGS(params, max_iter=3, line_search_fn="strong_wolfe")])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda params: torch.optim.SGD(params, lr=0.01),
+        lambda params: torch.optim.LBFGS(params, max_iter=3, line_search_fn="strong_wolfe"),
+    ],
+)
 def test_steps_with_a_closure_train_as_in_one_process(rank, size, make):
     targets = torch.randn(size, 5, generator=torch.Generator().manual_seed(0)).double()
 
@@ -364,11 +404,14 @@ def test_steps_with_a_closure_train_as_in_one_process(rank, size, make):
             loss = (p - rows).pow(4).mean()
             loss.backward()
             return loss
+
         assert optimizer.step(closure) == rows.pow(4).mean()
         optimizer.step(closure)
         return p
-    torch.testing.assert_close(train(targets[rank], hvd.DistributedOptimizer),
-                               train(targets, lambda optimizer: optimizer))
+
+    torch.testing.assert_close(
+        train(targets[rank], hvd.DistributedOptimizer), train(targets, lambda optimizer: optimizer)
+    )
 
 
 def test_storage_may_move_between_steps(rank, size):

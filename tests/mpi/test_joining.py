@@ -18,8 +18,9 @@ class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.layers = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(),
-                                          torch.nn.Linear(8, 2))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 2)
+        )
         self.double()
 
     def forward(self, x):
@@ -29,8 +30,12 @@ class Net(torch.nn.Module):
 def lengths(size, order):
     """How many batches each rank has."""
     counts = [3 + 2 * rank for rank in range(size)]
-    return {"rising": counts, "falling": counts[::-1], "none first": [0, *counts[1:]],
-            "equal": [4] * size}[order]
+    return {
+        "rising": counts,
+        "falling": counts[::-1],
+        "none first": [0, *counts[1:]],
+        "equal": [4] * size,
+    }[order]
 
 
 def data(rank, step):
@@ -84,12 +89,18 @@ def test_ranks_with_other_numbers_of_batches_train_as_one_process(comm, schedule
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_a_scaler_that_skips_two_backwards_clipping_and_sync_batch_norm_are_followed(
-        comm, schedule):
+    comm, schedule
+):
     """More cases, on threaded ranks: tests/pure/optim/test_joining_followers.py."""
+
     def build():
         torch.manual_seed(0)
-        return torch.nn.Sequential(torch.nn.Linear(4, 6, bias=False), torch.nn.BatchNorm1d(6),
-                                   torch.nn.Tanh(), torch.nn.Linear(6, 2)).double()
+        return torch.nn.Sequential(
+            torch.nn.Linear(4, 6, bias=False),
+            torch.nn.BatchNorm1d(6),
+            torch.nn.Tanh(),
+            torch.nn.Linear(6, 2),
+        ).double()
 
     def one_step(net, opt, scaler, step, batch, clip):
         opt.zero_grad()
@@ -107,13 +118,24 @@ def test_a_scaler_that_skips_two_backwards_clipping_and_sync_batch_norm_are_foll
     scalers = [torch.amp.GradScaler("cpu", 256.0, growth_interval=2) for _ in range(2)]
     with opt.join():
         for step in range(counts[comm.rank]):
-            one_step(net, opt, scalers[0], step, lambda n: data(comm.rank, n),
-                     lambda: opt.clip_grad_norm_(0.1))
+            one_step(
+                net,
+                opt,
+                scalers[0],
+                step,
+                lambda n: data(comm.rank, n),
+                lambda: opt.clip_grad_norm_(0.1),
+            )
     for step in range(max(counts)):
         active = [rank for rank in range(comm.size) if step < counts[rank]]
-        one_step(twin, inner, scalers[1], step,
-                 lambda n, active=active: torch.cat([data(rank, n) for rank in active]),
-                 lambda: torch.nn.utils.clip_grad_norm_(twin.parameters(), 0.1))
+        one_step(
+            twin,
+            inner,
+            scalers[1],
+            step,
+            lambda n, active=active: torch.cat([data(rank, n) for rank in active]),
+            lambda: torch.nn.utils.clip_grad_norm_(twin.parameters(), 0.1),
+        )
     opt.synchronize()
     for left, right in zip(net.state_dict().values(), twin.state_dict().values(), strict=True):
         torch.testing.assert_close(left, right, rtol=1e-9, atol=1e-12)
@@ -127,8 +149,10 @@ def test_after_an_uneven_epoch_schedulers_and_scalers_go_on_together(comm):
             if wrapped:
                 self.opt = DistributedOptimizer(self.opt, self.net, comm)
             self.scaler = torch.amp.GradScaler("cpu", 256.0, growth_interval=4)
-            self.rates = [torch.optim.lr_scheduler.LambdaLR(self.opt, lambda step: 1 / (1 + step)),
-                          torch.optim.lr_scheduler.ExponentialLR(self.opt, 0.9)]
+            self.rates = [
+                torch.optim.lr_scheduler.LambdaLR(self.opt, lambda step: 1 / (1 + step)),
+                torch.optim.lr_scheduler.ExponentialLR(self.opt, 0.9),
+            ]
 
         def step(self, losses):
             self.opt.zero_grad()
@@ -145,8 +169,9 @@ def test_after_an_uneven_epoch_schedulers_and_scalers_go_on_together(comm):
             for step in range(counts[comm.rank]):
                 mine.step([mine.net(data(comm.rank, step))])
         for step in range(max(counts)):
-            one.step([one.net(data(rank, step)) for rank in range(comm.size)
-                      if step < counts[rank]])
+            one.step(
+                [one.net(data(rank, step)) for rank in range(comm.size) if step < counts[rank]]
+            )
     assert mine.scaler.get_scale() == one.scaler.get_scale()
     for p, q in zip(mine.net.parameters(), one.net.parameters(), strict=True):
         torch.testing.assert_close(p, q, rtol=1e-10, atol=1e-13)

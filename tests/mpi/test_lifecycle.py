@@ -26,8 +26,10 @@ def three_phases(wrap, data):
 
 @pytest.mark.parametrize("schedule", ["auto", "priority", "dear"])
 def test_changing_groups_and_optimizers_trains_as_one_process(comm, schedule):
-    model = three_phases(lambda inner, model: mt.DistributedOptimizer(inner, model, comm, schedule),
-                         lambda step: part(comm, batch(comm.size, step)))
+    model = three_phases(
+        lambda inner, model: mt.DistributedOptimizer(inner, model, comm, schedule),
+        lambda step: part(comm, batch(comm.size, step)),
+    )
     assert_close(model, three_phases(lambda inner, _: inner, lambda step: batch(comm.size, step)))
     assert_equal_on_all_ranks(comm, model)
 
@@ -49,8 +51,9 @@ def test_the_channels_of_a_closed_optimizer_serve_the_next(comm, options):
 
 def lazy(seed):
     torch.manual_seed(seed)
-    return torch.nn.Sequential(torch.nn.LazyLinear(8), torch.nn.Tanh(),
-                               torch.nn.LazyLinear(3)).double()
+    return torch.nn.Sequential(
+        torch.nn.LazyLinear(8), torch.nn.Tanh(), torch.nn.LazyLinear(3)
+    ).double()
 
 
 def test_lazy_modules_train_and_resume_as_one_process(comm, shared_path):

@@ -11,8 +11,9 @@ from mpitrain.executors.runners.plan import LEAST, PIECE
 
 def find(comm, nodes):
     """Return what find_piece says on each rank."""
-    piece = links.find_piece(comm._engine, comm._setup, comm.rank, nodes,
-                             lambda values: comm.all_reduce(values, "max"))
+    piece = links.find_piece(
+        comm._engine, comm._setup, comm.rank, nodes, lambda values: comm.all_reduce(values, "max")
+    )
     return comm.all_gather_object(piece)
 
 
@@ -26,8 +27,9 @@ def pretended(comm):
 def test_the_slowest_link_decides_for_all(comm, monkeypatch, slow):
     monkeypatch.setattr(links, "_waited", lambda: 0.0)
     if comm.rank == slow:
-        monkeypatch.setattr(links, "time", SimpleNamespace(
-            perf_counter=lambda: 1e3 * time.perf_counter()))
+        monkeypatch.setattr(
+            links, "time", SimpleNamespace(perf_counter=lambda: 1e3 * time.perf_counter())
+        )
     assert find(comm, pretended(comm)) == [LEAST] * comm.size
 
 
@@ -36,7 +38,8 @@ def test_a_node_whose_cores_are_taken_leaves_pieces_long(comm, monkeypatch):
     """It is so slow that nothing counts beside it, and waits for a core all the time."""
     monkeypatch.setattr(links, "_waited", lambda: 0.0)
     if comm.rank == 1:
-        monkeypatch.setattr(links, "time", SimpleNamespace(
-            perf_counter=lambda: 1e6 * time.perf_counter()))
+        monkeypatch.setattr(
+            links, "time", SimpleNamespace(perf_counter=lambda: 1e6 * time.perf_counter())
+        )
         monkeypatch.setattr(links, "_waited", links.time.perf_counter)
     assert find(comm, pretended(comm)) == [PIECE] * comm.size

@@ -33,7 +33,7 @@ def test_it_leaves_the_bits_of_direct_in_host_memory(comm, device, dtype):
     work = comm.all_reduce(x, "mean", async_op=True)
     assert isinstance(work.crossing.device, Windows)
     work.wait()
-    slots, comm._verbs.slots = comm._verbs.slots, None   # by messages, which fold in that order
+    slots, comm._verbs.slots = comm._verbs.slots, None  # by messages, which fold in that order
     try:
         expected = comm.all_reduce(values, "mean", "direct")
     finally:
@@ -54,8 +54,9 @@ def test_the_trial_is_passed_and_a_wrong_sum_is_found(comm, device, monkeypatch,
     monkeypatch.setattr(mapping, "COUNTS", (1, 300))
     mapping.report(comm, on_device)
     assert capfd.readouterr().out == ("mapped device memory: right\n" if comm.rank == 0 else "")
-    monkeypatch.setattr(device, "open", lambda record, flat: on_device(
-        torch.zeros(len(flat), dtype=flat.dtype)))
+    monkeypatch.setattr(
+        device, "open", lambda record, flat: on_device(torch.zeros(len(flat), dtype=flat.dtype))
+    )
     mapping.report(comm, on_device)
     said = capfd.readouterr().out
     assert said.startswith("mapped device memory: wrong: the sum of") == (comm.rank == 0)
@@ -69,8 +70,9 @@ class NoRead(Held):
         return ended()
 
 
-@pytest.mark.parametrize("faulty, right", [(Undetected, True), (UndetectedNoProducer, False),
-                                           (NoRead, False)])
+@pytest.mark.parametrize(
+    "faulty, right", [(Undetected, True), (UndetectedNoProducer, False), (NoRead, False)]
+)
 def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
     monkeypatch.setattr(comm._caller, "mapped", True)
     with a_device(monkeypatch, comm, faulty(comm.rank)) as device:
@@ -78,5 +80,6 @@ def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
         device.later(x, comm.rank + 1.0)
         comm.all_reduce(x, async_op=True).wait()
         found = comm.all_gather_object(
-            bool((device.read(x) == comm.size * (comm.size + 1) / 2).all()))
+            bool((device.read(x) == comm.size * (comm.size + 1) / 2).all())
+        )
         assert all(found) == right

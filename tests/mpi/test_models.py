@@ -54,8 +54,9 @@ def made(build, seed):
 
 def train(model, optimizer, rows):
     for step in range(STEPS):
-        tokens = torch.randint(0, 256, (ROWS, LENGTH + 1),
-                               generator=torch.Generator().manual_seed(step))[rows]
+        tokens = torch.randint(
+            0, 256, (ROWS, LENGTH + 1), generator=torch.Generator().manual_seed(step)
+        )[rows]
         optimizer.zero_grad()
         scores = model(tokens[:, :-1])
         torch.nn.functional.cross_entropy(scores.flatten(0, 1), tokens[:, 1:].flatten()).backward()
@@ -68,10 +69,11 @@ def train(model, optimizer, rows):
 @pytest.mark.parametrize("build", [gpt, Recurrent])
 def test_a_model_trains_as_in_one_process(comm, build, make, schedule):
     model, oracle = made(build, comm.rank), made(build, 0)  # rank 0's parameters are broadcast
-    optimizer = DistributedOptimizer(make(model.parameters()), model, schedule=schedule,
-                                     bucket_bytes=4000)
+    optimizer = DistributedOptimizer(
+        make(model.parameters()), model, schedule=schedule, bucket_bytes=4000
+    )
     everyone = list(range(BATCH * comm.size))
-    train(model, optimizer, everyone[comm.rank * BATCH:(comm.rank + 1) * BATCH])
+    train(model, optimizer, everyone[comm.rank * BATCH : (comm.rank + 1) * BATCH])
     optimizer.synchronize()
     train(oracle, make(oracle.parameters()), everyone)
     for (name, mine), whole in zip(model.named_parameters(), oracle.parameters(), strict=True):

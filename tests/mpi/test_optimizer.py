@@ -45,8 +45,9 @@ def test_sums_that_are_exact_give_one_process_bit_for_bit(comm, make, schedule):
     """Gradients are small integers divisible by the number of ranks, so their mean is exact too."""
     torch.manual_seed(comm.rank)
     model = torch.nn.Linear(6, 4, dtype=torch.float64)
-    opt = DistributedOptimizer(make(model.parameters()), model, comm, schedule=schedule,
-                               bucket_bytes=64)
+    opt = DistributedOptimizer(
+        make(model.parameters()), model, comm, schedule=schedule, bucket_bytes=64
+    )
     torch.manual_seed(0)
     oracle = torch.nn.Linear(6, 4, dtype=torch.float64)
     inner = make(oracle.parameters())
@@ -72,6 +73,7 @@ def test_gradients_set_to_none_by_the_user(comm, schedule):
             p.grad = None
         loss_of(model, x, y).backward()
         opt.step()
+
     compare_training(comm, one_step, schedule=schedule)
 
 
@@ -82,6 +84,7 @@ def test_gradients_zeroed_in_place(comm, schedule):
         opt.zero_grad(set_to_none=False)
         loss_of(model, x, y).backward()
         opt.step()
+
     compare_training(comm, one_step, schedule=schedule)
 
 
@@ -93,6 +96,7 @@ def test_two_backwards_before_one_step_accumulate(comm, schedule):
         loss_of(model, x, y).backward()
         loss_of(model, y @ torch.ones(3, 5, dtype=x.dtype), x[:, :3]).backward()
         opt.step()
+
     compare_training(comm, one_step, schedule=schedule)
 
 
@@ -111,6 +115,7 @@ def test_no_sync_accumulates_and_reduces_once(comm, schedule):
         opt.zero_grad()
         (loss_of(model, x, y) + loss_of(model, 2 * x, y) + loss_of(model, -x, y)).backward()
         opt.step()
+
     compare_training(comm, one_step, oracle_step=whole, schedule=schedule)
 
 
@@ -120,6 +125,7 @@ def test_torch_clips_the_norm_of_the_mean(comm):
         (20 * loss_of(model, x, y)).backward()
         assert torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5) > 0.5
         opt.step()
+
     compare_training(comm, one_step)
 
 
@@ -141,6 +147,7 @@ def test_clip_grad_norm_of_the_optimizer_returns_the_norm_of_the_mean(comm, sche
         (20 * loss_of(model, x, y)).backward()
         norms.append(clip(model, opt, 0.5, norm_type))
         opt.step()
+
     compare_training(comm, one_step, schedule=schedule)
     torch.testing.assert_close(norms[:STEPS], norms[STEPS:], rtol=1e-10, atol=0)
 
@@ -152,7 +159,7 @@ def test_grad_scaler_skips_the_same_steps_as_one_process(comm, schedule):
     scales = []
 
     def make_step():
-        scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** 10, growth_interval=4)
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=4)
 
         def one_step(model, opt, step, x, y):
             opt.zero_grad()
@@ -166,6 +173,7 @@ def test_grad_scaler_skips_the_same_steps_as_one_process(comm, schedule):
             scaler.step(opt)
             scaler.update()
             scales.append(scaler.get_scale())
+
         return one_step
 
     compare_training(comm, make_step(), adamw, oracle_step=make_step(), schedule=schedule)
@@ -178,13 +186,15 @@ def test_lr_schedulers_drive_the_wrapper(comm, schedule):
     def make_step(schedulers):
         def one_step(model, opt, step, x, y):
             if step == 0:
-                schedulers.append(torch.optim.lr_scheduler.OneCycleLR(
-                    opt, max_lr=0.2, total_steps=STEPS + 1))
+                schedulers.append(
+                    torch.optim.lr_scheduler.OneCycleLR(opt, max_lr=0.2, total_steps=STEPS + 1)
+                )
             usual(model, opt, step, x, y)
             schedulers[0].step()
+
         return one_step
-    opt = compare_training(comm, make_step([]), oracle_step=make_step([]),
-                           schedule=schedule)
+
+    opt = compare_training(comm, make_step([]), oracle_step=make_step([]), schedule=schedule)
     assert isinstance(opt, torch.optim.Optimizer)
     assert opt.param_groups is opt.inner.param_groups
 
@@ -199,6 +209,7 @@ def test_a_closure_sees_the_mean_loss_and_lbfgs_takes_one_process_steps(comm):
             loss = loss_of(model, x, y)
             loss.backward()
             return loss
+
         if step < 5:
             opt.step(closure)
 

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.mpi
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_parameters_that_nobody_uses_are_left_alone_and_those_of_one_rank_are_not(comm, schedule):
     """Layer 0 is used by all, 1 by rank 0 only, 2 by nobody: weight decay must not touch it."""
+
     def build():
         torch.manual_seed(0)
         return torch.nn.ModuleList(torch.nn.Linear(5, 3, dtype=torch.float64) for _ in range(3))
@@ -21,8 +22,9 @@ def test_parameters_that_nobody_uses_are_left_alone_and_those_of_one_rank_are_no
         return model[0](x) + (model[1](x) if first_rank else 0)
 
     model, oracle = build(), build()
-    opt = DistributedOptimizer(sgd(model.parameters()), model, comm, schedule=schedule,
-                               bucket_bytes=1)
+    opt = DistributedOptimizer(
+        sgd(model.parameters()), model, comm, schedule=schedule, bucket_bytes=1
+    )
     inner = sgd(oracle.parameters())
     for step in range(STEPS):
         x, y = batch(comm.size, step)
@@ -91,8 +93,9 @@ def test_verbs_inside_backward_and_buckets_ready_in_another_order_on_each_rank(c
         return total
 
     model, oracle = build(), build()
-    opt = DistributedOptimizer(sgd(model.parameters()), model, comm, schedule=schedule,
-                               bucket_bytes=1)
+    opt = DistributedOptimizer(
+        sgd(model.parameters()), model, comm, schedule=schedule, bucket_bytes=1
+    )
     inner = sgd(oracle.parameters())
     for step in range(STEPS):
         x, y = batch(comm.size, step)
@@ -107,9 +110,11 @@ def test_verbs_inside_backward_and_buckets_ready_in_another_order_on_each_rank(c
     assert seen == [[comm.size] * 3] * (6 * STEPS)
 
 
-SPARSE = {"sgd": lambda p: torch.optim.SGD(p, lr=0.1),
-          "adagrad": lambda p: torch.optim.Adagrad(p, lr=0.1),
-          "sparse adam": lambda p: torch.optim.SparseAdam([next(iter(p))], lr=0.1)}
+SPARSE = {
+    "sgd": lambda p: torch.optim.SGD(p, lr=0.1),
+    "adagrad": lambda p: torch.optim.Adagrad(p, lr=0.1),
+    "sparse adam": lambda p: torch.optim.SparseAdam([next(iter(p))], lr=0.1),
+}
 
 
 @pytest.mark.few(5)
@@ -136,7 +141,7 @@ def test_an_embedding_with_sparse_gradients_trains_as_in_one_process(comm, name,
     for step in range(6):
         generator = torch.Generator().manual_seed(step)
         words = torch.randint(0, 11, (comm.size * BATCH, 5), generator=generator)
-        mine = words[comm.rank * BATCH:(comm.rank + 1) * BATCH]
+        mine = words[comm.rank * BATCH : (comm.rank + 1) * BATCH]
         for net, optimizer, own in ((model, opt, mine), (oracle, inner, words)):
             optimizer.zero_grad()
             net(own).square().mean().backward()
@@ -153,8 +158,9 @@ def clip_all(model, opt):
     if isinstance(opt, DistributedOptimizer) and opt.comm.size > 1 and opt.sharded:
         opt.clip_grad_norm_(0.05)
         return
-    values = [p.grad.coalesce().values() if p.grad.is_sparse else p.grad
-              for p in model.parameters()]
+    values = [
+        p.grad.coalesce().values() if p.grad.is_sparse else p.grad for p in model.parameters()
+    ]
     norm = torch.stack([v.norm() for v in values]).norm()
     for p in model.parameters():
         p.grad = p.grad * min(1.0, float(0.05 / (norm + 1e-6)))
@@ -174,8 +180,10 @@ def test_two_optimizers_on_two_models_in_one_backward(comm, schedule):
         return MLP(seed), torch.nn.Linear(3, 3, dtype=torch.float64)
 
     (a, b), (c, d) = build(comm.rank), build(0)
-    opts = [DistributedOptimizer(sgd(a.parameters()), a, comm, schedule, bucket_bytes=500),
-            DistributedOptimizer(adamw(b.parameters()), b, comm, schedule, bucket_bytes=1)]
+    opts = [
+        DistributedOptimizer(sgd(a.parameters()), a, comm, schedule, bucket_bytes=500),
+        DistributedOptimizer(adamw(b.parameters()), b, comm, schedule, bucket_bytes=1),
+    ]
     inners = [sgd(c.parameters()), adamw(d.parameters())]
     for step in range(STEPS):
         x, y = batch(comm.size, step)

@@ -26,24 +26,39 @@ def disagreement(comm, build, **options):
 @pytest.mark.mpi(min_size=2)
 def test_a_shape_that_differs_is_named_on_every_rank(comm):
     def build(other):
-        model = torch.nn.ModuleDict({"fc": torch.nn.Linear(20, 10),
-                                     "out": torch.nn.Linear(21 if other else 20, 10)})
+        model = torch.nn.ModuleDict(
+            {"fc": torch.nn.Linear(20, 10), "out": torch.nn.Linear(21 if other else 20, 10)}
+        )
         return model, sgd(model.parameters())
+
     assert disagreement(comm, build) == (
-        f"parameter 'out.weight' is (10, 20) on rank 0 and (10, 21) on rank {comm.size - 1}")
+        f"parameter 'out.weight' is (10, 20) on rank 0 and (10, 21) on rank {comm.size - 1}"
+    )
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("build, message", [
-    (lambda other: _linear(dtype=torch.float64 if other else torch.float32),
-     "the dtype of parameter 'weight' is float32 on rank 0 and float64 on rank"),
-    (lambda other: _linear(bias=not other), "parameter number 1 is 'bias' of group 0 on rank 0 "
-     "and missing"),
-    (lambda other: _linear(lr=0.2 if other else 0.1), "lr of parameter group 0 is 0.1 on rank 0 "
-     "and 0.2 on rank"),
-    (lambda other: _linear(frozen=other), "requires_grad of parameter 'weight' is True on rank 0 "
-     "and False on rank"),
-], ids=["dtype", "missing", "lr", "frozen"])
+@pytest.mark.parametrize(
+    "build, message",
+    [
+        (
+            lambda other: _linear(dtype=torch.float64 if other else torch.float32),
+            "the dtype of parameter 'weight' is float32 on rank 0 and float64 on rank",
+        ),
+        (
+            lambda other: _linear(bias=not other),
+            "parameter number 1 is 'bias' of group 0 on rank 0 and missing",
+        ),
+        (
+            lambda other: _linear(lr=0.2 if other else 0.1),
+            "lr of parameter group 0 is 0.1 on rank 0 and 0.2 on rank",
+        ),
+        (
+            lambda other: _linear(frozen=other),
+            "requires_grad of parameter 'weight' is True on rank 0 and False on rank",
+        ),
+    ],
+    ids=["dtype", "missing", "lr", "frozen"],
+)
 def test_what_else_differs_is_named(comm, build, message):
     assert disagreement(comm, build).startswith(message)
 
@@ -66,20 +81,23 @@ def test_a_replica_that_drifts_is_found_by_check_every(comm):
         usual(model, opt, 3, *part(comm, batch(comm.size, 3)))
 
 
-@pytest.mark.parametrize("options, error, message", [
-    ({"bucket_bytes": 0}, UsageError, "bucket_bytes=0: .*leave it out for the tuned value"),
-    ({"bucket_bytes": None}, UsageError, "bucket_bytes=None: .*leave it out"),
-    ({"bucket_bytes": -5}, UsageError, "bucket_bytes=-5: "),
-    ({"bucket_bytes": "25MB"}, UsageError, "bucket_bytes='25MB'"),
-    ({"bucket_mb": 25}, UsageError, "unknown option 'bucket_mb'; did you mean 'bucket_bytes'"),
-    ({"schedule": "waitfree"}, UsageError, "did you mean 'wait_free'"),
-    ({"shard_state": True}, UsageError, "shard_state=True: True only with"),
-    ({"algorithm": "rings"}, UsageError, "did you mean 'ring'"),
-    ({"synchronizer": "bps"}, UsageError, "did you mean 'bsp'"),
-    ({"compressor": "topk"}, UsageError, "did you mean 'top_k'"),
-    ({"buffers": "average"}, UsageError, "choose one of broadcast, mean, local"),
-    ({"check_every": -1}, UsageError, "check_every=-1"),
-])
+@pytest.mark.parametrize(
+    "options, error, message",
+    [
+        ({"bucket_bytes": 0}, UsageError, "bucket_bytes=0: .*leave it out for the tuned value"),
+        ({"bucket_bytes": None}, UsageError, "bucket_bytes=None: .*leave it out"),
+        ({"bucket_bytes": -5}, UsageError, "bucket_bytes=-5: "),
+        ({"bucket_bytes": "25MB"}, UsageError, "bucket_bytes='25MB'"),
+        ({"bucket_mb": 25}, UsageError, "unknown option 'bucket_mb'; did you mean 'bucket_bytes'"),
+        ({"schedule": "waitfree"}, UsageError, "did you mean 'wait_free'"),
+        ({"shard_state": True}, UsageError, "shard_state=True: True only with"),
+        ({"algorithm": "rings"}, UsageError, "did you mean 'ring'"),
+        ({"synchronizer": "bps"}, UsageError, "did you mean 'bsp'"),
+        ({"compressor": "topk"}, UsageError, "did you mean 'top_k'"),
+        ({"buffers": "average"}, UsageError, "choose one of broadcast, mean, local"),
+        ({"check_every": -1}, UsageError, "check_every=-1"),
+    ],
+)
 def test_a_wrong_option_is_refused_with_its_remedy(comm, options, error, message):
     model = MLP()
     with pytest.raises(error, match=message):

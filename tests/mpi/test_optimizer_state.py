@@ -32,7 +32,7 @@ def test_buffers_after_a_backward(comm, mode):
     x, _ = batch(comm.size, 0)
     model(part(comm, (x,))[0]).sum().backward()
     opt.step()
-    local = [0.1 * x[r * BATCH:(r + 1) * BATCH].mean(0) for r in range(comm.size)]
+    local = [0.1 * x[r * BATCH : (r + 1) * BATCH].mean(0) for r in range(comm.size)]
     expected = {"broadcast": local[0], "mean": sum(local) / comm.size, "local": local[comm.rank]}
     torch.testing.assert_close(model.norm.running_mean, expected[mode], rtol=1e-12, atol=1e-14)
     assert model.norm.num_batches_tracked == 1
@@ -50,8 +50,9 @@ def test_a_state_dict_is_plain_torch_and_comes_back(comm):
     again.load_state_dict(inner.state_dict())
     train(comm, model, opt, usual)
     train(comm, oracle, again, usual)
-    assert all(torch.equal(p, q) for p, q in zip(model.parameters(), oracle.parameters(),
-                                                 strict=True))
+    assert all(
+        torch.equal(p, q) for p, q in zip(model.parameters(), oracle.parameters(), strict=True)
+    )
 
 
 def test_broadcast_gives_every_rank_the_parameters_and_the_optimizer_state_of_the_root(comm):

@@ -35,8 +35,11 @@ def check(comm):
     work = channel.all_reduce(torch.ones(1))
     work.wait()
     comm.retire(channel, lambda: None)
-    return lacks(comm, protocols.Comm) + lacks(channel, protocols.Channel) + lacks(
-        work, protocols.Work)
+    return (
+        lacks(comm, protocols.Comm)
+        + lacks(channel, protocols.Channel)
+        + lacks(work, protocols.Work)
+    )
 
 
 def test_the_communicator_satisfies_the_protocols(comm):

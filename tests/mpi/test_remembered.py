@@ -23,19 +23,21 @@ class Net(torch.nn.Module):
     def __init__(self, widths=WIDTHS, turns=None):
         super().__init__()
         self.weights = torch.nn.ParameterList(
-            torch.zeros(n, dtype=torch.float64 if n % 2 else torch.float32) for n in widths)
+            torch.zeros(n, dtype=torch.float64 if n % 2 else torch.float32) for n in widths
+        )
         self.turns = turns or range(len(widths))
 
     def forward(self, x):
         total = x.new_zeros(())
         for turn in self.turns:
-            total = total + (self.weights[turn].double() * x[:len(self.weights[turn])]).sum()
+            total = total + (self.weights[turn].double() * x[: len(self.weights[turn])]).sum()
         return total
 
 
 def wrapped(model, comm, **options):
-    return DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.01), model, comm,
-                                **options)
+    return DistributedOptimizer(
+        torch.optim.AdamW(model.parameters(), lr=0.01), model, comm, **options
+    )
 
 
 def train(model, optimizer, comm, steps):
@@ -56,18 +58,30 @@ def layout(optimizer):
 def cuts(monkeypatch):
     """Let trials find two buckets best, and list the cuts that are made."""
     made, recut = [], Gradients.recut
-    monkeypatch.setattr(trials, "planned", lambda schedule, ready, nbytes, curves, extra=0:
-                        tuple(range(1, len(nbytes) + 1)) if extra else (2, len(nbytes)))
-    monkeypatch.setattr(trials, "decide", lambda seconds: next(
-        one for one in seconds if one.ends == (2, len(WIDTHS))))
-    monkeypatch.setattr(Gradients, "recut", lambda self, schedule, groups: (
-        made.append(groups), recut(self, schedule, groups)))
+    monkeypatch.setattr(
+        trials,
+        "planned",
+        lambda schedule, ready, nbytes, curves, extra=0: (
+            tuple(range(1, len(nbytes) + 1)) if extra else (2, len(nbytes))
+        ),
+    )
+    monkeypatch.setattr(
+        trials,
+        "decide",
+        lambda seconds: next(one for one in seconds if one.ends == (2, len(WIDTHS))),
+    )
+    monkeypatch.setattr(
+        Gradients,
+        "recut",
+        lambda self, schedule, groups: (made.append(groups), recut(self, schedule, groups)),
+    )
     return made
 
 
 @pytest.fixture
 def saved(comm, cuts, tmp_path):
     """Return a function that trains until the layout stays, and saves; the directory of it."""
+
     def save(schedule, steps=STEPS):
         where = comm.broadcast_object(str(tmp_path))
         model = Net()
@@ -77,6 +91,7 @@ def saved(comm, cuts, tmp_path):
         Checkpoints(where, comm=comm).save(steps, model=model, optimizer=optimizer)
         cuts.clear()
         return where, model, optimizer
+
     return save
 
 
@@ -89,8 +104,9 @@ def resumed(where, comm, model, **options):
 
 @pytest.mark.few(3)
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_the_first_step_after_a_resume_has_the_buckets_that_were_saved(comm, saved, cuts, schedule,
-                                                                      monkeypatch):
+def test_the_first_step_after_a_resume_has_the_buckets_that_were_saved(
+    comm, saved, cuts, schedule, monkeypatch
+):
     where, before, earlier = saved(schedule)
     after = Net()
     optimizer = resumed(where, comm, after, schedule=schedule)
@@ -105,8 +121,10 @@ def test_the_first_step_after_a_resume_has_the_buckets_that_were_saved(comm, sav
     train(before, earlier, comm, range(STEPS, STEPS + 9))
     for one in (earlier, optimizer):
         one.synchronize()
-    assert all(torch.equal(p.detach().clone(), q.detach().clone())
-               for p, q in zip(before.parameters(), after.parameters(), strict=True))
+    assert all(
+        torch.equal(p.detach().clone(), q.detach().clone())
+        for p, q in zip(before.parameters(), after.parameters(), strict=True)
+    )
 
 
 def test_what_was_taken_up_is_saved_again(comm, saved, cuts):
@@ -118,12 +136,16 @@ def test_what_was_taken_up_is_saved_again(comm, saved, cuts):
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("model, options", [
-    (lambda: Net(turns=(5, 4, 3, 2, 1, 0)), {}),
-    (Net, {"schedule": "wait_free"}),
-    (Net, {"bucket_bytes": 900}),
-    (Net, {"algorithm": "ring"}),
-], ids=["order", "schedule", "bucket_bytes", "algorithm"])
+@pytest.mark.parametrize(
+    "model, options",
+    [
+        (lambda: Net(turns=(5, 4, 3, 2, 1, 0)), {}),
+        (Net, {"schedule": "wait_free"}),
+        (Net, {"bucket_bytes": 900}),
+        (Net, {"algorithm": "ring"}),
+    ],
+    ids=["order", "schedule", "bucket_bytes", "algorithm"],
+)
 def test_what_was_chosen_for_something_else_is_left(comm, saved, model, options):
     where, _, _ = saved("auto")
     model = model()
@@ -145,9 +167,21 @@ def test_a_layout_that_was_still_on_trial_is_left(comm, saved, cuts):
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("change", [
-    {"ranks": 99}, {"nodes": 99}, {"settled": False}, {"algorithm": "tree"}, {"asked": {}},
-    {"schedule": "other"}, {"buckets": []}, {"buckets": 5}, {"buckets": [{}]}, {"asked": None}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"ranks": 99},
+        {"nodes": 99},
+        {"settled": False},
+        {"algorithm": "tree"},
+        {"asked": {}},
+        {"schedule": "other"},
+        {"buckets": []},
+        {"buckets": 5},
+        {"buckets": [{}]},
+        {"asked": None},
+    ],
+)
 def test_a_plan_for_other_ranks_or_of_no_sense_is_left(comm, saved, change):
     _, _, earlier = saved("auto")
     plan = {**json.loads(json.dumps(earlier.communication_plan())), **change}

@@ -37,8 +37,10 @@ def over_the_tree(values, tree):
 def contributions(size, count):
     """Numbers whose sums depend on the order: magnitudes over twelve decades."""
     draw = np.random.default_rng(7)
-    return [(draw.standard_normal(count) * 10.0 ** draw.integers(-6, 7, count)).astype(np.float32)
-            for _ in range(size)]
+    return [
+        (draw.standard_normal(count) * 10.0 ** draw.integers(-6, 7, count)).astype(np.float32)
+        for _ in range(size)
+    ]
 
 
 @pytest.mark.few(5)

@@ -15,19 +15,22 @@ pytestmark = [pytest.mark.mpi(min_size=2)]
 @pytest.fixture
 def explicit_only(monkeypatch):
     for name in ("_search_heap", "_calling_scaler"):
-        monkeypatch.setattr(scheduler_sync, name,
-                            lambda *_: pytest.fail("the program is inspected"))
+        monkeypatch.setattr(
+            scheduler_sync, name, lambda *_: pytest.fail("the program is inspected")
+        )
 
 
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])
-def test_asynchronous_ranks_train_on_each_of_their_batches_once(comm, shared_path, synchronizer,
-                                                                explicit_only):
+def test_asynchronous_ranks_train_on_each_of_their_batches_once(
+    comm, shared_path, synchronizer, explicit_only
+):
     length, seen = 40 * comm.size, []
 
     def program(stop):
         model = torch.nn.Linear(1, 1)
-        optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.01), model, comm,
-                                            synchronizer=synchronizer)
+        optimizer = mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), 0.01), model, comm, synchronizer=synchronizer
+        )
         sampler = mt.Sampler(length, 2, comm=comm)
         loader = DataLoader(range(length), batch_sampler=sampler)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
@@ -70,8 +73,9 @@ class Decay:
 @pytest.mark.parametrize("synchronizer", ["bsp", mt.LocalSGD(every=2)])
 def test_registered_objects_follow_the_leader_after_join(comm, synchronizer, explicit_only):
     model = torch.nn.Linear(2, 1)
-    optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm,
-                                        synchronizer=synchronizer)
+    optimizer = mt.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), 0.1), model, comm, synchronizer=synchronizer
+    )
     scheduler, scaler = Decay(optimizer), torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
     optimizer.register_state(scheduler, scaler, None)
     for _ in range(2):
@@ -98,14 +102,16 @@ def test_a_scaler_that_is_not_registered_follows_the_leader_too(comm):
             scaler.scale(model(torch.ones(2)).sum()).backward()
             scaler.step(optimizer)
             scaler.update()
-    assert scaler.get_scale() == 4 * 2 ** comm.size
+    assert scaler.get_scale() == 4 * 2**comm.size
 
 
 def test_a_second_optimizer_with_sharded_state_is_saved_whole(comm, shared_path):
     def make():
         model = torch.nn.Linear(8, 8)
-        return model, mt.DistributedOptimizer(torch.optim.Adam(model.parameters()), model, comm,
-                                              schedule="dear")
+        return model, mt.DistributedOptimizer(
+            torch.optim.Adam(model.parameters()), model, comm, schedule="dear"
+        )
+
     (model, saved), (_, loaded) = make(), make()
     for _ in range(2):
         model(torch.ones(8)).sum().backward()

@@ -26,9 +26,13 @@ pytestmark = pytest.mark.mpi
 REDUCING = ("all_reduce", "reduce_scatter", "reduce")
 ROWS = [row for rows in TABLE.values() for row in rows.values()]
 LENGTHS = (0, 1, SIZE - 1, SIZE, SIZE + 1, 1000, 1_000_003)
-PAIRS = [(op, name) for name, dtype in DTYPES.items() for op in OPS
-         if not (op == "mean" and dtype.kind in ("int", "bool"))
-         and not (op in ("max", "min") and dtype.kind == "complex")]
+PAIRS = [
+    (op, name)
+    for name, dtype in DTYPES.items()
+    for op in OPS
+    if not (op == "mean" and dtype.kind in ("int", "bool"))
+    and not (op in ("max", "min") and dtype.kind == "complex")
+]
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
 
 
@@ -44,8 +48,9 @@ def execute(runner, plan, values, comm):
     return buffer
 
 
-@pytest.mark.parametrize("nodes", [None, tuple(rank // 2 for rank in range(SIZE))],
-                         ids=["one-node", "nodes-of-2"])
+@pytest.mark.parametrize(
+    "nodes", [None, tuple(rank // 2 for rank in range(SIZE))], ids=["one-node", "nodes-of-2"]
+)
 @pytest.mark.parametrize("row", ROWS, ids=named)
 def test_every_algorithm_and_length_leaves_numpys_sum_with_the_same_bits(runners, comm, row, nodes):
     if row.refuses(SIZE, nodes) or (nodes and not row.needs_nodes):
@@ -100,14 +105,21 @@ def test_the_librarys_gathers_and_broadcasts_take_every_dtype(runner, comm, name
     assert buffer.tobytes() == parts[SIZE - 1].tobytes()
     for bounds in (chunk_bounds(777, SIZE), (*(5 * rank for rank in range(SIZE)), 777)):
         buffer = np.zeros_like(parts[0])
-        buffer[bounds[RANK]:bounds[RANK + 1]] = parts[RANK][bounds[RANK]:bounds[RANK + 1]]
+        buffer[bounds[RANK] : bounds[RANK + 1]] = parts[RANK][bounds[RANK] : bounds[RANK + 1]]
         run_library(runner, "all_gather", comm, buffer, dtype, bounds=bounds)
-        want = np.concatenate([parts[r][bounds[r]:bounds[r + 1]] for r in range(SIZE)])
+        want = np.concatenate([parts[r][bounds[r] : bounds[r + 1]] for r in range(SIZE)])
         assert buffer.tobytes() == want.tobytes()
-    source, target = parts[RANK][:5 * SIZE].copy(), np.zeros_like(parts[0][:5 * SIZE])
-    finish(runner, [runner.start_request(
-        library.all_to_all(comm, span(source, dtype), span(target, dtype)).request, "all_to_all")])
-    want = np.concatenate([part[5 * RANK:5 * RANK + 5] for part in parts])
+    source, target = parts[RANK][: 5 * SIZE].copy(), np.zeros_like(parts[0][: 5 * SIZE])
+    finish(
+        runner,
+        [
+            runner.start_request(
+                library.all_to_all(comm, span(source, dtype), span(target, dtype)).request,
+                "all_to_all",
+            )
+        ],
+    )
+    want = np.concatenate([part[5 * RANK : 5 * RANK + 5] for part in parts])
     assert target.tobytes() == want.tobytes()
 
 
@@ -151,7 +163,8 @@ def operands(op, dtype, count):
     want = UFUNCS[op].reduce(exact_parts if dtype.kind == "complex" else exact_parts.real)
     want = want / SIZE if op == "mean" else want
     half_ulp = {"float16": 2**-11, "bfloat16": 2**-8, "float32": 2**-24, "complex64": 2**-24}.get(
-        dtype.name, 2**-53)
+        dtype.name, 2**-53
+    )
     sizes = np.add if op in ("sum", "mean") else UFUNCS[op]
     largest = sizes.reduce(abs(exact_parts))  # no partial result is larger, in magnitude
     roundings = 0 if op in ("max", "min") else 4 * SIZE  # 4 for each complex product
@@ -161,7 +174,7 @@ def operands(op, dtype, count):
 def owned(collective, count, root):
     """Return the elements of the result that this rank holds."""
     if collective == "reduce_scatter":
-        return chunk_bounds(count, SIZE)[RANK:RANK + 2]
+        return chunk_bounds(count, SIZE)[RANK : RANK + 2]
     return (0, count if collective == "all_reduce" or root == RANK else 0)
 
 

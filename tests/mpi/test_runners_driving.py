@@ -24,8 +24,10 @@ pytestmark = pytest.mark.mpi
 def test_one_plan_serves_many_buffers_at_once(runner, comm):
     plan = make_plan(TABLE["all_reduce"]["ring"], RANK, SIZE, 3001, DTYPES["float64"], "sum")
     buffers = [exact(3001, RANK) + number for number in range(40)]
-    runs = [runner.start(plan, buffer.ctypes.data, comm, number)
-            for number, buffer in enumerate(buffers)]
+    runs = [
+        runner.start(plan, buffer.ctypes.data, comm, number)
+        for number, buffer in enumerate(buffers)
+    ]
     finish(runner, runs)
     want = exact(3001, RANK, whole=True).sum(0)
     for number, buffer in enumerate(buffers):
@@ -131,13 +133,23 @@ def test_a_message_that_fails_ends_its_run_and_names_the_peer(runner, comm):
         assert run.peer == 0
 
 
-@pytest.mark.parametrize("spoil, why", [
-    (lambda path, patch: None, "does not exist"),
-    (lambda path, patch: path.write_text("no library"), "cannot load"),
-    (lambda path, patch: (path.symlink_to(native.BUILT), patch.setattr(native, "ABI", 10**6)),
-     "rebuild")])
-def test_an_unfit_native_part_is_left_out_with_its_path_and_a_reason(tmp_path, monkeypatch, spoil,
-                                                                   why):
+@pytest.mark.parametrize(
+    "spoil, why",
+    [
+        (lambda path, patch: None, "does not exist"),
+        (lambda path, patch: path.write_text("no library"), "cannot load"),
+        (
+            lambda path, patch: (
+                path.symlink_to(native.BUILT),
+                patch.setattr(native, "ABI", 10**6),
+            ),
+            "rebuild",
+        ),
+    ],
+)
+def test_an_unfit_native_part_is_left_out_with_its_path_and_a_reason(
+    tmp_path, monkeypatch, spoil, why
+):
     if why == "rebuild" and not native.load():
         pytest.skip(native.reason())
     path = tmp_path / "library.so"

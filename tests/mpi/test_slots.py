@@ -20,8 +20,9 @@ def call(comm, verb, count, number):
         assert np.array_equal(comm.all_reduce(x), total)
     elif verb == "reduce_scatter":
         bounds = chunk_bounds(count, comm.size)
-        assert np.array_equal(comm.reduce_scatter(x),
-                              total[bounds[comm.rank]:bounds[comm.rank + 1]])
+        assert np.array_equal(
+            comm.reduce_scatter(x), total[bounds[comm.rank] : bounds[comm.rank + 1]]
+        )
     elif verb == "all_gather":
         every = comm.all_gather(x)
         for rank in range(comm.size):

@@ -16,9 +16,12 @@ from mpitrain.executors.runners import stages
 from mpitrain.executors.runners.dtypes import dtype_of
 from mpitrain.executors.runners.spans import span_of
 
-SHAPES = {2: [(0, 1)], 3: [(0, 0, 1), (0, 1, 0), (0, 1, 1)],
-          4: [(0, 0, 1, 1), (0, 1, 0, 1), (0, 0, 0, 1), (0, 1, 1, 1), (1, 0, 0, 1), (0, 0, 1, 2)],
-          5: [(0, 0, 1, 1, 1), (0, 1, 1, 2, 2)]}
+SHAPES = {
+    2: [(0, 1)],
+    3: [(0, 0, 1), (0, 1, 0), (0, 1, 1)],
+    4: [(0, 0, 1, 1), (0, 1, 0, 1), (0, 0, 0, 1), (0, 1, 1, 1), (1, 0, 0, 1), (0, 0, 1, 2)],
+    5: [(0, 0, 1, 1, 1), (0, 1, 1, 2, 2)],
+}
 LENGTHS = (0, 1, 2, 3, 5, 1000, 300_001)
 BETWEEN = [name for name in TABLE["all_reduce"] if name != "hierarchical"]
 
@@ -51,20 +54,31 @@ def values(comm, count, dtype):
 def run_staged(comm, x, op, between, segment):
     """All-reduce `x` by stages, with its own algorithm between nodes and its own segments."""
     span = span_of(x, "all_reduce")
-    plan = stages.all_reduce(comm.rank, comm.nodes, span.count, span.dtype, op, between=between,
-                             segment=segment)
+    plan = stages.all_reduce(
+        comm.rank, comm.nodes, span.count, span.dtype, op, between=between, segment=segment
+    )
     work = Work(comm._engine, comm._verbs, "staged")
     comm._engine.run(comm._verbs, Operation(work, plan, span.address, keep=x))
     return plan
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16,
-                                   torch.complex64, torch.int32, torch.uint8])
+@pytest.mark.parametrize(
+    "dtype",
+    [
+        torch.float32,
+        torch.float64,
+        torch.float16,
+        torch.bfloat16,
+        torch.complex64,
+        torch.int32,
+        torch.uint8,
+    ],
+)
 def test_stages_equal_the_message_plan_on_exact_sums(comm, communicators, dtype):
     for several in communicators:
         for count in LENGTHS:
-            for op in ("sum", "mean", "max", "prod")[:2 if dtype.is_complex else 4]:
+            for op in ("sum", "mean", "max", "prod")[: 2 if dtype.is_complex else 4]:
                 if op == "mean" and not (dtype.is_floating_point or dtype.is_complex):
                     continue
                 every = values(several, count, dtype)
@@ -112,8 +126,10 @@ def test_operations_of_a_window_keep_apart(comm, communicators):
     """Two at a time, short and long, each back in its slots after its messages."""
     for several in communicators:
         lane = several.lane("buckets")
-        flats = [torch.full((count,), float(comm.rank + i))
-                 for i, count in enumerate((3, 70_000, 1, 20_000, 5000, 0, 400_000, 17))]
+        flats = [
+            torch.full((count,), float(comm.rank + i))
+            for i, count in enumerate((3, 70_000, 1, 20_000, 5000, 0, 400_000, 17))
+        ]
         works = [lane.all_reduce(flat, op="sum", algorithm="hierarchical") for flat in flats]
         for work in reversed(works):
             work.wait()
@@ -127,13 +143,22 @@ def test_only_a_lanes_share_crosses_between_nodes(comm):
     for nodes in shapes(comm.size):
         teams = [[rank for rank, n in enumerate(nodes) if n == node] for node in set(nodes)]
         lanes, count = min(map(len, teams)), 120_000
-        plan = stages.all_reduce(comm.rank, nodes, count, dtype_of(np.zeros(1)), "sum",
-                                 between="ring")
-        sent = [message for stage in plan.stages if not stage.plan.shared
-                for steps in stage.plan.rounds for message in steps.sends]
+        plan = stages.all_reduce(
+            comm.rank, nodes, count, dtype_of(np.zeros(1)), "sum", between="ring"
+        )
+        sent = [
+            message
+            for stage in plan.stages
+            if not stage.plan.shared
+            for steps in stage.plan.rounds
+            for message in steps.sends
+        ]
         assert all(nodes[message.peer] != nodes[comm.rank] for message in sent)
-        share = count * 8 / lanes if teams[[comm.rank in t for t in teams].index(True)].index(
-            comm.rank) < lanes else 0
+        share = (
+            count * 8 / lanes
+            if teams[[comm.rank in t for t in teams].index(True)].index(comm.rank) < lanes
+            else 0
+        )
         assert sum(message.nbytes for message in sent) == share * 2 * (len(teams) - 1) / len(teams)
 
 
@@ -168,9 +193,9 @@ def test_reduce_scatter_by_stages_leaves_each_rank_its_chunk(comm, communicators
     for several in blocked(communicators):
         for count in (*LENGTHS, 2_100_000):
             every = values(several, count, dtype)
-            for op in ("sum", "max", "mean")[:3 if dtype.is_floating_point else 2]:
+            for op in ("sum", "max", "mean")[: 3 if dtype.is_floating_point else 2]:
                 chunk = several.reduce_scatter(every[comm.rank].clone(), op, "hierarchical")
-                lo, hi = chunk_bounds(count, comm.size)[comm.rank:comm.rank + 2]
+                lo, hi = chunk_bounds(count, comm.size)[comm.rank : comm.rank + 2]
                 stack = torch.stack([x[lo:hi].double() for x in every])
                 exact = {"sum": stack.sum(0), "max": stack.amax(0), "mean": stack.mean(0)}[op]
                 near = 2**-7 if op == "mean" and dtype.itemsize == 2 else 0
@@ -196,10 +221,21 @@ def test_only_a_nodes_share_of_a_gather_crosses_between_nodes(comm):
         if not hierarchical.blocks(nodes):
             continue
         for collective in ("all_gather", "reduce_scatter"):
-            plan = stages.make(collective, comm.rank, nodes, 40 * comm.size,
-                               dtype_of(np.zeros(1)), "sum" if "reduce" in collective else None)
-            sent = [message for stage in plan.stages if not stage.plan.shared
-                    for steps in stage.plan.rounds for message in steps.sends]
+            plan = stages.make(
+                collective,
+                comm.rank,
+                nodes,
+                40 * comm.size,
+                dtype_of(np.zeros(1)),
+                "sum" if "reduce" in collective else None,
+            )
+            sent = [
+                message
+                for stage in plan.stages
+                if not stage.plan.shared
+                for steps in stage.plan.rounds
+                for message in steps.sends
+            ]
             assert all(nodes[message.peer] != nodes[comm.rank] for message in sent)
             assert sum(m.nbytes for m in sent) == 40 * 8 * (len(set(nodes)) - 1)
 
@@ -209,8 +245,15 @@ def test_what_the_twins_run_is_chosen_for_the_measured_machine(comm):
     dear = Machine(intra=Link(1e-6, 1e-10), inter=Link(1.0, 0.0), gamma=0.0)
     slow = Machine(intra=Link(1e-6, 1e-10), inter=Link(0.0, 1.0), gamma=0.0)
     nodes = tuple(rank if rank < 3 else 2 for rank in range(comm.size))
-    named = [{stage.plan.algorithm for stage in stages.make(
-        "all_reduce", comm.rank, nodes, 30_000, dtype_of(np.zeros(1)), "sum", None,
-        machine).stages if not stage.plan.shared} for machine in (dear, slow)]
+    named = [
+        {
+            stage.plan.algorithm
+            for stage in stages.make(
+                "all_reduce", comm.rank, nodes, 30_000, dtype_of(np.zeros(1)), "sum", None, machine
+            ).stages
+            if not stage.plan.shared
+        }
+        for machine in (dear, slow)
+    ]
     if comm.rank < 3:
         assert named[0] != named[1]

@@ -19,8 +19,10 @@ MOVES = {
 
 
 @pytest.mark.parametrize("move", MOVES)
-@pytest.mark.parametrize("collective, algorithm", [
-    ("all_reduce", "auto"), ("all_reduce", "ring"), ("all_reduce", "library"), ("reduce", "auto")])
+@pytest.mark.parametrize(
+    "collective, algorithm",
+    [("all_reduce", "auto"), ("all_reduce", "ring"), ("all_reduce", "library"), ("reduce", "auto")],
+)
 def test_a_bound_collective_follows_its_tensor(comm, move, collective, algorithm):
     for call in (lambda bound: bound(), lambda bound: bound.start().wait()):
         x = torch.zeros(8)
@@ -33,9 +35,13 @@ def test_a_bound_collective_follows_its_tensor(comm, move, collective, algorithm
         assert x.tolist() == [sum(range(comm.size + 1)) if reduced else comm.rank + 1] * 8
 
 
-@pytest.mark.parametrize("change, message", [
-    (lambda x: x.resize_(4), "now float32 x 4"),
-    (lambda x: x.untyped_storage().resize_(0), "no ordinary storage")])
+@pytest.mark.parametrize(
+    "change, message",
+    [
+        (lambda x: x.resize_(4), "now float32 x 4"),
+        (lambda x: x.untyped_storage().resize_(0), "no ordinary storage"),
+    ],
+)
 def test_a_bound_collective_refuses_a_tensor_that_no_longer_fits(comm, change, message):
     x = torch.zeros(8)
     bound = comm.bind("all_reduce", x)
@@ -49,8 +55,9 @@ def test_a_bound_collective_refuses_a_tensor_that_no_longer_fits(comm, change, m
 def test_share_memory_between_steps_changes_no_result(comm, schedule, read_first):
     """read_first: the first layer has arrived, and later buckets may be in flight."""
     net, reference = network(), network()
-    optimizer = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, schedule=schedule,
-                                        bucket_bytes=64)
+    optimizer = mt.DistributedOptimizer(
+        sgd(net.parameters()), net, comm, schedule=schedule, bucket_bytes=64
+    )
     plain = sgd(reference.parameters())
     for step in range(6):
         if step == 3:
@@ -69,15 +76,23 @@ def test_share_memory_between_steps_changes_no_result(comm, schedule, read_first
     torch.testing.assert_close(values(net), values(reference), rtol=0, atol=1e-13)
 
 
-@pytest.mark.parametrize("options", [
-    {"compressor": "int8"}, {"compressor": "int8", "schedule": "dear"},
-    {"compressor": "top_k", "schedule": "priority"}, {"synchronizer": "local_sgd"},
-    {"synchronizer": "gossip"}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"compressor": "int8"},
+        {"compressor": "int8", "schedule": "dear"},
+        {"compressor": "top_k", "schedule": "priority"},
+        {"synchronizer": "local_sgd"},
+        {"synchronizer": "gossip"},
+    ],
+    ids=str,
+)
 def test_share_memory_changes_no_bit_of_a_compressed_or_local_run(comm, options):
     def train(share_at):
         net = network()
-        optimizer = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, bucket_bytes=64,
-                                            **options)
+        optimizer = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, bucket_bytes=64, **options
+        )
         for step in range(6):
             if step == share_at:
                 net.share_memory()
@@ -104,8 +119,11 @@ def moved_in_flight(comm, start, move):
 def test_a_bucket_in_flight_arrives_in_storage_that_has_moved(comm, count, bound):
     (part,), lane = Arena([torch.zeros(count)], [0]).parts, comm.lane("buckets")
     part.span.fill_(comm.rank)
-    start = (lane.bind("all_reduce", part.span, "sum").start if bound
-             else lambda: lane.all_reduce(part.span, "sum"))
+    start = (
+        lane.bind("all_reduce", part.span, "sum").start
+        if bound
+        else lambda: lane.all_reduce(part.span, "sum")
+    )
     moved_in_flight(comm, start, part.span.share_memory_).wait()
     assert part.span.unique().tolist() == [sum(range(comm.size))]
 
@@ -115,8 +133,9 @@ def test_a_bucket_in_flight_arrives_in_storage_that_has_moved(comm, count, bound
 def test_wait_raises_if_the_operand_has_moved_in_flight(comm, move, algorithm):
     x, lane = torch.ones(8), comm.lane("buckets")
     lane.all_reduce(torch.ones(8), "sum", algorithm).wait()  # the next takes the fast path
-    work = moved_in_flight(comm, lambda: lane.all_reduce(x, "sum", algorithm),
-                           lambda: MOVES[move](x))
+    work = moved_in_flight(
+        comm, lambda: lane.all_reduce(x, "sum", algorithm), lambda: MOVES[move](x)
+    )
     if comm.rank == 0:
         with pytest.raises(UsageError, match=r"moved to other memory before wait\(\)"):
             work.wait()
@@ -147,9 +166,17 @@ def freed(count, offset):
 @pytest.mark.parametrize("offset", [0, 4096])
 def test_every_collective_refuses_a_tensor_without_storage(comm, make, offset):
     comm.all_reduce(torch.zeros(comm.size))  # the next of this size takes the fast path
-    for collective in (comm.all_reduce, comm.broadcast, comm.reduce, comm.reduce_scatter,
-                       comm.all_gather, comm.all_gather_v, comm.all_to_all,
-                       lambda x: comm.all_reduce([x]), lambda x: comm.bind("all_reduce", x)):
+    for collective in (
+        comm.all_reduce,
+        comm.broadcast,
+        comm.reduce,
+        comm.reduce_scatter,
+        comm.all_gather,
+        comm.all_gather_v,
+        comm.all_to_all,
+        lambda x: comm.all_reduce([x]),
+        lambda x: comm.bind("all_reduce", x),
+    ):
         with pytest.raises(UsageError, match="no ordinary storage"):
             collective(make(comm.size, offset))
 

@@ -47,7 +47,8 @@ def test_who_waits_for_a_peer_names_it(comm, lane):
             time.sleep(0.001)
         assert not work.done()
         assert f" lane, models, swap, round 1 of 1, awaiting rank {late}" in describe(
-            work, work.lane.active[0].run)
+            work, work.lane.active[0].run
+        )
     if comm.rank != late:
         comm.barrier()
     work.wait()

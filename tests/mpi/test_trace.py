@@ -30,8 +30,9 @@ def test_five_seconds_and_one_percent_between_clocks_are_taken_out(comm, folder,
     if comm.node_count > 1:
         pytest.skip("the ranks do not share a clock")
     if comm.rank:
-        monkeypatch.setattr(trace, "now",
-                            lambda: comm.rank * AHEAD + time.monotonic() * (1 + DRIFT))
+        monkeypatch.setattr(
+            trace, "now", lambda: comm.rank * AHEAD + time.monotonic() * (1 + DRIFT)
+        )
     mine = comm.mpi.Dup()
     trace.start(folder, comm.rank, comm.size)
     clocks.note(mine, "clock at the start")
@@ -45,8 +46,10 @@ def test_five_seconds_and_one_percent_between_clocks_are_taken_out(comm, folder,
     comm.barrier()
     line = lines.line(read.ranks(folder)[comm.rank].facts)
     # the truth lies between two readings of the host's clock
-    wrong = max(max(before - line.moment(shown), line.moment(shown) - after, 0.0)
-                for before, shown, after in beats)
+    wrong = max(
+        max(before - line.moment(shown), line.moment(shown) - after, 0.0)
+        for before, shown, after in beats
+    )
     errors = comm.all_gather_object((wrong, line.error(beats[0][1]), line.drift))
     for rank, (wrong, bound, drift) in enumerate(errors):
         assert wrong <= bound + 1e-9, f"rank {rank}: {wrong} of {bound}"
@@ -60,8 +63,9 @@ def test_a_step_of_training_is_recorded_with_its_parts(comm, folder):
 
     trace.start(folder, comm.rank, comm.size)
     model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 8))
-    optimizer = mpitrain.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model,
-                                              comm)
+    optimizer = mpitrain.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.1), model, comm
+    )
     for _ in range(4):
         optimizer.zero_grad()
         model(torch.ones(4, 64)).sum().backward()
@@ -75,12 +79,17 @@ def test_a_step_of_training_is_recorded_with_its_parts(comm, folder):
     assert list(ordered) == [1, 2, 3, 4]
     for span in rank.on("program"):
         if span.name == "backward":
-            assert any(step.begin <= span.begin and span.end <= step.end
-                       for step in ordered.values())
+            assert any(
+                step.begin <= span.begin and span.end <= step.end for step in ordered.values()
+            )
     if comm.size == 1:
         return
-    buckets = [span for span in rank.spans if span.about.get("lane", "").startswith("world bucket")
-               and span.about.get("call", "").startswith("all_reduce")]
+    buckets = [
+        span
+        for span in rank.spans
+        if span.about.get("lane", "").startswith("world bucket")
+        and span.about.get("call", "").startswith("all_reduce")
+    ]
     assert len({span.about["place"] for span in buckets}) >= 4
     assert {span.about["call"] for span in buckets} == {buckets[0].about["call"]}
     waits = [span for span in rank.on("program") if span.name == "wait"]

@@ -23,10 +23,11 @@ class Net(torch.nn.Module):
         super().__init__()
         self.weights = torch.nn.ParameterList(
             torch.zeros(n, dtype=torch.float32 if kinds and n % 2 else torch.float64)
-            for n in (3, 40, 7, 200, 11, 64))
+            for n in (3, 40, 7, 200, 11, 64)
+        )
 
     def forward(self, x):
-        return sum((weight.double() * x[:len(weight)]).sum() for weight in self.weights)
+        return sum((weight.double() * x[: len(weight)]).sum() for weight in self.weights)
 
 
 def batches(size, step):
@@ -54,21 +55,29 @@ def alone(model, optimizer, comm, steps):
 
 
 def equal(model, oracle):
-    return all(torch.equal(p.detach().clone(), q.detach())
-               for p, q in zip(model.parameters(), oracle.parameters(), strict=True))
+    return all(
+        torch.equal(p.detach().clone(), q.detach())
+        for p, q in zip(model.parameters(), oracle.parameters(), strict=True)
+    )
 
 
 @pytest.fixture
 def cuts(monkeypatch):
     """Let the plans be every gradient by itself, and two buckets; list the cuts that are made."""
     made = []
-    monkeypatch.setattr(trials, "planned", lambda schedule, ready, nbytes, curves, extra=0:
-                        (2, len(nbytes)) if extra else tuple(range(1, len(nbytes) + 1)))
+    monkeypatch.setattr(
+        trials,
+        "planned",
+        lambda schedule, ready, nbytes, curves, extra=0: (
+            (2, len(nbytes)) if extra else tuple(range(1, len(nbytes) + 1))
+        ),
+    )
     recut = Gradients.recut
 
     def noting(self, schedule, groups):
         made.append((schedule.__name__, groups))
         recut(self, schedule, groups)
+
     monkeypatch.setattr(Gradients, "recut", noting)
     return made
 
@@ -95,10 +104,12 @@ def test_layouts_in_turns_train_as_one_process_does_bit_for_bit(comm, cuts, sche
 
 @pytest.mark.few(4)
 @pytest.mark.parametrize("schedule", ["wait_free", "priority", "dear"])
-@pytest.mark.parametrize("stop", [
-    17, *(pytest.param(stop, marks=pytest.mark.long) for stop in (6, 23))])
-def test_a_checkpoint_between_layouts_goes_on_as_one_process_does(comm, cuts, tmp_path, schedule,
-                                                                  stop):
+@pytest.mark.parametrize(
+    "stop", [17, *(pytest.param(stop, marks=pytest.mark.long) for stop in (6, 23))]
+)
+def test_a_checkpoint_between_layouts_goes_on_as_one_process_does(
+    comm, cuts, tmp_path, schedule, stop
+):
     where = comm.broadcast_object(str(tmp_path))
     model, oracle = Net(), Net()
     opt = DistributedOptimizer(adamw(model.parameters()), model, comm, schedule)
@@ -147,8 +158,10 @@ def test_gradients_between_backward_and_step_are_the_mean_in_every_layout(comm, 
             model(x[comm.rank]).backward()
         model(x[comm.rank]).backward()
         (2 * sum(oracle(row) for row in x) / comm.size).backward()
-        assert all(torch.equal(p.grad, q.grad) for p, q in
-                   zip(model.parameters(), oracle.parameters(), strict=True))
+        assert all(
+            torch.equal(p.grad, q.grad)
+            for p, q in zip(model.parameters(), oracle.parameters(), strict=True)
+        )
         norms = opt.clip_grad_norm_(100.0), torch.nn.utils.clip_grad_norm_(oracle.parameters(), 100)
         torch.testing.assert_close(*norms, rtol=1e-14, atol=0)
         opt.step()
@@ -160,8 +173,10 @@ def test_a_parameter_unfrozen_in_the_middle_starts_the_trials_anew(comm, cuts):
     model, oracle = Net(), Net()
     for net in (model, oracle):
         net.weights[2].requires_grad_(False)
-    opt, inner = DistributedOptimizer(adamw(model.parameters()), model, comm), adamw(
-        oracle.parameters())
+    opt, inner = (
+        DistributedOptimizer(adamw(model.parameters()), model, comm),
+        adamw(oracle.parameters()),
+    )
     distributed(model, opt, comm, range(12))
     alone(oracle, inner, comm, range(12))
     before = len(cuts)
@@ -179,8 +194,11 @@ def test_a_parameter_unfrozen_in_the_middle_starts_the_trials_anew(comm, cuts):
 def test_a_fixed_size_is_never_cut_anew(comm, monkeypatch, schedule):
     made = []
     recut = Gradients.recut
-    monkeypatch.setattr(Gradients, "recut", lambda self, kind, groups: (
-        made.append(groups), recut(self, kind, groups)))
+    monkeypatch.setattr(
+        Gradients,
+        "recut",
+        lambda self, kind, groups: (made.append(groups), recut(self, kind, groups)),
+    )
     model = Net()
     opt = DistributedOptimizer(adamw(model.parameters()), model, comm, schedule, bucket_bytes=500)
     distributed(model, opt, comm, range(6))
@@ -205,8 +223,9 @@ class Swapped(torch.nn.Module):
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority", "dear"])
 def test_fixed_options_learn_the_order_of_gradients_too(comm, schedule):
     model = Swapped()
-    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model,
-                                     schedule=schedule, bucket_bytes=64)
+    optimizer = DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.1), model, schedule=schedule, bucket_bytes=64
+    )
     for _ in range(2):
         optimizer.zero_grad()
         model(torch.ones(2, 4)).sum().backward()

@@ -27,8 +27,14 @@ def variables(path):
 def test_only_rank_0_reads_and_all_have_the_same(comm, tmp_path):
     path = tmp_path / "table.json"  # each rank has a tmp_path of its own: only rank 0's is written
     if comm.rank == 0:
-        table.write(path, {"measured": ABOUT, "machine": FREE, "best": {
-            "all_reduce": [[comm.size, comm.node_count, None, "torus"]]}})
+        table.write(
+            path,
+            {
+                "measured": ABOUT,
+                "machine": FREE,
+                "best": {"all_reduce": [[comm.size, comm.node_count, None, "torus"]]},
+            },
+        )
     found = table.shared(comm.mpi, variables(path))
     assert found.find("all_reduce", comm.size, comm.node_count, 5) == "torus"
     assert len(set(comm.all_gather_object(found))) == 1
@@ -40,9 +46,19 @@ def test_an_unfit_table_stops_every_rank(comm, tmp_path):
 
 
 def test_auto_takes_the_measured_algorithm_up_to_its_border(comm):
-    found = measured({"measured": ABOUT, "machine": FREE, "best": {"all_reduce": [
-        [comm.size, comm.node_count, 1000, "tree"],
-        [comm.size, comm.node_count, None, "library"]]}}, TABLE)
+    found = measured(
+        {
+            "measured": ABOUT,
+            "machine": FREE,
+            "best": {
+                "all_reduce": [
+                    [comm.size, comm.node_count, 1000, "tree"],
+                    [comm.size, comm.node_count, None, "library"],
+                ]
+            },
+        },
+        TABLE,
+    )
     tuned = Communicator(comm.mpi, comm._engine, comm.nodes, timeout=30, measured=found)
     for slots in (False, True):
         assert tuned._choose("all_reduce", 1000, slots) == "tree"
@@ -55,10 +71,17 @@ def test_auto_takes_the_measured_algorithm_up_to_its_border(comm):
 
 
 def test_reproducible_sums_ignore_rows_without_a_fixed_order(comm):
-    found = measured({"measured": ABOUT, "machine": FREE, "best": {"all_reduce": [
-        [comm.size, comm.node_count, None, "library"]]}}, TABLE)
-    tuned = Communicator(comm.mpi, comm._engine, comm.nodes, timeout=30, reproducible=True,
-                         measured=found)
+    found = measured(
+        {
+            "measured": ABOUT,
+            "machine": FREE,
+            "best": {"all_reduce": [[comm.size, comm.node_count, None, "library"]]},
+        },
+        TABLE,
+    )
+    tuned = Communicator(
+        comm.mpi, comm._engine, comm.nodes, timeout=30, reproducible=True, measured=found
+    )
     name = tuned._choose("all_reduce", 1 << 20, False)
     assert TABLE["all_reduce"][name].reproducible
 

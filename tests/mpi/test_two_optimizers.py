@@ -31,9 +31,15 @@ def losses(pair, rank, step):
 @pytest.mark.parametrize("schedule", ["wait_free", "at_end"])
 def test_a_rank_without_a_backward_for_the_second_does_not_disagree(comm, schedule):
     ours, twins = models(), models()
-    optimizers = [mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model,
-                                          schedule=schedule, bucket_bytes=1 << 20)
-                  for model in ours]
+    optimizers = [
+        mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.01),
+            model,
+            schedule=schedule,
+            bucket_bytes=1 << 20,
+        )
+        for model in ours
+    ]
     plain = [torch.optim.SGD(model.parameters(), lr=0.01) for model in twins]
     for step in range(5):
         for optimizer in (*optimizers, *plain):
@@ -52,8 +58,12 @@ def test_a_rank_without_a_backward_for_the_second_does_not_disagree(comm, schedu
 
 def test_each_of_two_optimizers_tells_of_a_request_to_save_once(comm):
     ours = models()
-    optimizers = [mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model,
-                                          bucket_bytes=1 << 20) for model in ours]
+    optimizers = [
+        mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.01), model, bucket_bytes=1 << 20
+        )
+        for model in ours
+    ]
     told = []
     for step in range(12):
         for optimizer, model in zip(optimizers, ours, strict=True):
@@ -61,7 +71,7 @@ def test_each_of_two_optimizers_tells_of_a_request_to_save_once(comm):
             model(torch.ones(1, model.in_features, dtype=torch.float64)).sum().backward()
             optimizer.step()
             if step in (3, 7) and optimizer is optimizers[step == 7] and comm.rank == 0:
-                comm.control.save = True   # between the two, or after both
+                comm.control.save = True  # between the two, or after both
         told.append([optimizer.save_requested for optimizer in optimizers])
     assert [sum(column) for column in zip(*told, strict=True)] == [2, 2]
 
@@ -73,8 +83,9 @@ def test_parameters_that_the_model_has_not_begin_equal_too(comm):
     optimizer.zero_grad()
     (model(torch.ones(2, 4).double() + comm.rank) * scale).sum().backward()
     optimizer.step()
-    assert all(torch.equal(scale.detach(), other)
-               for other in comm.all_gather(scale.detach().clone()))
+    assert all(
+        torch.equal(scale.detach(), other) for other in comm.all_gather(scale.detach().clone())
+    )
 
 
 def test_the_lane_of_an_optimizer_that_is_gone_serves_the_next(comm):
@@ -82,8 +93,12 @@ def test_the_lane_of_an_optimizer_that_is_gone_serves_the_next(comm):
     counts = []  # not which lane: earlier tests' are given back in between, too
     for _ in range(4):
         model = models()[0]
-        optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model,
-                                            schedule="dear", bucket_bytes=1 << 20)
+        optimizer = mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            model,
+            schedule="dear",
+            bucket_bytes=1 << 20,
+        )
         for _ in range(2):
             optimizer.zero_grad()
             model(torch.ones(2, 4).double()).sum().backward()

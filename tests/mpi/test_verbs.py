@@ -20,8 +20,10 @@ def ranks_values(comm, count, dtype=np.float64):
 
 
 @pytest.mark.parametrize("count", LENGTHS)
-@pytest.mark.parametrize("op, fold", [("sum", np.sum), ("max", np.max), ("min", np.min),
-                                      ("prod", np.prod), ("mean", np.mean)])
+@pytest.mark.parametrize(
+    "op, fold",
+    [("sum", np.sum), ("max", np.max), ("min", np.min), ("prod", np.prod), ("mean", np.mean)],
+)
 def test_all_reduce_equals_numpy(comm, count, op, fold):
     values = ranks_values(comm, count)
     x = values[comm.rank].copy()
@@ -29,9 +31,22 @@ def test_all_reduce_equals_numpy(comm, count, op, fold):
     np.testing.assert_array_equal(x, fold(np.stack(values), axis=0))
 
 
-@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16,
-                                   torch.complex64, torch.complex128, torch.int64, torch.int32,
-                                   torch.int16, torch.int8, torch.uint8])
+@pytest.mark.parametrize(
+    "dtype",
+    [
+        torch.float64,
+        torch.float32,
+        torch.float16,
+        torch.bfloat16,
+        torch.complex64,
+        torch.complex128,
+        torch.int64,
+        torch.int32,
+        torch.int16,
+        torch.int8,
+        torch.uint8,
+    ],
+)
 @pytest.mark.parametrize("algorithm", ["auto", "library"])
 def test_all_reduce_sums_every_dtype(comm, dtype, algorithm):
     values = [torch.from_numpy(v).to(dtype) for v in ranks_values(comm, 33)]
@@ -127,8 +142,10 @@ def test_all_gather_v_joins_unequal_lengths(comm):
 def test_all_to_all_between_nodes_in_pieces_and_several_at_once(comm, monkeypatch):
     monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
     monkeypatch.setattr(comm._engine, "piece", 1024)
-    every = [torch.arange(comm.size ** 2 * count).view(comm.size, comm.size, count).to(dtype)
-             for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))]
+    every = [
+        torch.arange(comm.size**2 * count).view(comm.size, comm.size, count).to(dtype)
+        for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))
+    ]
     works = [comm.all_to_all(x[comm.rank], async_op=True) for x in every]
     for x, work in zip(every, works, strict=True):
         assert torch.equal(work.result(), x[:, comm.rank])
@@ -167,7 +184,9 @@ def test_the_root_of_a_broadcast_may_be_read_only_and_no_other_rank(comm, cut, l
 
 def test_objects_travel_whole(comm):
     assert comm.broadcast_object({"rank": comm.rank, "x": "y" * 1000}, root=comm.size - 1) == {
-        "rank": comm.size - 1, "x": "y" * 1000}
+        "rank": comm.size - 1,
+        "x": "y" * 1000,
+    }
     assert comm.all_gather_object([comm.rank] * comm.rank) == [[r] * r for r in range(comm.size)]
 
 
@@ -176,8 +195,9 @@ def test_groups_used_in_opposite_order_do_not_block(comm):
     again = comm.split(0, key=-comm.rank)
     a, b = np.ones(10), np.ones(10)
     calls = [(everyone, a), (again, b)]
-    works = [group.all_reduce(x, async_op=True)
-             for group, x in (calls if comm.rank % 2 else calls[::-1])]
+    works = [
+        group.all_reduce(x, async_op=True) for group, x in (calls if comm.rank % 2 else calls[::-1])
+    ]
     for work in works:
         work.wait()
     assert (a == comm.size).all() and (b == comm.size).all()
@@ -194,8 +214,9 @@ def test_a_split_separates_and_may_leave_ranks_out(comm):
     assert group.all_gather_object(comm.rank) == members
 
 
-@pytest.mark.parametrize("make", [lambda comm: comm.split(0), lambda comm: comm.lane("another")],
-                         ids=["split", "lane"])
+@pytest.mark.parametrize(
+    "make", [lambda comm: comm.split(0), lambda comm: comm.lane("another")], ids=["split", "lane"]
+)
 def test_a_group_is_made_while_a_thread_waits_for_what_comes_after_it(comm, make):
     """Rank 0 waits for a sum whose other summands are sent only once the group is there."""
     lane, x = comm.lane("early"), torch.ones(1000)
@@ -229,21 +250,26 @@ def test_the_control_word_agrees_on_any_ranks_wish(comm):
     assert not comm.control.finish().save
 
 
-@pytest.mark.parametrize("call, message", [
-    (lambda c: c.all_reduce(np.ones(3), op="avg"), r"op='avg'"),
-    (lambda c: c.all_reduce(np.ones(3), algorithm="rings"), r"algorithm='rings'.*'ring'"),
-    (lambda c: c.all_reduce(np.ones(3, np.int32), op="mean"), r"mean.*int32.*sum"),
-    (lambda c: c.all_reduce(3), r"int 3"),
-    (lambda c: c.all_reduce([]), r"list is empty"),
-    (lambda c: c.broadcast(np.ones(3), root=99), r"root=99"),
-    (lambda c: c.all_to_all(torch.ones(c.size + 1)) if c.size > 1 else c.split(-1),
-     r"divisible|-1"),
-    (lambda c: c.reduce_scatter(torch.ones(2, 2)), r"reshape"),
-    (lambda c: c.reduce_scatter([torch.ones(2)]), r"a list"),
-    (lambda c: c.split(-3), r"color=-3"),
-    (lambda c: c.split(2**31), r"color=2147483648"),
-    (lambda c: c.split(0, key="a"), r"key='a'"),
-])
+@pytest.mark.parametrize(
+    "call, message",
+    [
+        (lambda c: c.all_reduce(np.ones(3), op="avg"), r"op='avg'"),
+        (lambda c: c.all_reduce(np.ones(3), algorithm="rings"), r"algorithm='rings'.*'ring'"),
+        (lambda c: c.all_reduce(np.ones(3, np.int32), op="mean"), r"mean.*int32.*sum"),
+        (lambda c: c.all_reduce(3), r"int 3"),
+        (lambda c: c.all_reduce([]), r"list is empty"),
+        (lambda c: c.broadcast(np.ones(3), root=99), r"root=99"),
+        (
+            lambda c: c.all_to_all(torch.ones(c.size + 1)) if c.size > 1 else c.split(-1),
+            r"divisible|-1",
+        ),
+        (lambda c: c.reduce_scatter(torch.ones(2, 2)), r"reshape"),
+        (lambda c: c.reduce_scatter([torch.ones(2)]), r"a list"),
+        (lambda c: c.split(-3), r"color=-3"),
+        (lambda c: c.split(2**31), r"color=2147483648"),
+        (lambda c: c.split(0, key="a"), r"key='a'"),
+    ],
+)
 def test_bad_arguments_raise_before_communicating(comm, call, message):
     places = [lane.place for lane in comm._lanes]
     with pytest.raises(UsageError, match=message):
@@ -281,7 +307,7 @@ def test_what_a_lane_has_bound_starts_again_and_again(comm, algorithm, count):
             comm.barrier()  # in another lane, beside it
         assert work.result() is x
         assert work.what == "x"
-        assert torch.equal(x, torch.full((count,), float(comm.size ** turn)))
+        assert torch.equal(x, torch.full((count,), float(comm.size**turn)))
 
 
 def test_a_bound_reduce_starts_with_the_values_of_its_operand(comm):
@@ -308,16 +334,19 @@ def test_bind_refuses_what_gradients_are_to_pass_through(comm):
     assert (x == 2 * comm.size).all()
 
 
-@pytest.mark.parametrize("call, said", [
-    (lambda comm: comm.all_gather(3.0), "all_gather takes one .* not float 3.0"),
-    (lambda comm: comm.all_gather([np.ones(1)]), "all_gather takes one .* not list"),
-    (lambda comm: comm.all_gather_v(2), "all_gather_v takes one .* not int 2"),
-    (lambda comm: comm.all_to_all([1]), "all_to_all takes one"),
-    (lambda comm: comm.reduce(3.0, root=0), "reduce takes"),
-    (lambda comm: comm.broadcast(np.ones(1), root="a"), "root='a': give a rank from 0"),
-    (lambda comm: comm.all_reduce(np.ones(1), op=["sum"]), r"op=\['sum'\]"),
-    (lambda comm: broadcast_parameters([1]), r"model=\[1\]: give a torch.nn.Module"),
-])
+@pytest.mark.parametrize(
+    "call, said",
+    [
+        (lambda comm: comm.all_gather(3.0), "all_gather takes one .* not float 3.0"),
+        (lambda comm: comm.all_gather([np.ones(1)]), "all_gather takes one .* not list"),
+        (lambda comm: comm.all_gather_v(2), "all_gather_v takes one .* not int 2"),
+        (lambda comm: comm.all_to_all([1]), "all_to_all takes one"),
+        (lambda comm: comm.reduce(3.0, root=0), "reduce takes"),
+        (lambda comm: comm.broadcast(np.ones(1), root="a"), "root='a': give a rank from 0"),
+        (lambda comm: comm.all_reduce(np.ones(1), op=["sum"]), r"op=\['sum'\]"),
+        (lambda comm: broadcast_parameters([1]), r"model=\[1\]: give a torch.nn.Module"),
+    ],
+)
 def test_a_wrong_argument_is_named_before_anything_is_sent(comm, call, said):
     with pytest.raises(UsageError, match=said):
         call(comm)

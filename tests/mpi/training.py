@@ -13,8 +13,13 @@ class MLP(torch.nn.Sequential):
 
     def __init__(self, seed=0):
         torch.manual_seed(seed)
-        super().__init__(torch.nn.Linear(5, 16), torch.nn.Tanh(), torch.nn.Linear(16, 16),
-                         torch.nn.Tanh(), torch.nn.Linear(16, 3))
+        super().__init__(
+            torch.nn.Linear(5, 16),
+            torch.nn.Tanh(),
+            torch.nn.Linear(16, 16),
+            torch.nn.Tanh(),
+            torch.nn.Linear(16, 3),
+        )
         self.double()
 
 
@@ -27,7 +32,7 @@ def batch(size, step, seed=1):
 
 
 def part(comm, tensors):
-    return [t[comm.rank * BATCH:(comm.rank + 1) * BATCH] for t in tensors]
+    return [t[comm.rank * BATCH : (comm.rank + 1) * BATCH] for t in tensors]
 
 
 def loss_of(model, x, y):

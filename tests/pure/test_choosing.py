@@ -12,14 +12,20 @@ from mpitrain.cli import main  # noqa: E402
 from mpitrain.cli.perfmodel import constants  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-CASES = re.findall(r"^\| `(--profile [^`]*)` \| (?:`([^`]*)`|none) \| ?([\d.]*) \|$",
-                   (DOCS / "choosing.md").read_text(), re.MULTILINE)
+CASES = re.findall(
+    r"^\| `(--profile [^`]*)` \| (?:`([^`]*)`|none) \| ?([\d.]*) \|$",
+    (DOCS / "choosing.md").read_text(),
+    re.MULTILINE,
+)
 
 
 def cells(page):
     """Return {first cell: the others} of the rows of a page's tables."""
-    rows = [[cell.strip() for cell in line.strip("|").split("|")]
-            for line in (DOCS / page).read_text().splitlines() if line.startswith("|")]
+    rows = [
+        [cell.strip() for cell in line.strip("|").split("|")]
+        for line in (DOCS / page).read_text().splitlines()
+        if line.startswith("|")
+    ]
     return {row[0]: row[1:] for row in rows}
 
 
@@ -44,8 +50,11 @@ def test_the_assumed_speeds_are_as_the_page_says():
 
 def test_what_must_be_saved_is_as_the_page_says():
     told = {}
-    for names, least in ((names, row[0]) for names, row in cells("choosing.md").items()
-                         if len(row) == 1 and re.fullmatch(r"[\d., ]+", row[0])):
+    for names, least in (
+        (names, row[0])
+        for names, row in cells("choosing.md").items()
+        if len(row) == 1 and re.fullmatch(r"[\d., ]+", row[0])
+    ):
         numbers = [float(number) for number in least.split(",")]
         words = re.findall("`(.*?)`", names)
         told |= dict(zip(words, numbers * (len(words) if len(numbers) == 1 else 1), strict=True))

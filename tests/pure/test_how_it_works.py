@@ -46,6 +46,7 @@ def test_what_is_not_finite_reaches_all_ranks(int16):
     def spoil(step, net, opt):
         if step == 1 and opt.comm.rank == 1:
             net[0].weight.data[0, 0] = float("nan")
+
     found = trained(2, 3, between=spoil, compressor="int16")
     assert all(torch.isnan(each[0]).any() for each in found)
 

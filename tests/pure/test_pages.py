@@ -20,8 +20,10 @@ def links(page):
 
 def anchors(page):
     """Return what the headings of a page are called in links, as GitHub makes it."""
-    return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-")
-            for title in re.findall("^#+ (.*)$", page.read_text(), re.MULTILINE)}
+    return {
+        re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-")
+        for title in re.findall("^#+ (.*)$", page.read_text(), re.MULTILINE)
+    }
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -54,8 +56,15 @@ def test_the_readme_leads_to_the_index_and_the_index_to_every_page():
 def test_every_source_file_begins_by_saying_what_it_is_for():
     docstring = re.compile(r'(?:#.*\n|\n)*"""\s*[^\s"]')
     comment = re.compile(r"/\* \S")
-    files = [path for folder in ("mpitrain", "native", "jobs", "tests")
-             for path in (ROOT / folder).rglob("*.*") if path.suffix in (".py", ".c", ".h", ".cu")]
+    files = [
+        path
+        for folder in ("mpitrain", "native", "jobs", "tests")
+        for path in (ROOT / folder).rglob("*.*")
+        if path.suffix in (".py", ".c", ".h", ".cu")
+    ]
     assert ROOT / "native" / "run.h" in files
-    assert [path for path in files
-            if not (docstring if path.suffix == ".py" else comment).match(path.read_text())] == []
+    assert [
+        path
+        for path in files
+        if not (docstring if path.suffix == ".py" else comment).match(path.read_text())
+    ] == []

@@ -38,11 +38,20 @@ def test_an_error_before_the_program_has_no_place():
 
 def started(*program, folder=None, **variables):
     """Return what a program prints that is started as a rank."""
-    environ = {name: value for name, value in os.environ.items()
-               if not name.startswith(("MPITRAIN_", "PYTHON"))}
-    return subprocess.run([sys.executable, "-m", "mpitrain.start", *program],
-                          env={**environ, **variables}, cwd=folder, capture_output=True, text=True,
-                          timeout=120, check=True).stdout
+    environ = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("MPITRAIN_", "PYTHON"))
+    }
+    return subprocess.run(
+        [sys.executable, "-m", "mpitrain.start", *program],
+        env={**environ, **variables},
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    ).stdout
 
 
 def test_a_program_finds_modules_where_python_looks_for_them(tmp_path):
@@ -55,8 +64,9 @@ def test_a_program_finds_modules_where_python_looks_for_them(tmp_path):
     library = str(tmp_path / "library")
     assert started(tmp_path / "run" / "train.py", PYTHONPATH=library) == "found\n"
     (tmp_path / "source" / "train.py").write_text("import far; print('found')")
-    assert started(tmp_path / "run" / "train.py", PYTHONPATH=library,
-                   PYTHONSAFEPATH="1") == "found\n"
+    assert (
+        started(tmp_path / "run" / "train.py", PYTHONPATH=library, PYTHONSAFEPATH="1") == "found\n"
+    )
 
 
 def test_a_program_finds_what_lies_beside_it_also_from_elsewhere(tmp_path):
@@ -81,8 +91,9 @@ sys.exit()
 
 def test_a_program_may_choose_how_its_workers_start(tmp_path):
     program = tmp_path / "program.py"
-    program.write_text("import multiprocessing as mp\n"
-                       "mp.set_start_method('spawn'); print(mp.get_start_method())")
+    program.write_text(
+        "import multiprocessing as mp\nmp.set_start_method('spawn'); print(mp.get_start_method())"
+    )
     assert started(program) == "spawn\n"
 
 

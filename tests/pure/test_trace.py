@@ -35,9 +35,9 @@ def test_the_file_is_valid_json_after_every_flush(started):
 def test_a_span_has_its_begin_and_duration_in_microseconds(started):
     trace.add("span", 2.0, 2.25, "lane", place=7)
     trace.flush()
-    span, = named(read(started), "span")
+    (span,) = named(read(started), "span")
     assert (span["ts"], span["dur"], span["args"], span["pid"]) == (2e6, 0.25e6, {"place": 7}, 3)
-    track, = [e for e in named(read(started), "thread_name") if e["tid"] == span["tid"]]
+    (track,) = [e for e in named(read(started), "thread_name") if e["tid"] == span["tid"]]
     assert track["args"] == {"name": "lane"}
 
 
@@ -47,7 +47,8 @@ def test_queues_overlap_so_they_are_told_apart_by_a_number(started):
     trace.flush()
     events = named(read(started), "bucket")
     assert {(e["ph"], e["id"]) for e in events} == {
-        (phase, f"3.{events[0]['tid']}.{number}") for phase in "be" for number in range(3)}
+        (phase, f"3.{events[0]['tid']}.{number}") for phase in "be" for number in range(3)
+    }
 
 
 def test_a_block_is_a_span_and_an_exception_passes_through(started):
@@ -56,7 +57,7 @@ def test_a_block_is_a_span_and_an_exception_passes_through(started):
             raise KeyError("x")
     trace.count("loss", 0.5)
     trace.stop()
-    span, = named(read(started), "data")
+    (span,) = named(read(started), "data")
     assert span["dur"] >= 0 and span["args"] == {"epoch": 1}
     assert named(read(started), "loss")[0]["args"] == {"value": 0.5}
 
@@ -73,20 +74,24 @@ def test_nothing_is_kept_while_it_is_off(tmp_path):
 
 
 def test_what_a_killed_run_had_flushed_is_valid_json(tmp_path):
-    program = ("import os, signal, sys; from mpitrain import trace\n"
-               "trace.start(sys.argv[1], 0, 1)\n"
-               "for i in range(1000):\n"
-               "    trace.add('span', 0.0, 1.0)\n"
-               "    if i == 700: trace.flush()\n"
-               "os.kill(os.getpid(), signal.SIGKILL)\n")
+    program = (
+        "import os, signal, sys; from mpitrain import trace\n"
+        "trace.start(sys.argv[1], 0, 1)\n"
+        "for i in range(1000):\n"
+        "    trace.add('span', 0.0, 1.0)\n"
+        "    if i == 700: trace.flush()\n"
+        "os.kill(os.getpid(), signal.SIGKILL)\n"
+    )
     ended = subprocess.run([sys.executable, "-c", program, tmp_path], check=False)
     assert ended.returncode == -9
     assert len(named(read(tmp_path / "rank-0.json"), "span")) == 701
 
 
 def test_a_run_that_ends_without_stopping_it_loses_nothing(tmp_path):
-    program = ("import sys; from mpitrain import trace\n"
-               "trace.start(sys.argv[1], 0, 1); trace.add('span', 0.0, 1.0)\n")
+    program = (
+        "import sys; from mpitrain import trace\n"
+        "trace.start(sys.argv[1], 0, 1); trace.add('span', 0.0, 1.0)\n"
+    )
     subprocess.run([sys.executable, "-c", program, tmp_path], check=True)
     assert len(named(read(tmp_path / "rank-0.json"), "span")) == 1
 

@@ -31,10 +31,14 @@ LAUNCHERS = names(row[0] for row in rows("Set by the launcher"))
 
 def named_in_code():
     """Return every MPITRAIN_ variable that the product names: the package, native/, templates."""
-    sources = [path for pattern in ("mpitrain/**/*.py", "native/*.[ch]", "jobs/**/*.j2")
-               for path in ROOT.glob(pattern)]
-    return set().union(*(re.findall(r"MPITRAIN_[A-Z]+(?:_[A-Z]+)*", path.read_text())
-                         for path in sources))
+    sources = [
+        path
+        for pattern in ("mpitrain/**/*.py", "native/*.[ch]", "jobs/**/*.j2")
+        for path in ROOT.glob(pattern)
+    ]
+    return set().union(
+        *(re.findall(r"MPITRAIN_[A-Z]+(?:_[A-Z]+)*", path.read_text()) for path in sources)
+    )
 
 
 class Asked(dict):
@@ -56,8 +60,15 @@ class Asked(dict):
 def asked():
     """Return every variable that reading the environment asks for."""
     variables = Asked()
-    for read in (config.environment, launch.identity, launch.allocation, launch.job_end,
-                 launch.batch_job, launch.launched, launch.on_terminal):
+    for read in (
+        config.environment,
+        launch.identity,
+        launch.allocation,
+        launch.job_end,
+        launch.batch_job,
+        launch.launched,
+        launch.on_terminal,
+    ):
         read(variables)
     return variables.names
 
@@ -83,13 +94,20 @@ def test_the_launchers_of_the_page_are_those_of_the_code():
     assert {name: tuple(re.findall(r"`(\w+)`", cells)) for name, cells in told} == launch.LAUNCHERS
 
 
-@pytest.mark.parametrize("name", [name for name, row in MINE.items() if row[1].startswith("`")
-                                  and name != "MPITRAIN_THREAD_LEVEL"])  # see the next test
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        for name, row in MINE.items()
+        if row[1].startswith("`") and name != "MPITRAIN_THREAD_LEVEL"
+    ],
+)  # see the next test
 def test_a_default_of_the_page_is_what_counts_where_nothing_is_set(name):
     default = MINE[name][1].strip("`")
     assert config.environment({name: default}) == config.environment({})
-    assert config.environment({name: "7" if default.isdigit() else "python"}) \
-        != config.environment({})
+    assert config.environment({name: "7" if default.isdigit() else "python"}) != config.environment(
+        {}
+    )
 
 
 def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
@@ -97,8 +115,9 @@ def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
     mpi4py = types.ModuleType("mpi4py")
     mpi4py.rc = types.SimpleNamespace(errors="default")
     mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False)
-    monkeypatch.setattr(launch.mpi_lifecycle, "initialize",
-                        lambda _, level, *__: calls.append(level))
+    monkeypatch.setattr(
+        launch.mpi_lifecycle, "initialize", lambda _, level, *__: calls.append(level)
+    )
     monkeypatch.setitem(sys.modules, "mpi4py", mpi4py)
     monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     monkeypatch.setattr(launch, "_finalizes", False)
@@ -108,9 +127,13 @@ def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
     assert calls == [MINE["MPITRAIN_THREAD_LEVEL"][1].strip("`"), "single"]
 
 
-@pytest.mark.parametrize("name, known", [
-    ("MPITRAIN_EXECUTOR", {"auto", "native", "python"}),
-    ("MPITRAIN_THREAD_LEVEL", set(launch.THREAD_LEVELS))])
+@pytest.mark.parametrize(
+    "name, known",
+    [
+        ("MPITRAIN_EXECUTOR", {"auto", "native", "python"}),
+        ("MPITRAIN_THREAD_LEVEL", set(launch.THREAD_LEVELS)),
+    ],
+)
 def test_the_choices_of_the_page_are_those_that_are_taken(name, known):
     assert set(re.findall(r"`(\w+)`", MINE[name][2])) == known
 

@@ -25,9 +25,15 @@ class Bed:
         self.folder, self.out = folder, folder / "out"
 
     def call(self, *arguments, code=0):
-        done = subprocess.run([HERE / "bed.sh", self.folder, *arguments], text=True, check=False,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace",
-                              timeout=SECONDS + 120)
+        done = subprocess.run(
+            [HERE / "bed.sh", self.folder, *arguments],
+            text=True,
+            check=False,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            timeout=SECONDS + 120,
+        )
         print(done.stdout[-8000:])
         assert code is None or done.returncode == code
         return done.stdout
@@ -39,10 +45,32 @@ class Bed:
     def launch_command(self, *program, mpi="openmpi", ppn=1, env=(), run_dir="/nfs4/run"):
         """Return the command that runs `program` on both nodes. env: arguments for env(1)."""
         python = Path(plans.python(mpi))
-        by = [str(python.with_name("mpiexec")), *MPIEXEC[mpi].format(ppn=ppn).split(),
-              "-n", str(2 * ppn), "env", *env]
-        return shlex.join(map(str, [python, "-m", "mpitrain", "launch", "-n", 2 * ppn, "--run-dir",
-                                    run_dir, "--by", shlex.join(by), *program]))
+        by = [
+            str(python.with_name("mpiexec")),
+            *MPIEXEC[mpi].format(ppn=ppn).split(),
+            "-n",
+            str(2 * ppn),
+            "env",
+            *env,
+        ]
+        return shlex.join(
+            map(
+                str,
+                [
+                    python,
+                    "-m",
+                    "mpitrain",
+                    "launch",
+                    "-n",
+                    2 * ppn,
+                    "--run-dir",
+                    run_dir,
+                    "--by",
+                    shlex.join(by),
+                    *program,
+                ],
+            )
+        )
 
     def launch(self, program, *arguments, **options):
         """Run a program of programs/ on both nodes; return its output."""

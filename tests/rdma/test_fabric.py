@@ -16,9 +16,11 @@ def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
     packets = json.loads((bed.out / f"{mpi}.json").read_text())
 
     size, nodes, message = 4, 2, (4 << 20) / 4096
-    expected = {"ring": 2 * (size - 1) / size * message,       # one link of the ring leaves a node
-                "recursive_doubling": size / nodes * message,  # each rank, in one round
-                "hierarchical": 2 * (nodes - 1) / nodes * message}
+    expected = {
+        "ring": 2 * (size - 1) / size * message,  # one link of the ring leaves a node
+        "recursive_doubling": size / nodes * message,  # each rank, in one round
+        "hierarchical": 2 * (nodes - 1) / nodes * message,
+    }
     for algorithm, payload in expected.items():  # the rest: acknowledgements, requests, barriers
         assert payload <= packets[algorithm] <= 1.1 * payload, packets
     assert "over TCP" not in output and "ulimit" not in output
@@ -38,11 +40,14 @@ def test_a_job_over_tcp_is_warned_once(bed):
 
 
 @pytest.mark.rare
-@pytest.mark.parametrize("env, mount, transport", [([], "/nfs4", "PASS +transport +RDMA: "),
-                                                   (TCP, "/nfs3", "WARN +transport +TCP: ")])
+@pytest.mark.parametrize(
+    "env, mount, transport",
+    [([], "/nfs4", "PASS +transport +RDMA: "), (TCP, "/nfs3", "WARN +transport +TCP: ")],
+)
 def test_the_doctor_names_the_transport_and_finds_lost_writes(bed, env, mount, transport):
-    output = bed.run(bed.launch_command("-m", "mpitrain", "doctor", "--mpi", "--directory", mount,
-                                        env=env))
+    output = bed.run(
+        bed.launch_command("-m", "mpitrain", "doctor", "--mpi", "--directory", mount, env=env)
+    )
     assert re.search(transport, output)
     assert re.search("PASS +shared writes +nfs4?, 2 nodes: .* are lost.* one writer", output)
 
@@ -55,11 +60,14 @@ def test_a_low_soft_limit_on_locked_memory_is_raised(bed):
 
 @pytest.mark.rare
 def test_a_low_hard_limit_on_locked_memory_is_named_and_ends_the_job(bed):
-    launch = bed.launch_command(INIT, mpi="mpich",
-                                env=["MPITRAIN_TIMEOUT=20", "prlimit", "--memlock=65536"])
+    launch = bed.launch_command(
+        INIT, mpi="mpich", env=["MPITRAIN_TIMEOUT=20", "prlimit", "--memlock=65536"]
+    )
     output = bed.run(f"{launch} 2>&1 | grep mpitrain; exit $PIPESTATUS", code=1)
-    assert re.search(r"MPI_Init has not returned after 20 s; locked memory is limited to 64 KiB",
-                     output.splitlines()[-1])
+    assert re.search(
+        r"MPI_Init has not returned after 20 s; locked memory is limited to 64 KiB",
+        output.splitlines()[-1],
+    )
 
 
 @pytest.mark.rare

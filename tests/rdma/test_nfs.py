@@ -13,8 +13,11 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.verify import verify_blocks, verify_file
 
 
-@pytest.mark.parametrize("count, options", [
-    (2, []), pytest.param(25, ["resume"], marks=pytest.mark.rare)], ids=["16", "200"])
+@pytest.mark.parametrize(
+    "count, options",
+    [(2, []), pytest.param(25, ["resume"], marks=pytest.mark.rare)],
+    ids=["16", "200"],
+)
 def test_every_save_is_whole_on_the_server(bed, count, options):
     bed.launch("saves.py", f"saves{count}", count, *options)
     folder = bed.server_copy(f"saves{count}")
@@ -45,9 +48,16 @@ def test_another_node_sees_each_version_of_the_files_of_a_run(bed):
 @pytest.mark.rare
 def test_a_killed_training_resumes_to_the_bits_of_an_uninterrupted_one(bed):
     def train(out):
-        return bed.launch_command(plans.ROOT / "jobs" / "train_text.py", "--width=16", "--layers=1",
-                                  "--context=16", "--steps=150", "--save-every=10", f"--out={out}",
-                                  run_dir=f"/nfs4/{out}")
+        return bed.launch_command(
+            plans.ROOT / "jobs" / "train_text.py",
+            "--width=16",
+            "--layers=1",
+            "--context=16",
+            "--steps=150",
+            "--save-every=10",
+            f"--out={out}",
+            run_dir=f"/nfs4/{out}",
+        )
 
     def sent_packets():
         return int(bed.run("cat /sys/class/infiniband/rxe0/ports/1/hw_counters/sent_pkts"))
@@ -68,6 +78,7 @@ def test_a_killed_training_resumes_to_the_bits_of_an_uninterrupted_one(bed):
     first, second = (row for row in rows if row["kind"] == "start")
     assert first["step"] == 0 and 20 <= second["step"] < 150
     assert packets >= 150 * 4 * first["parameters"] / 4096
-    found = differences(*(verify_file(str(run / "checkpoints" / "step-00000150.h5"))
-                          for run in (whole, killed)))
+    found = differences(
+        *(verify_file(str(run / "checkpoints" / "step-00000150.h5")) for run in (whole, killed))
+    )
     assert [line for line in found if not line.startswith("communication.plan")] == []  # autotuned

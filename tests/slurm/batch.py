@@ -30,8 +30,12 @@ class Slurm:
         for home in Path(os.environ.get("TMPDIR", "/tmp")).glob("mpitrain-slurm-mt*"):
             name = home.name.removeprefix("mpitrain-slurm-")  # of processes that were killed
             if name[2:].isdigit() and not Path("/proc", name[2:]).exists():
-                subprocess.run([str(SCRIPT), "down"], check=False, capture_output=True,
-                               env={**self.environment, "MPITRAIN_CLUSTER": name})
+                subprocess.run(
+                    [str(SCRIPT), "down"],
+                    check=False,
+                    capture_output=True,
+                    env={**self.environment, "MPITRAIN_CLUSTER": name},
+                )
         self._script("up", self.cluster.nodes)
         return self
 
@@ -44,7 +48,7 @@ class Slurm:
 
     def submit(self, *arguments, **options):
         """Submit train_text as a user does; return the Job. Arguments: see `submit_all`."""
-        job, = self.submit_all(*arguments, **options)
+        (job,) = self.submit_all(*arguments, **options)
         return job
 
     def submit_all(self, *arguments, **options):
@@ -59,8 +63,9 @@ class Slurm:
 
     def ask(self, node, job, verb, *options):
         """Run `mpitrain jobs` on a node; return what it prints."""
-        return self._switch("exec", node, sys.executable, "-m", "mpitrain", "jobs", verb, job.out,
-                            *options)
+        return self._switch(
+            "exec", node, sys.executable, "-m", "mpitrain", "jobs", verb, job.out, *options
+        )
 
     def lose(self, node):
         """Cut the node's cable, so that nobody hears the rest, and end all that runs on it."""
@@ -71,14 +76,18 @@ class Slurm:
         """Plug the cable in, start the node's slurmd, and wait until Slurm has it back."""
         self._switch("link", node, "up")
         self._script("revive", node)
-        wait_for(lambda: "idle" in self.run("sinfo", "-h", "-n", f"node{node}", "-o", "%T"),
-                 f"node{node} to come back")
+        wait_for(
+            lambda: "idle" in self.run("sinfo", "-h", "-n", f"node{node}", "-o", "%T"),
+            f"node{node} to come back",
+        )
 
     def deafen(self, node):
         """Drop what arrives at the node, except Slurm's own messages."""
-        for rule in (["-p", "tcp", "--sport", "6817:6818", "-j", "ACCEPT"],
-                     ["-p", "tcp", "--dport", "6817:6818", "-j", "ACCEPT"],
-                     ["-i", "eth0", "-j", "DROP"]):
+        for rule in (
+            ["-p", "tcp", "--sport", "6817:6818", "-j", "ACCEPT"],
+            ["-p", "tcp", "--dport", "6817:6818", "-j", "ACCEPT"],
+            ["-i", "eth0", "-j", "DROP"],
+        ):
             self._switch("exec", node, "iptables-legacy", "-A", "INPUT", *rule)
 
     def heal(self, node):
@@ -87,17 +96,44 @@ class Slurm:
 
     def slow(self, node, rate):
         """Limit one node's way out to `rate`, in tc's words."""
-        self._switch("exec", node, "tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate,
-                     "burst", "256kb", "latency", "20ms")
+        self._switch(
+            "exec",
+            node,
+            "tc",
+            "qdisc",
+            "add",
+            "dev",
+            "eth0",
+            "root",
+            "tbf",
+            "rate",
+            rate,
+            "burst",
+            "256kb",
+            "latency",
+            "20ms",
+        )
 
     def _switch(self, *words):
-        return subprocess.run([str(SWITCH), *map(str, words)], env=self.environment, check=True,
-                              capture_output=True, text=True, stdin=subprocess.DEVNULL).stdout
+        return subprocess.run(
+            [str(SWITCH), *map(str, words)],
+            env=self.environment,
+            check=True,
+            capture_output=True,
+            text=True,
+            stdin=subprocess.DEVNULL,
+        ).stdout
 
     def _script(self, *words, **options):
-        done = subprocess.run([str(SCRIPT), *map(str, words)], capture_output=True, text=True,
-                              env=self.environment, stdin=subprocess.DEVNULL, check=False,
-                              **options)
+        done = subprocess.run(
+            [str(SCRIPT), *map(str, words)],
+            capture_output=True,
+            text=True,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            check=False,
+            **options,
+        )
         if done.returncode:
             raise RuntimeError(f"slurm.sh {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
         return done.stdout

@@ -30,6 +30,8 @@ def straight(slurm, tmp_path_factory):
 @pytest.fixture
 def record():
     """Return a function that notes what a fault cost: `soak` makes a table of it."""
+
     def record(fault, named, again, steps):
         print({"fault": fault, "named": named, "again": again, "steps": steps})
+
     return record

@@ -18,8 +18,8 @@ import numpy as np
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-STEPS = 40        # of a run whose end is compared
-SECONDS = 480     # that any wait may take on a busy machine
+STEPS = 40  # of a run whose end is compared
+SECONDS = 480  # that any wait may take on a busy machine
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 MODEL = ["--width=32", "--layers=2", "--context=32", "--batch=4", "--log-every=1"]
 
@@ -38,15 +38,29 @@ def submit_all(queue, folder, steps, nodes=2, minutes=10, words=(), **of_run):
     name = configure(folder, steps, **of_run)
     said = submit(queue, folder, nodes, minutes, *words)
     numbers = re.findall(r"^submitted (\d+):", said, re.MULTILINE)
-    shared = name if len(numbers) > 1 else ""   # a chain's links have one run
+    shared = name if len(numbers) > 1 else ""  # a chain's links have one run
     return [Job(queue, int(number), folder, name, shared) for number in numbers]
 
 
 def submit(queue, folder, nodes, minutes, *words, site="generic-ethernet"):
     """Run `mpitrain submit` in `folder`; return what it prints."""
-    return queue.run(sys.executable, "-m", "mpitrain", "submit", "run.toml", "--site", site,
-                     "--nodes", nodes, "--time", minutes, *words, "--jobs", ROOT / "jobs",
-                     cwd=folder)
+    return queue.run(
+        sys.executable,
+        "-m",
+        "mpitrain",
+        "submit",
+        "run.toml",
+        "--site",
+        site,
+        "--nodes",
+        nodes,
+        "--time",
+        minutes,
+        *words,
+        "--jobs",
+        ROOT / "jobs",
+        cwd=folder,
+    )
 
 
 def configure(folder, steps, pace=0.0, options=(), env=None, **keys):
@@ -55,13 +69,29 @@ def configure(folder, steps, pace=0.0, options=(), env=None, **keys):
     pace: seconds that each step takes at least, until a restart; options: of train_text; keys: of
     the configuration.
     """
-    program = [str(HERE / "programs" / "paced.py"), *MODEL, "--save-every=5",
-               "--eval-every=100000", f"--steps={steps}", "--out={run_dir}", *options]
-    settings = {"name": "small", "python": sys.executable, "program": program,
-                "ranks_per_node": 1, "cpus_per_rank": 1, "preflight": False, **keys}
+    program = [
+        str(HERE / "programs" / "paced.py"),
+        *MODEL,
+        "--save-every=5",
+        "--eval-every=100000",
+        f"--steps={steps}",
+        "--out={run_dir}",
+        *options,
+    ]
+    settings = {
+        "name": "small",
+        "python": sys.executable,
+        "program": program,
+        "ranks_per_node": 1,
+        "cpus_per_rank": 1,
+        "preflight": False,
+        **keys,
+    }
     text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
-    text += "[env]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in
-                                {"PACE": str(pace), **(env or {})}.items())
+    text += "[env]\n" + "".join(
+        f"{name} = {json.dumps(value)}\n"
+        for name, value in {"PACE": str(pace), **(env or {})}.items()
+    )
     (folder / "run.toml").write_text(text)
     return settings["name"]
 
@@ -76,8 +106,9 @@ class Job:
 
     def show(self, key):
         """Return a field of `scontrol show job`."""
-        return re.search(rf"\b{key}=(\S+)", self.queue.run("scontrol", "show", "job",
-                                                           self.number))[1]
+        return re.search(rf"\b{key}=(\S+)", self.queue.run("scontrol", "show", "job", self.number))[
+            1
+        ]
 
     def restarts(self):
         """Return how often the job was run again, but for crashes of the MPI library in MPI_Init.
@@ -85,8 +116,10 @@ class Job:
         Open MPI has them under srun, once in a hundred starts on a starved machine; such a job is
         run again, as after any lost rank.
         """
-        crashed = sum("Segmentation fault" in start and "in load_mpi" in start
-                      for start in self.text().split("outcome: "))
+        crashed = sum(
+            "Segmentation fault" in start and "in load_mpi" in start
+            for start in self.text().split("outcome: ")
+        )
         return int(self.show("Restarts")) - crashed
 
     def text(self):
@@ -101,8 +134,13 @@ class Job:
 
     def until(self, happened, what, every=0.1):
         """Return the seconds until `happened()`; fail with the log if it never does."""
-        return wait_for(happened, what, lambda: f"{self.text()}\n{self.outcome()}",
-                        lambda: self.show("JobState") in ENDED, every)
+        return wait_for(
+            happened,
+            what,
+            lambda: f"{self.text()}\n{self.outcome()}",
+            lambda: self.show("JobState") in ENDED,
+            every,
+        )
 
     def until_said(self, pattern):
         """Return the seconds until the log has a match of `pattern`."""
@@ -121,8 +159,13 @@ class Job:
 
     def saved(self):
         """Return the newest step that is saved, 0 if none is."""
-        return max((int(path.stem.partition("-")[2])
-                    for path in (self.out / "checkpoints").glob("step-*.h5")), default=0)
+        return max(
+            (
+                int(path.stem.partition("-")[2])
+                for path in (self.out / "checkpoints").glob("step-*.h5")
+            ),
+            default=0,
+        )
 
     def hurt(self, rank, number=signal.SIGKILL):
         """Send a signal to the process of a rank, on whichever node; return its record."""
@@ -148,9 +191,13 @@ def bits(job):
     found = {}
     with h5py.File(job.out / "checkpoints" / f"step-{STEPS:08d}.h5") as file:
         for part in ("model", "optimizer"):
-            file[part].visititems(lambda name, item, part=part: found.update(
-                {f"{part}/{name}": np.asarray(item[()]).tobytes()}
-                if isinstance(item, h5py.Dataset) else {}))
+            file[part].visititems(
+                lambda name, item, part=part: found.update(
+                    {f"{part}/{name}": np.asarray(item[()]).tobytes()}
+                    if isinstance(item, h5py.Dataset)
+                    else {}
+                )
+            )
     return found
 
 

@@ -21,9 +21,15 @@ def samples(job):
 
 @pytest.mark.parametrize("nodes, devices", [(1, 2), pytest.param(3, 1, marks=pytest.mark.rare)])
 def test_lightning_trains_on_every_sample_and_requeues_itself_when_warned(
-        slurm, tmp_path, nodes, devices):
-    job = slurm.submit(tmp_path, 0, nodes=nodes, ranks_per_node=devices,
-                       program=[LIT, "{run_dir}", str(devices), str(nodes), "wait"])
+    slurm, tmp_path, nodes, devices
+):
+    job = slurm.submit(
+        tmp_path,
+        0,
+        nodes=nodes,
+        ranks_per_node=devices,
+        program=[LIT, "{run_dir}", str(devices), str(nodes), "wait"],
+    )
     job.until(lambda: len(list(job.out.glob("waiting.*"))) == nodes * devices, "the second epoch")
     slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
     job.until_said("outcome: done")
@@ -37,8 +43,16 @@ def test_lightning_trains_on_every_sample_and_requeues_itself_when_warned(
 @pytest.mark.parametrize("program", [[LIT], ["--", sys.executable, LIT]], ids=["script", "any"])
 def test_lightning_may_have_more_ranks_than_the_job_has_tasks(slurm, tmp_path, program):
     command = [sys.executable, "-m", "mpitrain", "launch", "-n", "3", *program, tmp_path, "3", "1"]
-    number = slurm.run("sbatch", "--parsable", "--ntasks=1", "--cpus-per-task=2", "--job-name=lit",
-                       "--output=%x-%j.log", f"--wrap={' '.join(map(str, command))}", cwd=tmp_path)
+    number = slurm.run(
+        "sbatch",
+        "--parsable",
+        "--ntasks=1",
+        "--cpus-per-task=2",
+        "--job-name=lit",
+        "--output=%x-%j.log",
+        f"--wrap={' '.join(map(str, command))}",
+        cwd=tmp_path,
+    )
     job = Job(slurm, int(number), tmp_path, "lit")
     job.out = tmp_path
     job.wait("COMPLETED")

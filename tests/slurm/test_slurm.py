@@ -11,7 +11,7 @@ import time
 
 from slurm.job import STEPS, bits
 
-NAMED = 60     # seconds until a dead rank is named: 10 on a machine that has cores for its ranks
+NAMED = 60  # seconds until a dead rank is named: 10 on a machine that has cores for its ranks
 
 
 def lost(job, at, resumed):
@@ -36,7 +36,8 @@ def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
 
 
 def test_warned_of_the_limit_a_job_saves_is_requeued_and_ends_with_the_same_bits(
-        slurm, tmp_path, straight, record):
+    slurm, tmp_path, straight, record
+):
     job = slurm.submit(tmp_path, STEPS, minutes=3, pace=2, warn_seconds=130)  # after 20 to 50 s
     job.until_said("outcome: requeue")
     at = job.rows("stopped")[-1]["step"]
@@ -51,8 +52,7 @@ def test_warned_of_the_limit_a_job_saves_is_requeued_and_ends_with_the_same_bits
 
 def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
     """The margin is 80 s before a save was measured: a job of a minute saves its first steps."""
-    job = slurm.submit(tmp_path, 100_000, minutes=1, warn_seconds=0, most_restarts=0,
-                       pace=0.1)
+    job = slurm.submit(tmp_path, 100_000, minutes=1, warn_seconds=0, most_restarts=0, pace=0.1)
     job.wait("FAILED", "COMPLETED", "TIMEOUT")
     assert job.outcome()[0] == "requeue" and "time limit is near" in job.outcome()[1]
     assert job.saved() == job.rows("stopped")[0]["step"] > 0
@@ -60,10 +60,11 @@ def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
 
 
 def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(
-        slurm, tmp_path, straight, record):
+    slurm, tmp_path, straight, record
+):
     job = slurm.submit(tmp_path, STEPS, pace=1.5)  # the other rank, which MPICH lets crash when it
-    job.until(lambda: job.saved() >= 5, "a checkpoint")   # next sends, must not be heard of first
-    (job.out / "exclude").write_text("node3\n")   # as a preflight names a bad node
+    job.until(lambda: job.saved() >= 5, "a checkpoint")  # next sends, must not be heard of first
+    (job.out / "exclude").write_text("node3\n")  # as a preflight names a bad node
     culprit = job.hurt(1)
     at = job.rows("step")[-1]["step"]
     host = culprit["host"]
@@ -109,12 +110,13 @@ def test_a_lost_node_is_replaced_by_another(slurm, tmp_path, straight, record):
 
 def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight, record):
     last = slurm.cluster.nodes
-    job = slurm.submit(tmp_path, STEPS, pace=0.5,
-                       directives=[f"--nodelist=node[{last - 1}-{last}]"])
+    job = slurm.submit(
+        tmp_path, STEPS, pace=0.5, directives=[f"--nodelist=node[{last - 1}-{last}]"]
+    )
     job.until(lambda: job.saved() >= 5, "a checkpoint")
     slurm.deafen(last)
     try:
-        time.sleep(20)   # the fault itself
+        time.sleep(20)  # the fault itself
         at = job.rows("step")[-1]["step"]
     finally:
         slurm.heal(last)
@@ -132,7 +134,7 @@ def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path, record
     gone = job.until(lambda: not job.processes(), "no process to be left")
     job.wait("CANCELLED")
     assert job.restarts() == 0
-    assert gone < 5 + NAMED      # Slurm's KillWait is 5 s here
+    assert gone < 5 + NAMED  # Slurm's KillWait is 5 s here
     assert job.outcome()[:1] != ["requeue"]
     record("scancel", gone, 0.0, 0)
 

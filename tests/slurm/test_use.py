@@ -12,7 +12,7 @@ from slurm.job import HERE, STEPS, Job, bits, configure, submit
 
 from mpitrain.comm import table
 
-GONE_ON = 6   # steps that two jobs at once must both have done while both run
+GONE_ON = 6  # steps that two jobs at once must both have done while both run
 
 
 def test_two_jobs_on_the_same_nodes_do_not_disturb_each_other(slurm, tmp_path, straight):
@@ -45,7 +45,7 @@ def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(slurm, tmp_path,
     assert [link.show("ExitCode") for link in links] == ["75:0", "0:0", "0:0"]
     assert "outcome: requeue: warned of the time limit" in links[0].text()
     assert "nothing to do: the run is done" in links[2].text()
-    stopped, = links[0].rows("stopped")
+    (stopped,) = links[0].rows("stopped")
     assert [row["step"] for row in links[0].rows("start")] == [0, stopped["step"]]
     assert bits(links[1]) == straight
 
@@ -68,9 +68,13 @@ def test_a_job_is_looked_at_and_asked_from_another_node(slurm, tmp_path):
     told = slurm.ask(3, job, "status")
     assert "running" in told and "2 started on node1, node2" in told
     assert "parameters" in slurm.ask(3, job, "tail", "--rank", 0)
-    page = r"rank {0} on node{1} \(pid \d+\), step \d+, "   # copied every 5 s
-    job.until(lambda: re.search(page.format(0, 1) + "(?s:.*)" + page.format(1, 2),
-                                slurm.ask(3, job, "why")), "each rank's page")
+    page = r"rank {0} on node{1} \(pid \d+\), step \d+, "  # copied every 5 s
+    job.until(
+        lambda: re.search(
+            page.format(0, 1) + "(?s:.*)" + page.format(1, 2), slurm.ask(3, job, "why")
+        ),
+        "each rank's page",
+    )
 
     slurm.ask(3, job, "save-now")
     job.until(lambda: job.saved() > 0, "a checkpoint")
@@ -93,20 +97,30 @@ def test_a_bench_job_times_the_collectives_and_leaves_a_table_to_use(slurm, tmp_
     """Edited as its first lines invite to: fewer sizes, fewer rounds."""
     configure(tmp_path, STEPS)
     script = submit(slurm, tmp_path, 2, 10, "--kind=bench", "--print")
-    for name, value in {"collectives": "(all_reduce broadcast)", "sizes": "1K,64K", "pairs": "6",
-                        "tuned": "1K,64K"}.items():
+    for name, value in {
+        "collectives": "(all_reduce broadcast)",
+        "sizes": "1K,64K",
+        "pairs": "6",
+        "tuned": "1K,64K",
+    }.items():
         script, found = re.subn(rf"(?m)^{name}=.*$", f"{name}={value}", script)
         assert found == 1, name
     (tmp_path / "bench.sbatch").write_text(script)
-    job = Job(slurm, int(slurm.run("sbatch", "--parsable", "bench.sbatch", cwd=tmp_path)),
-              tmp_path, "small")
+    job = Job(
+        slurm,
+        int(slurm.run("sbatch", "--parsable", "bench.sbatch", cwd=tmp_path)),
+        tmp_path,
+        "small",
+    )
     job.wait("COMPLETED")
     for collective in ("all_reduce", "broadcast"):
         told = (job.out / f"{collective}.txt").read_text()
         lines = set(re.findall(r"^ *(\d+K) (\w+) +[\d.]+ ", told, re.MULTILINE))
         assert is_within(told.splitlines(), job.text().splitlines()), job.text()
         assert lines >= {(size, way) for size in ("1K", "64K") for way in ("auto", "library")}, told
-    place, = re.findall(r"^to use the table: export MPITRAIN_TABLE=(.*)$", job.text(), re.MULTILINE)
+    (place,) = re.findall(
+        r"^to use the table: export MPITRAIN_TABLE=(.*)$", job.text(), re.MULTILINE
+    )
     assert Path(place) == job.out / "table.json" and table.read(place) is not None
 
 
@@ -117,11 +131,27 @@ def is_within(lines, log):
 
 
 def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
-    slurm.slow(2, "100mbit")   # the port calls itself one of 10 Gb/s
+    slurm.slow(2, "100mbit")  # the port calls itself one of 10 Gb/s
     try:
-        told = slurm.run("salloc", "--nodes=2", "--ntasks-per-node=1", sys.executable, "-m",
-                         "mpitrain", "launch", "-n", 2, "--run-dir", tmp_path, "-m", "mpitrain",
-                         "doctor", "--mpi", "--directory", tmp_path)
+        told = slurm.run(
+            "salloc",
+            "--nodes=2",
+            "--ntasks-per-node=1",
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "launch",
+            "-n",
+            2,
+            "--run-dir",
+            tmp_path,
+            "-m",
+            "mpitrain",
+            "doctor",
+            "--mpi",
+            "--directory",
+            tmp_path,
+        )
     finally:
         slurm.cluster.shape("none")
     assert re.search(r"WARN +links +node[12] to node[12]: .* Gb/s, of the 10 Gb/s of eth0", told)
@@ -130,8 +160,14 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
 
 @pytest.mark.rare
 def test_a_program_that_ignores_the_warning_continues_after_its_time_limit(slurm, tmp_path):
-    job = slurm.submit(tmp_path, 0, nodes=1, minutes=2, warn_seconds=50,
-                       program=[str(HERE / "programs" / "saves_itself.py"), "{run_dir}"])
+    job = slurm.submit(
+        tmp_path,
+        0,
+        nodes=1,
+        minutes=2,
+        warn_seconds=50,
+        program=[str(HERE / "programs" / "saves_itself.py"), "{run_dir}"],
+    )
     job.wait("COMPLETED")
     assert "outcome: requeue: ended just before the time limit" in job.text()
     assert job.outcome()[0] == "done" and job.restarts() == 1

@@ -52,6 +52,7 @@ def cross(engine, device, plans, lane=None):
     parts = segments("all_reduce", flat.numel(), 4, 0, 2, nbytes=16)
     work = Work(engine, lane, "test")
     work.crossing = Crossing(work, device, flat, flat, parts)
-    work.crossing.fill(lambda number, address, _, keep: Operation(work, plans[number], address,
-                                                                  keep=keep))
+    work.crossing.fill(
+        lambda number, address, _, keep: Operation(work, plans[number], address, keep=keep)
+    )
     return engine.submit(lane, work.crossing)

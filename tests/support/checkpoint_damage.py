@@ -21,8 +21,9 @@ from mpitrain.checkpoint.verify import verify_blocks
 def parts(seed=1):
     """Return a small run with everything in it, after one step."""
     torch.manual_seed(seed)
-    model = torch.nn.Sequential(torch.nn.Linear(9, 7), torch.nn.BatchNorm1d(7),
-                                torch.nn.Linear(7, 2, dtype=torch.bfloat16))
+    model = torch.nn.Sequential(
+        torch.nn.Linear(9, 7), torch.nn.BatchNorm1d(7), torch.nn.Linear(7, 2, dtype=torch.bfloat16)
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
@@ -66,16 +67,22 @@ class Lister:
 
     def listed(self, path, name):
         if self.process is None:
-            code = ("import sys, json; sys.path[:] = json.loads(sys.argv[1])\n"
-                    "import io\nfrom mpitrain.checkpoint import opening\n"
-                    "for line in sys.stdin:\n"
-                    "    sys.stdout, out = io.StringIO(), sys.stdout\n"
-                    "    opening.main(json.loads(line))\n"
-                    "    sys.stdout, text = out, sys.stdout.getvalue()\n"
-                    "    print(text, flush=True)\n")
+            code = (
+                "import sys, json; sys.path[:] = json.loads(sys.argv[1])\n"
+                "import io\nfrom mpitrain.checkpoint import opening\n"
+                "for line in sys.stdin:\n"
+                "    sys.stdout, out = io.StringIO(), sys.stdout\n"
+                "    opening.main(json.loads(line))\n"
+                "    sys.stdout, text = out, sys.stdout.getvalue()\n"
+                "    print(text, flush=True)\n"
+            )
             self.process = subprocess.Popen(
-                [sys.executable, "-c", code, json.dumps(sys.path)], stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+                [sys.executable, "-c", code, json.dumps(sys.path)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                text=True,
+            )
         self.process.stdin.write(json.dumps(path) + "\n")
         self.process.stdin.flush()
         line = self.process.stdout.readline()
@@ -155,10 +162,10 @@ def reseal(path, listed=hdf5.index):
                 for at in range(start, start + row_nbytes, block):
                     number = layout.block_of(first, row_nbytes, at, block)
                     end = min(at + block, start + row_nbytes)
-                    sums[number] = zlib.crc32(data[offset + at:offset + end])
+                    sums[number] = zlib.crc32(data[offset + at : offset + end])
         seal = 0
         for offset, nbytes in listing["sealed"]:
-            seal = zlib.crc32(data[offset:offset + nbytes], seal)
+            seal = zlib.crc32(data[offset : offset + nbytes], seal)
         seal = zlib.crc32(sums.tobytes(), seal)
         file.seek(listing["sums"][0])
         file.write(sums.tobytes())

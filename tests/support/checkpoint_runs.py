@@ -20,13 +20,17 @@ class Run:
 
     def __init__(self, seed=0, width=40, dtype=torch.float32, comm=None, optimizer="AdamW"):
         generator = torch.Generator().manual_seed(seed)
-        self.model = torch.nn.Sequential(torch.nn.Linear(30, width, dtype=dtype),
-                                         torch.nn.BatchNorm1d(width, dtype=dtype),
-                                         torch.nn.Linear(width, 3, dtype=dtype))
+        self.model = torch.nn.Sequential(
+            torch.nn.Linear(30, width, dtype=dtype),
+            torch.nn.BatchNorm1d(width, dtype=dtype),
+            torch.nn.Linear(width, 3, dtype=dtype),
+        )
         for parameter in self.model.parameters():
             parameter.data = torch.randn(parameter.shape, generator=generator, dtype=dtype)
-        groups = [{"params": list(self.model[0].parameters()), "lr": 0.02},
-                  {"params": [*self.model[1].parameters(), *self.model[2].parameters()]}]
+        groups = [
+            {"params": list(self.model[0].parameters()), "lr": 0.02},
+            {"params": [*self.model[1].parameters(), *self.model[2].parameters()]},
+        ]
         self.optimizer = getattr(torch.optim, optimizer)(groups, lr=0.01)
         self.scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(self.optimizer, 100)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
@@ -34,8 +38,14 @@ class Run:
         self.extra = {}
 
     def parts(self):
-        return {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler,
-                "scaler": self.scaler, "data": self.data, "extra": self.extra}
+        return {
+            "model": self.model,
+            "optimizer": self.optimizer,
+            "scheduler": self.scheduler,
+            "scaler": self.scaler,
+            "data": self.data,
+            "extra": self.extra,
+        }
 
     def train(self, steps):
         """Take steps whose gradients depend on the parameters and the step alone."""
@@ -51,16 +61,25 @@ class Run:
 
     def digest(self):
         """Return everything as comparable values, tensors as their bits."""
-        return bits({"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(),
-                     "scheduler": self.scheduler.state_dict(),
-                     "scaler": self.scaler.state_dict(), "data": self.data.state_dict()})
+        return bits(
+            {
+                "model": self.model.state_dict(),
+                "optimizer": self.optimizer.state_dict(),
+                "scheduler": self.scheduler.state_dict(),
+                "scaler": self.scaler.state_dict(),
+                "data": self.data.state_dict(),
+            }
+        )
 
 
 def bits(value):
     if isinstance(value, (torch.Tensor, numpy.ndarray)):
         tensor = torch.as_tensor(value).detach().cpu().contiguous()
-        return (str(tensor.dtype), tuple(tensor.shape),
-                tensor.reshape(-1).view(torch.uint8).numpy().tobytes())
+        return (
+            str(tensor.dtype),
+            tuple(tensor.shape),
+            tensor.reshape(-1).view(torch.uint8).numpy().tobytes(),
+        )
     if isinstance(value, dict):
         return {key: bits(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -76,16 +95,19 @@ def small_blocks(monkeypatch):
 
 def saved(path, run, step=1, size=1, **options):
     """Save `run`, the same on every rank, from `size` ranks."""
-    return together(size, lambda comm: Checkpoints(path, comm=comm, **options).save(
-        step, **run.parts()))[0]
+    return together(
+        size, lambda comm: Checkpoints(path, comm=comm, **options).save(step, **run.parts())
+    )[0]
 
 
 def loaded(path, size=1, **options):
     """Load into fresh runs on `size` ranks; return them with the step that each was given."""
+
     def program(comm):
         run = Run(seed=99, comm=comm, **options)
         run.step = Checkpoints(path, comm=comm).load(**run.parts())
         return run
+
     return together(size, program)
 
 

@@ -5,8 +5,11 @@ import torch
 from mpitrain.comm.threaded import run
 from mpitrain.optim.optimizer import DistributedOptimizer
 
-MODES = {"priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},
-         "dear whole": {"schedule": "dear", "shard_state": False}}
+MODES = {
+    "priority": {"schedule": "priority"},
+    "dear": {"schedule": "dear"},
+    "dear whole": {"schedule": "dear", "shard_state": False},
+}
 SIZE, BATCH, STEPS = 2, 2, 6
 
 
@@ -52,8 +55,9 @@ def trained(mode, one_step, make=adamw, build=Net, size=SIZE, finish=None, **opt
         opt = DistributedOptimizer(make(model.parameters()), model, comm, **MODES[mode], **options)
         alive.append(opt)
         for step in range(STEPS):
-            one_step(model, opt, step, batch(step)[comm.rank * BATCH:(comm.rank + 1) * BATCH])
+            one_step(model, opt, step, batch(step)[comm.rank * BATCH : (comm.rank + 1) * BATCH])
         return finish(model, opt) if finish else [p.detach() * 1 for p in model.parameters()]
+
     return run(size, program, lazy=True)
 
 
@@ -66,8 +70,10 @@ def oracle(one_step, make=adamw, build=Net, finish=None):
 
 
 def check(mode, one_step, oracle_step=None, **options):
-    expected = oracle(oracle_step or one_step,
-                      **{k: v for k, v in options.items() if k in ("make", "build", "finish")})
+    expected = oracle(
+        oracle_step or one_step,
+        **{k: v for k, v in options.items() if k in ("make", "build", "finish")},
+    )
     for found in trained(mode, one_step, **options):
         for left, right in zip(found, expected, strict=True):
             torch.testing.assert_close(left, right, rtol=1e-10, atol=1e-13)

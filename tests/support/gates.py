@@ -43,10 +43,15 @@ class Prepared:
         self.runner, self.plan, self.left, self.entry = runner, plan, None, None
         self.call = prepared.NativeCall()  # whose `left` says whether something is
         if runner.again is not None:
-            self.ways = [ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)(partial(self.do, way))
-                         for way in (AT_ONCE, BRIEFLY)]
-            self.entry = runner.again.Entry(ctypes.addressof(self.call), *(
-                ctypes.cast(way, ctypes.c_void_p).value for way in self.ways), True)
+            self.ways = [
+                ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)(partial(self.do, way))
+                for way in (AT_ONCE, BRIEFLY)
+            ]
+            self.entry = runner.again.Entry(
+                ctypes.addressof(self.call),
+                *(ctypes.cast(way, ctypes.c_void_p).value for way in self.ways),
+                True,
+            )
 
     def do(self, way, _=None):
         self.start(self.call.buffer, way)
@@ -169,8 +174,11 @@ def interrupt(number, function):
     places = itertools.count()
 
     def look(frame, event, _):
-        if (event in ("call", "c_return") and "/executors/engine/" in frame.f_code.co_filename
-                and next(places) == number):
+        if (
+            event in ("call", "c_return")
+            and "/executors/engine/" in frame.f_code.co_filename
+            and next(places) == number
+        ):
             raise KeyboardInterrupt
 
     sys.setprofile(look)

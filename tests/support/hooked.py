@@ -49,8 +49,10 @@ def mean_of(rank_grads):
 
 
 def same(left, right):
-    return all((a is None) == (b is None) and (a is None or torch.equal(a, b))
-               for a, b in zip(left, right, strict=True))
+    return all(
+        (a is None) == (b is None) and (a is None or torch.equal(a, b))
+        for a, b in zip(left, right, strict=True)
+    )
 
 
 def local(rank, backward, step=0):

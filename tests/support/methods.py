@@ -17,14 +17,16 @@ def network(seed=0):
 @cache
 def _drawn(seed):
     torch.manual_seed(seed)  # the threads share one generator
-    return torch.nn.Sequential(torch.nn.Linear(24, 32), torch.nn.Tanh(),
-                               torch.nn.Linear(32, 16)).double()
+    return torch.nn.Sequential(
+        torch.nn.Linear(24, 32), torch.nn.Tanh(), torch.nn.Linear(32, 16)
+    ).double()
 
 
 def batch(rank, step):
     """Return this rank's batch of a step."""
-    return torch.randn(8, 24, generator=torch.Generator().manual_seed(97 * step + rank),
-                       dtype=torch.float64)
+    return torch.randn(
+        8, 24, generator=torch.Generator().manual_seed(97 * step + rank), dtype=torch.float64
+    )
 
 
 def loss_of(net, data):
@@ -47,6 +49,7 @@ def trained(size, steps, optimizer=sgd, between=None, first=0, state=None, **opt
 
     between(step, net, opt): called after each step. state: what the ranks begin with, of `saved`.
     """
+
     def program(comm):
         net = network()
         opt = mt.DistributedOptimizer(optimizer(net.parameters()), net, comm, **options)
@@ -59,6 +62,7 @@ def trained(size, steps, optimizer=sgd, between=None, first=0, state=None, **opt
             if between is not None:
                 between(step, net, opt)
         return values(net), opt, net
+
     network()  # drawn here: threads that drew it at once would get parts of each other's numbers
     return run(size, program)
 
@@ -66,9 +70,11 @@ def trained(size, steps, optimizer=sgd, between=None, first=0, state=None, **opt
 def saved(net, opt):
     """Return what a checkpoint holds, as `Checkpoints` collects it. Collective."""
     opt.synchronize(gradients=False)
-    return {"optimizer": opt.full_state_dict(), "model": {
-        name: value.clone() for name, value in net.state_dict().items()},
-        "communication": opt.communication_state()}
+    return {
+        "optimizer": opt.full_state_dict(),
+        "model": {name: value.clone() for name, value in net.state_dict().items()},
+        "communication": opt.communication_state(),
+    }
 
 
 def restore(state, net, opt):

@@ -89,7 +89,7 @@ class NestedState(Plain):
     """Several buffers in a dict: AggMo."""
 
     def _one(self, p, grad, group):
-        buffers = self.state[p].setdefault("momentum", {b: torch.zeros_like(p) for b in (0., .9)})
+        buffers = self.state[p].setdefault("momentum", {b: torch.zeros_like(p) for b in (0.0, 0.9)})
         for beta, buffer in buffers.items():
             p.sub_(group["lr"] / 2 * buffer.mul_(beta).add_(grad))
 

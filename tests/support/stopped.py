@@ -27,8 +27,10 @@ class Run:
         self.optimizer = optimizer
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 1 / (1 + epoch))
         self.samplers = [Sampler(2 * BATCHES + 1, 2, seed=seed, comm=Place()) for seed in (0, 1)]
-        self.loaders = [DataLoader(range(2 * BATCHES + 1), batch_sampler=sampler, **workers)
-                        for sampler in self.samplers]
+        self.loaders = [
+            DataLoader(range(2 * BATCHES + 1), batch_sampler=sampler, **workers)
+            for sampler in self.samplers
+        ]
         self.samplers[0].follow_scheduler(self.scheduler)  # as Checkpoints.load does for `data`
         if saved:
             self.step = saved["step"]
@@ -53,8 +55,11 @@ class Run:
         self.scheduler.step()
 
     def save(self):
-        self.saved = {"step": self.step, "scheduler": self.scheduler.state_dict(),
-                      "data": [sampler.state_dict() for sampler in self.samplers]}
+        self.saved = {
+            "step": self.step,
+            "scheduler": self.scheduler.state_dict(),
+            "data": [sampler.state_dict() for sampler in self.samplers],
+        }
 
 
 def of_the_readme(run):

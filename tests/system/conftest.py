@@ -17,10 +17,13 @@ def environ():
 @pytest.fixture
 def run_launch(environ, tmp_path):
     """Return a function that runs `mpitrain launch` with a program of `programs`, to its end."""
+
     def run(ranks, program, *arguments, options=(), variables=None):
-        with Launch(ranks, program, arguments, options, {**environ, **(variables or {})},
-                    tmp_path) as started:
+        with Launch(
+            ranks, program, arguments, options, {**environ, **(variables or {})}, tmp_path
+        ) as started:
             return started.finish()
+
     return run
 
 
@@ -32,6 +35,7 @@ def start_launch(environ, tmp_path):
     def start(ranks, program, *arguments, options=()):
         running.append(Launch(ranks, program, arguments, options, environ, tmp_path))
         return running[-1]
+
     yield start
     for launched in running:
         launched.__exit__()

@@ -19,14 +19,31 @@ import signal
 import sys
 import time
 
-KILL_WAIT = 5.0   # seconds between a SIGTERM and a SIGKILL at the limit
+KILL_WAIT = 5.0  # seconds between a SIGTERM and a SIGKILL at the limit
 TICK = 0.02
-MOST_RESTARTS = 5   # of a job: more, and its script goes round in circles
+MOST_RESTARTS = 5  # of a job: more, and its script goes round in circles
 ENDED = ("COMPLETED", "FAILED", "TIMEOUT")
-DIRECTIVES = {"job-name", "nodes", "ntasks-per-node", "cpus-per-task", "time", "output",
-              "open-mode", "requeue", "no-requeue", "signal"}
-OF_SRUN = {"--ntasks", "--mpi", "--nodes", "--ntasks-per-node", "--exclude", "--label",
-           "--kill-on-bad-exit"}
+DIRECTIVES = {
+    "job-name",
+    "nodes",
+    "ntasks-per-node",
+    "cpus-per-task",
+    "time",
+    "output",
+    "open-mode",
+    "requeue",
+    "no-requeue",
+    "signal",
+}
+OF_SRUN = {
+    "--ntasks",
+    "--mpi",
+    "--nodes",
+    "--ntasks-per-node",
+    "--exclude",
+    "--label",
+    "--kill-on-bad-exit",
+}
 # What a rank does first: it becomes one of Slurm's, and every line of its output gets its number.
 LABEL = """
 for name in ${!KEPT_@}; do export "${name#KEPT_}=${!name}"; unset "$name"; done
@@ -47,9 +64,12 @@ class Queue:
             command = folder / "bin" / name
             command.write_text(f'#!/bin/sh\nexec {sys.executable} -IS {__file__} {name} "$@"\n')
             command.chmod(0o755)
-        self.environ = {**environ, "FAKE_SLURM": str(folder),
-                        "FAKE_SLURM_MPIEXEC": json.dumps(mpiexec),
-                        "PATH": f"{folder / 'bin'}{os.pathsep}{environ['PATH']}"}
+        self.environ = {
+            **environ,
+            "FAKE_SLURM": str(folder),
+            "FAKE_SLURM_MPIEXEC": json.dumps(mpiexec),
+            "PATH": f"{folder / 'bin'}{os.pathsep}{environ['PATH']}",
+        }
 
     def __enter__(self):
         return self
@@ -66,8 +86,16 @@ class Queue:
         """Run a command where this Slurm is found; return its output."""
         import subprocess
 
-        done = subprocess.run([*map(str, words)], env=self.environ, cwd=cwd, text=True, timeout=550,
-                              capture_output=True, stdin=subprocess.DEVNULL, check=False)
+        done = subprocess.run(
+            [*map(str, words)],
+            env=self.environ,
+            cwd=cwd,
+            text=True,
+            timeout=550,
+            capture_output=True,
+            stdin=subprocess.DEVNULL,
+            check=False,
+        )
         if done.returncode:
             raise RuntimeError(f"{' '.join(map(str, words))}: {done.stdout}{done.stderr}")
         return done.stdout
@@ -88,12 +116,27 @@ def sbatch(*words):
     # far from those of a real Slurm, which may run beside it in tests/slurm
     number = 1001 + sum(name.endswith(".json") for name in os.listdir(folder))
     script = os.path.abspath(words[-1])
-    _write({"number": number, "script": script, "folder": os.getcwd(), "after": after,
-            "options": directives(script), "state": "PENDING", "restarts": 0, "code": 0,
-            "began": 0.0, "groups": []})
-    subprocess.Popen([sys.executable, "-IS", __file__, "hold", str(number)],
-                     start_new_session=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                     stderr=open(os.path.join(folder, f"{number}.errors"), "w"))
+    _write(
+        {
+            "number": number,
+            "script": script,
+            "folder": os.getcwd(),
+            "after": after,
+            "options": directives(script),
+            "state": "PENDING",
+            "restarts": 0,
+            "code": 0,
+            "began": 0.0,
+            "groups": [],
+        }
+    )
+    subprocess.Popen(
+        [sys.executable, "-IS", __file__, "hold", str(number)],
+        start_new_session=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=open(os.path.join(folder, f"{number}.errors"), "w"),
+    )
     print(number)
 
 
@@ -139,15 +182,22 @@ def _attempt(job):
     job.update(state="RUNNING", began=time.time())
     _write(job)
     with open(os.path.join(job["folder"], log), options["open-mode"][0]) as output:
-        script = subprocess.Popen(["bash", job["script"]], cwd=job["folder"], env=_variables(job),
-                                  stdin=subprocess.DEVNULL, stdout=output,
-                                  stderr=subprocess.STDOUT, start_new_session=True)
+        script = subprocess.Popen(
+            ["bash", job["script"]],
+            cwd=job["folder"],
+            env=_variables(job),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
     job["groups"] = [os.getpid(), script.pid]
     _write(job)
     to_come = [  # how many seconds after the limit, what happens
         (-int(before), lambda: os.kill(script.pid, signal.Signals[f"SIG{number}"])),
         (0.0, lambda: os.killpg(script.pid, signal.SIGTERM)),
-        (KILL_WAIT, lambda: os.killpg(script.pid, signal.SIGKILL))]
+        (KILL_WAIT, lambda: os.killpg(script.pid, signal.SIGKILL)),
+    ]
     while script.poll() is None:
         if to_come and time.time() - job["began"] - _limit(job) >= to_come[0][0]:
             to_come.pop(0)[1]()
@@ -160,9 +210,15 @@ def _attempt(job):
 def _variables(job):
     options = job["options"]
     nodes, per_node = int(options["nodes"]), int(options["ntasks-per-node"])
-    told = {"JOB_ID": job["number"], "JOB_NAME": options["job-name"], "JOB_NUM_NODES": nodes,
-            "NTASKS_PER_NODE": per_node, "NTASKS": nodes * per_node,
-            "CPUS_PER_TASK": options["cpus-per-task"], "SUBMIT_DIR": job["folder"]}
+    told = {
+        "JOB_ID": job["number"],
+        "JOB_NAME": options["job-name"],
+        "JOB_NUM_NODES": nodes,
+        "NTASKS_PER_NODE": per_node,
+        "NTASKS": nodes * per_node,
+        "CPUS_PER_TASK": options["cpus-per-task"],
+        "SUBMIT_DIR": job["folder"],
+    }
     if job["restarts"]:
         told["RESTART_COUNT"] = job["restarts"]
     return {**os.environ, **{f"SLURM_{name}": str(value) for name, value in told.items()}}
@@ -170,17 +226,27 @@ def _variables(job):
 
 def srun(*words):
     """Become an mpiexec that starts the ranks; Slurm's variables reach them, but not mpiexec."""
-    options, program = words[:_program(words)], words[_program(words):]
+    options, program = words[: _program(words)], words[_program(words) :]
     unknown = {word.partition("=")[0] for word in options} - OF_SRUN
     if unknown:
         sys.exit(f"srun: error: not known here: {', '.join(sorted(unknown))}")
     if os.environ.get("SRUN_CPUS_PER_TASK") != os.environ["SLURM_CPUS_PER_TASK"]:
         sys.exit("srun: error: SRUN_CPUS_PER_TASK is not set: every rank would get one core")
     tasks = next(word.partition("=")[2] for word in options if word.startswith("--ntasks="))
-    kept = {f"KEPT_{name}" if name.startswith("SLURM_") else name: value
-            for name, value in os.environ.items()}
-    argv = [*json.loads(os.environ["FAKE_SLURM_MPIEXEC"]), "-n", tasks,
-            "bash", "-c", LABEL, "rank", *program]
+    kept = {
+        f"KEPT_{name}" if name.startswith("SLURM_") else name: value
+        for name, value in os.environ.items()
+    }
+    argv = [
+        *json.loads(os.environ["FAKE_SLURM_MPIEXEC"]),
+        "-n",
+        tasks,
+        "bash",
+        "-c",
+        LABEL,
+        "rank",
+        *program,
+    ]
     os.execvpe(argv[0], argv, kept)
 
 
@@ -206,9 +272,11 @@ def scontrol(verb, *words):
     """Show a job, ask for it to be run again, or change its time limit."""
     if verb == "show":
         job = _read(words[1])
-        print(f"JobId={job['number']} JobState={job['state']} Restarts={job['restarts']} "
-              f"ExitCode={job['code']}:0 PreemptTime=None "
-              f"ExcNodeList={_changed(job['number'], 'ExcNodeList') or '(null)'}")
+        print(
+            f"JobId={job['number']} JobState={job['state']} Restarts={job['restarts']} "
+            f"ExitCode={job['code']}:0 PreemptTime=None "
+            f"ExcNodeList={_changed(job['number'], 'ExcNodeList') or '(null)'}"
+        )
     elif verb == "requeue":
         job = _read(words[0])
         if "no-requeue" in job["options"] or job["state"] != "RUNNING":
@@ -216,8 +284,9 @@ def scontrol(verb, *words):
         open(_path(words[0], "requeue"), "w").close()
         os.killpg(job["groups"][1], signal.SIGTERM)  # the script, and what it has called: this, too
     elif verb == "update":
-        number, name, value = re.fullmatch(r"JobId=(\d+) (TimeLimit|ExcNodeList)=(\S+)",
-                                           " ".join(words)).groups()
+        number, name, value = re.fullmatch(
+            r"JobId=(\d+) (TimeLimit|ExcNodeList)=(\S+)", " ".join(words)
+        ).groups()
         waits = os.path.exists(_path(number, "requeue")) or _read(number)["state"] == "PENDING"
         if name == "ExcNodeList" and not waits:
             sys.exit("slurm_update error: Job is no longer pending execution")
@@ -261,8 +330,14 @@ def _write(job):
     os.replace(unfinished, _path(job["number"]))
 
 
-COMMANDS = {"sbatch": sbatch, "srun": srun, "squeue": squeue, "scontrol": scontrol,
-            "scancel": scancel, "hold": hold}
+COMMANDS = {
+    "sbatch": sbatch,
+    "srun": srun,
+    "squeue": squeue,
+    "scontrol": scontrol,
+    "scancel": scancel,
+    "hold": hold,
+}
 
 if __name__ == "__main__":
     COMMANDS[sys.argv[1]](*sys.argv[2:])

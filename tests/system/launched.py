@@ -14,8 +14,15 @@ COMMAND = [sys.executable, "-m", "mpitrain"]
 
 def mpitrain(*arguments, environ, code=None, **options):
     """Run the command to its end; with `code`, assert that it is its exit code."""
-    ended = subprocess.run([*COMMAND, *map(str, arguments)], env=environ, capture_output=True,
-                           text=True, timeout=LIMIT, check=False, **options)
+    ended = subprocess.run(
+        [*COMMAND, *map(str, arguments)],
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+        **options,
+    )
     assert code is None or ended.returncode == code, ended
     return ended
 
@@ -30,9 +37,22 @@ class Launch:
         self.errors = (folder / "errors").open("w+")
         program = [str(PROGRAMS / program)] if isinstance(program, str) else program
         self.process = subprocess.Popen(
-            [*COMMAND, "launch", "-n", str(ranks), "--run-dir", str(self.run_dir), *options,
-             *program, *map(str, arguments)],
-            stdin=subprocess.DEVNULL, stdout=self.output, stderr=self.errors, env=environ)
+            [
+                *COMMAND,
+                "launch",
+                "-n",
+                str(ranks),
+                "--run-dir",
+                str(self.run_dir),
+                *options,
+                *program,
+                *map(str, arguments),
+            ],
+            stdin=subprocess.DEVNULL,
+            stdout=self.output,
+            stderr=self.errors,
+            env=environ,
+        )
 
     def __enter__(self):
         return self
@@ -66,8 +86,9 @@ class Launch:
         code = self.process.wait(LIMIT)
         failing = self.run_dir / "failing"
         seconds = since(failing) if failing.exists() else time.monotonic() - self.began
-        return Ended(code, self.read(self.output).splitlines(),
-                     self.read(self.errors).splitlines(), seconds)
+        return Ended(
+            code, self.read(self.output).splitlines(), self.read(self.errors).splitlines(), seconds
+        )
 
 
 class Ended:
@@ -78,7 +99,8 @@ class Ended:
 
     def __repr__(self):
         return f"code {self.code} after {self.seconds:.1f} s\n" + "\n".join(
-            [*self.output, "--- errors", *self.errors])
+            [*self.output, "--- errors", *self.errors]
+        )
 
 
 def since(file):

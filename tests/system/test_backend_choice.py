@@ -30,10 +30,18 @@ def joined(*backend, **options):
 def run(environ, tmp_path):
     def run(command, text, code=0, **variables):
         (tmp_path / "program.py").write_text(text)
-        ended = subprocess.run([*command, "program.py"], env=environ | variables, cwd=tmp_path,
-                               capture_output=True, text=True, timeout=LIMIT, check=False)
+        ended = subprocess.run(
+            [*command, "program.py"],
+            env=environ | variables,
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT,
+            check=False,
+        )
         assert ended.returncode == code, ended.stderr
         return ended
+
     return run
 
 
@@ -43,16 +51,25 @@ def test_children_of_a_rank_get_the_ranks_they_ask_for(run, command, variables):
 
 
 def test_an_address_set_after_the_import_leaves_everything_to_torch(run):
-    run(PYTHON, HEAD + """
+    run(
+        PYTHON,
+        HEAD
+        + """
 os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
 assert joined(rank=0, world_size=1) == ("gloo", 0, 1)
 assert not {"mpi4py", "mpitrain.utils.torch_compat"} & set(sys.modules)
 assert dist.monitored_barrier.__code__.co_filename == dist.distributed_c10d.__file__
-""", **SRUN, **PMI)
+""",
+        **SRUN,
+        **PMI,
+    )
 
 
 def test_a_requested_rank_is_kept_or_refused(run):
-    run([*LAUNCH, "3"], HEAD + """
+    run(
+        [*LAUNCH, "3"],
+        HEAD
+        + """
 rank = int(os.environ["RANK"])
 assert joined(rank=rank, world_size=3) == ("mpitrain", rank, 3)
 assert joined(rank=2 - rank, world_size=3) == ("gloo", 2 - rank, 3)
@@ -69,38 +86,57 @@ assert joined() == ("mpitrain", rank, 3)
 
 torch._C._get_accelerator = lambda: torch.device("cuda")  # as in a CUDA build without a GPU
 assert joined() == ("mpitrain", rank, 3)
-""")
+""",
+    )
 
 
 @pytest.mark.parametrize("code", [0, 1])
 def test_gloo_needs_no_address_under_mpiexec_and_an_exception_ends_the_job(run, code):
-    run([Path(sys.executable).with_name("mpiexec"), "-n", "3", *PYTHON], HEAD + """
+    run(
+        [Path(sys.executable).with_name("mpiexec"), "-n", "3", *PYTHON],
+        HEAD
+        + """
 assert "MASTER_ADDR" not in os.environ
 result = joined("gloo")
 from mpi4py import MPI
 assert result == ("gloo", MPI.COMM_WORLD.rank, 3)
-""" + code * """
+"""
+        + code
+        * """
 assert result[1] != 1
 __import__("threading").Event().wait()
-""", code, OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
-        PRTE_MCA_rmaps_default_mapping_policy=":oversubscribe")
+""",
+        code,
+        OMPI_ALLOW_RUN_AS_ROOT="1",
+        OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+        PRTE_MCA_rmaps_default_mapping_policy=":oversubscribe",
+    )
 
 
 def test_gloo_does_not_rely_on_a_guessed_address(run):
-    run([*LAUNCH, "2"], HEAD + """
+    run(
+        [*LAUNCH, "2"],
+        HEAD
+        + """
 from mpitrain import launch
 del os.environ["MASTER_ADDR"]
 os.environ.update(MPI_LOCALRANKID="0", MPI_LOCALNRANKS="1", OMPI_COMM_WORLD_LOCAL_RANK="0",
                   OMPI_COMM_WORLD_LOCAL_SIZE="1", LSB_HOSTS="localhost", MASTER_PORT="unusable")
 launch.export(launch.identity())  # as on two nodes
 assert joined("gloo") == ("gloo", int(os.environ["RANK"]), 2)
-""")
+""",
+    )
 
 
-@pytest.mark.parametrize("first, value, registered", [
-    ("mpitrain.utils.torch_compat", "", True), ("torch", "perhaps", False)])
+@pytest.mark.parametrize(
+    "first, value, registered",
+    [("mpitrain.utils.torch_compat", "", True), ("torch", "perhaps", False)],
+)
 def test_import_torch_never_fails(run, first, value, registered):
-    ended = run(PYTHON, f"import {first}, torch\n"
-                "print(torch.distributed.is_backend_available('mpitrain'))", MPITRAIN_BACKEND=value)
+    ended = run(
+        PYTHON,
+        f"import {first}, torch\nprint(torch.distributed.is_backend_available('mpitrain'))",
+        MPITRAIN_BACKEND=value,
+    )
     assert ended.stdout.strip() == str(registered)
     assert ("MPITRAIN_BACKEND='perhaps'" in ended.stderr) != registered

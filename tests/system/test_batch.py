@@ -15,7 +15,7 @@ from mpitrain.cli.launcher import command
 from mpitrain.runtime import launch
 
 pytest.importorskip("jinja2")
-PACE = 0.5    # seconds a step: so that something can happen before the last of them
+PACE = 0.5  # seconds a step: so that something can happen before the last of them
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def queue(tmp_path_factory):
 @pytest.fixture(scope="module")
 def straight(queue, tmp_path_factory):
     """The bits of a run that nothing interrupted."""
-    job, = submit_all(queue, tmp_path_factory.mktemp("straight"), STEPS)
+    (job,) = submit_all(queue, tmp_path_factory.mktemp("straight"), STEPS)
     job.wait("COMPLETED")
     assert job.outcome()[0] == "done" and job.show("Restarts") == "0"
     assert len(job.rows("start")) == 1 and job.rows("start")[0]["ranks"] == 2
@@ -43,9 +43,9 @@ def straight(queue, tmp_path_factory):
 
 @pytest.mark.long
 def test_a_job_is_warned_saves_is_requeued_and_ends_with_the_same_bits(queue, straight, tmp_path):
-    job, = submit_all(queue, tmp_path, STEPS, pace=PACE)
+    (job,) = submit_all(queue, tmp_path, STEPS, pace=PACE)
     job.until(lambda: job.rows("step"), "to train")
-    (job.out / "exclude").write_text("node9\n")   # as a preflight names a bad node
+    (job.out / "exclude").write_text("node9\n")  # as a preflight names a bad node
     queue.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
     job.wait("COMPLETED")
     stopped = job.rows("stopped")[0]["step"]
@@ -69,13 +69,13 @@ def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(queue, straight,
     assert [link.show("Restarts") for link in links] == ["0"] * 3
     assert "outcome: requeue: warned of the time limit" in links[0].text()
     assert "nothing to do: the run is done" in links[2].text()
-    stopped, = links[0].rows("stopped")
+    (stopped,) = links[0].rows("stopped")
     assert [row["step"] for row in links[0].rows("start")] == [0, stopped["step"]]
     assert bits(links[1]) == straight
 
 
 def test_an_exception_is_not_run_again(queue, tmp_path):
-    job, = submit_all(queue, tmp_path, STEPS, options=("--data=/nowhere",))
+    (job,) = submit_all(queue, tmp_path, STEPS, options=("--data=/nowhere",))
     job.wait("FAILED", "COMPLETED")
     assert job.outcome()[0] == "failed" and "no such file or folder" in job.outcome()[1]
     assert job.show("JobState") == "FAILED" and job.show("ExitCode") == "1:0"

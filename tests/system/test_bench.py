@@ -10,9 +10,24 @@ from mpitrain.comm import table
 
 
 def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
-    ended = mpitrain("bench", "all_reduce", "-n", "2", "--sizes", "1K", "--pairs", "6",
-                     "--algorithms", "auto,ring", "--peers", "library", "--format", "json",
-                     environ=environ, code=0)
+    ended = mpitrain(
+        "bench",
+        "all_reduce",
+        "-n",
+        "2",
+        "--sizes",
+        "1K",
+        "--pairs",
+        "6",
+        "--algorithms",
+        "auto,ring",
+        "--peers",
+        "library",
+        "--format",
+        "json",
+        environ=environ,
+        code=0,
+    )
     printed = json.loads(ended.stdout)
     assert [row["name"] for row in printed["rows"]] == ["auto", "ring", "library", "mpi"]
     assert all(row["low"] <= row["seconds"] <= row["high"] for row in printed["rows"])
@@ -20,9 +35,14 @@ def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
     assert "2 ranks on 1 node" in printed["measured"]["where"]
 
 
-@pytest.mark.parametrize("words, said", [
-    (("bench", "all_reduce", "--sizes", "1Q"), "1Q"), (("bench", "all_reduec"), "all_reduce"),
-    (("tune", "--pairs", "2"), "--pairs=2")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (("bench", "all_reduce", "--sizes", "1Q"), "1Q"),
+        (("bench", "all_reduec"), "all_reduce"),
+        (("tune", "--pairs", "2"), "--pairs=2"),
+    ],
+)
 def test_a_mistake_costs_no_start_of_ranks(environ, words, said):
     ended = mpitrain(*words, environ=environ, code=2)
     assert said in ended.stderr and ended.stdout == ""
@@ -30,28 +50,52 @@ def test_a_mistake_costs_no_start_of_ranks(environ, words, said):
 
 @pytest.mark.long
 def test_plot_writes_a_picture(environ, tmp_path):
-    mpitrain("bench", "broadcast", "-n", "2", "--sizes", "1K,4K", "--pairs", "2", "--plot",
-             tmp_path / "p.png", environ=environ, code=0)
+    mpitrain(
+        "bench",
+        "broadcast",
+        "-n",
+        "2",
+        "--sizes",
+        "1K,4K",
+        "--pairs",
+        "2",
+        "--plot",
+        tmp_path / "p.png",
+        environ=environ,
+        code=0,
+    )
     assert (tmp_path / "p.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_plot_without_matplotlib_says_what_to_install(environ, tmp_path):
     (tmp_path / "matplotlib.py").write_text("raise ImportError")
     environ = {**environ, "PYTHONPATH": str(tmp_path)}
-    ended = mpitrain("bench", "broadcast", "-n", "2", "--plot", tmp_path / "p.png",
-                     environ=environ)
+    ended = mpitrain("bench", "broadcast", "-n", "2", "--plot", tmp_path / "p.png", environ=environ)
     assert (ended.returncode, "pip install matplotlib" in ended.stderr) == (2, True)
 
 
 def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     environ = {**environ, "XDG_CONFIG_HOME": str(tmp_path)}
-    mpitrain("tune", "-n", "2", "--sizes", "64,64K", "--pairs", "6", "--collectives", "all_reduce",
-             environ=environ, code=0)
-    path, = (tmp_path / "mpitrain").iterdir()
+    mpitrain(
+        "tune",
+        "-n",
+        "2",
+        "--sizes",
+        "64,64K",
+        "--pairs",
+        "6",
+        "--collectives",
+        "all_reduce",
+        environ=environ,
+        code=0,
+    )
+    (path,) = (tmp_path / "mpitrain").iterdir()
     found = table.read(path)
     assert {row[:3] for row in found.best} == {("all_reduce", 2, 1)}
-    program = ("import mpitrain; comm = mpitrain.init(); "
-               "print(comm._measured.provenance[2] if comm.rank == 0 else '')")
+    program = (
+        "import mpitrain; comm = mpitrain.init(); "
+        "print(comm._measured.provenance[2] if comm.rank == 0 else '')"
+    )
     script = tmp_path / "who.py"
     script.write_text(program)
     ended = mpitrain("launch", "-n", "2", script, environ=environ, code=0)
@@ -67,17 +111,34 @@ def test_open_mpi_obeys_the_exported_rules(environ, tmp_path, names):
     """
     if find_mpi().vendor != "Open MPI":
         pytest.skip(f"the rules are Open MPI's, this is {find_mpi()}")
-    written = {"measured": {"when": "2026-01-31", "where": "here", "how": "a test"},
-               "machine": {"intra": [1e-6, 1e-10], "inter": [1e-5, 1e-9], "gamma": 1e-11,
-                           "adapters": 1},
-               "best": {"all_reduce": [[4, 1, 100_000, names[0]], [4, 1, None, names[1]]]}}
+    written = {
+        "measured": {"when": "2026-01-31", "where": "here", "how": "a test"},
+        "machine": {"intra": [1e-6, 1e-10], "inter": [1e-5, 1e-9], "gamma": 1e-11, "adapters": 1},
+        "best": {"all_reduce": [[4, 1, 100_000, names[0]], [4, 1, None, names[1]]]},
+    }
     table.write(tmp_path / "table.json", written)
-    mpitrain("tune", "--table", tmp_path / "table.json", "--export-openmpi", tmp_path / "rules",
-             environ=environ, code=0)
-    rules = {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1",
-             "OMPI_MCA_coll_tuned_dynamic_rules_filename": str(tmp_path / "rules"),
-             "OMPI_MCA_coll": "basic,libnbc,self,tuned"}
-    ended = mpitrain("launch", "-n", "4", "--no-tag-output", PROGRAMS / "orders.py",
-                     environ={**environ, **rules}, code=0)
+    mpitrain(
+        "tune",
+        "--table",
+        tmp_path / "table.json",
+        "--export-openmpi",
+        tmp_path / "rules",
+        environ=environ,
+        code=0,
+    )
+    rules = {
+        "OMPI_MCA_coll_tuned_use_dynamic_rules": "1",
+        "OMPI_MCA_coll_tuned_dynamic_rules_filename": str(tmp_path / "rules"),
+        "OMPI_MCA_coll": "basic,libnbc,self,tuned",
+    }
+    ended = mpitrain(
+        "launch",
+        "-n",
+        "4",
+        "--no-tag-output",
+        PROGRAMS / "orders.py",
+        environ={**environ, **rules},
+        code=0,
+    )
     sums = [json.loads(line) for line in ended.stdout.splitlines()]  # of 8 KiB, of 512 KiB
     assert [len(set(found)) > 1 for found in sums] == [name == "ring" for name in names]

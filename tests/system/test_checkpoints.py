@@ -12,8 +12,9 @@ from launched import COMMAND, LIMIT, PROGRAMS, mpitrain, until
 
 def saves(environ, directory, mode, *arguments, ranks=3):
     """Run programs/saves.py to its end."""
-    return mpitrain("launch", "-n", ranks, PROGRAMS / "saves.py", directory, mode, *arguments,
-                    environ=environ)
+    return mpitrain(
+        "launch", "-n", ranks, PROGRAMS / "saves.py", directory, mode, *arguments, environ=environ
+    )
 
 
 def names(directory):
@@ -21,9 +22,17 @@ def names(directory):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode, rank, count", [
-    ("shared", 0, 9), ("sharded", 1, 2), *(pytest.param(*case, marks=pytest.mark.rare) for case in (
-        ("shared", 1, 1), ("shared", 2, 2), ("sharded", 0, 4)))])
+@pytest.mark.parametrize(
+    "mode, rank, count",
+    [
+        ("shared", 0, 9),
+        ("sharded", 1, 2),
+        *(
+            pytest.param(*case, marks=pytest.mark.rare)
+            for case in (("shared", 1, 1), ("shared", 2, 2), ("sharded", 0, 4))
+        ),
+    ],
+)
 def test_a_rank_killed_in_mid_save_costs_only_that_save(environ, tmp_path, mode, rank, count):
     directory = tmp_path / "saved"
     killed = saves(environ, directory, mode, "kill", rank, count)
@@ -46,14 +55,31 @@ def test_a_save_in_the_background_outlives_the_job_that_failed(environ, tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", [
-    "shared", pytest.param("sharded", marks=pytest.mark.rare)])
+@pytest.mark.parametrize("mode", ["shared", pytest.param("sharded", marks=pytest.mark.rare)])
 def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_path, mode):
     directory = tmp_path / "saved"
-    jobs = [subprocess.Popen(
-        [*COMMAND, "launch", "-n", "2", PROGRAMS / "saves.py", directory, mode, "many", "1", "6"],
-        env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        text=True) for _ in range(2)]
+    jobs = [
+        subprocess.Popen(
+            [
+                *COMMAND,
+                "launch",
+                "-n",
+                "2",
+                PROGRAMS / "saves.py",
+                directory,
+                mode,
+                "many",
+                "1",
+                "6",
+            ],
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        for _ in range(2)
+    ]
     for job in jobs:
         printed, _ = job.communicate(timeout=LIMIT)
         assert job.returncode == 0, printed
@@ -66,13 +92,21 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
 
 def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
     program = Path(__file__).parent / "programs" / "small_disk.py"
-    mounting = subprocess.run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", str(tmp_path)],
-                              capture_output=True, check=False)
+    mounting = subprocess.run(
+        ["unshare", "-rm", "mount", "-t", "tmpfs", "none", str(tmp_path)],
+        capture_output=True,
+        check=False,
+    )
     if mounting.returncode and "CI" not in os.environ:
         pytest.skip("this user cannot mount a small file system")
-    done = subprocess.run(["unshare", "-rm", sys.executable, str(program), str(tmp_path)],
-                          env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
-                          capture_output=True, text=True, timeout=LIMIT, check=False)
+    done = subprocess.run(
+        ["unshare", "-rm", sys.executable, str(program), str(tmp_path)],
+        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     _, *told = re.split(r"^(statvfs|reserve|write|readonly)$", done.stdout, flags=re.MULTILINE)
     told = dict(zip(told[::2], told[1::2], strict=True))
@@ -84,9 +118,24 @@ def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
 
 @pytest.mark.rare
 def test_bench_ckpt_times_every_way_beside_its_peers_and_leaves_nothing(environ, tmp_path):
-    ended = mpitrain("bench", "ckpt", "-n", "2", "--mib", "24", "--tensors", "3", "--rounds", "2",
-                     "--peers", "dcp,torch_save", "--directory", tmp_path / "bench",
-                     environ=environ, code=0)
+    ended = mpitrain(
+        "bench",
+        "ckpt",
+        "-n",
+        "2",
+        "--mib",
+        "24",
+        "--tensors",
+        "3",
+        "--rounds",
+        "2",
+        "--peers",
+        "dcp,torch_save",
+        "--directory",
+        tmp_path / "bench",
+        environ=environ,
+        code=0,
+    )
     rows = {line.split()[0]: line.split() for line in ended.stdout.splitlines() if line.strip()}
     writes = {"raw_write", "save", "sharded", "dcp_save", "torch_save"}
     reads = {"raw_read", "load", "unverified", "dcp_load", "torch_load"}

@@ -10,13 +10,14 @@ from mpitrain.cli.doctor import pointers
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("gpus, ranks", [
-    (2, 3), pytest.param(4, 2, marks=pytest.mark.rare)])
+@pytest.mark.parametrize("gpus, ranks", [(2, 3), pytest.param(4, 2, marks=pytest.mark.rare)])
 def test_each_rank_takes_its_gpu_before_mpi_begins(environ, gpus, ranks):
-    ended = mpitrain("launch", "-n", ranks, "--no-tag-output", PROGRAMS / "gpu.py", gpus,
-                     environ=environ, code=0)
+    ended = mpitrain(
+        "launch", "-n", ranks, "--no-tag-output", PROGRAMS / "gpu.py", gpus, environ=environ, code=0
+    )
     assert sorted(line for line in ended.stdout.splitlines() if line.startswith("rank")) == [
-        f"rank {rank} cuda:{rank % gpus} before MPI" for rank in range(ranks)]
+        f"rank {rank} cuda:{rank % gpus} before MPI" for rank in range(ranks)
+    ]
 
 
 @pytest.mark.long

@@ -63,9 +63,22 @@ def torchrun(program, environ, folder):
     (folder / "ddp.py").write_text(program)
     for _ in range(6):
         done = subprocess.run(
-            [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2",
-             "ddp.py"], cwd=folder, env=environ, capture_output=True, text=True, timeout=LIMIT,
-            check=False)
+            [
+                sys.executable,
+                "-m",
+                "torch.distributed.run",
+                "--standalone",
+                "--nproc-per-node",
+                "2",
+                "ddp.py",
+            ],
+            cwd=folder,
+            env=environ,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT,
+            check=False,
+        )
         if "terminate called without an active exception" not in done.stderr:
             break
     assert done.returncode == 0, done.stderr
@@ -77,7 +90,8 @@ def test_the_three_programs_print_the_same_losses(environ, tmp_path):
     expected = torchrun(DDP, environ, tmp_path)
     assert launched(OURS, environ, tmp_path / "ours") == pytest.approx(expected, abs=2e-5)
     assert launched(STAND_IN + HOROVOD, environ, tmp_path / "horovod") == pytest.approx(
-        expected, abs=2e-5)
+        expected, abs=2e-5
+    )
     assert list((tmp_path / "ours" / "runs" / "mine").glob("step-*.h5"))
 
 
@@ -117,22 +131,40 @@ def test_validation_on_two_ranks_is_that_of_one_process(environ, tmp_path):
 
 
 def test_the_drawing_is_what_the_command_prints(environ):
-    command, drawing = re.search(r"^    (mpitrain simulate step .*)\n\n```\n(.*?)```", SCHEDULES,
-                                 re.MULTILINE | re.DOTALL).groups()
+    command, drawing = re.search(
+        r"^    (mpitrain simulate step .*)\n\n```\n(.*?)```", SCHEDULES, re.MULTILINE | re.DOTALL
+    ).groups()
     printed = mpitrain(*shlex.split(command)[1:], environ=environ, code=0).stdout
     assert printed == drawing
 
 
 def test_the_snippets_of_the_schedules_run():
     """In one process: each schedule is made as the page makes it."""
-    program = ["import torch, mpitrain as mt", "comm = mt.init()", "model = torch.nn.Linear(4, 1)",
-               "batches = [(torch.randn(2, 4), torch.randn(2, 1))]",
-               "backbone = torch.nn.Linear(4, 4)", "sgd = torch.optim.SGD(model.parameters())"]
+    program = [
+        "import torch, mpitrain as mt",
+        "comm = mt.init()",
+        "model = torch.nn.Linear(4, 1)",
+        "batches = [(torch.randn(2, 4), torch.randn(2, 1))]",
+        "backbone = torch.nn.Linear(4, 4)",
+        "sgd = torch.optim.SGD(model.parameters())",
+    ]
     for snippet in re.findall("```python\n(.*?)```", SCHEDULES, re.DOTALL):
-        program.append(re.sub(r"^( *)\.\.\.$", r"\1torch.nn.functional.mse_loss(model(x), y)"
-                              r".backward(); optimizer.step()", snippet, flags=re.MULTILINE))
-    done = subprocess.run([sys.executable, "-c", "\n".join(program)], capture_output=True,
-                          text=True, timeout=LIMIT, check=False)
+        program.append(
+            re.sub(
+                r"^( *)\.\.\.$",
+                r"\1torch.nn.functional.mse_loss(model(x), y)"
+                r".backward(); optimizer.step()",
+                snippet,
+                flags=re.MULTILINE,
+            )
+        )
+    done = subprocess.run(
+        [sys.executable, "-c", "\n".join(program)],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
 
 
@@ -213,11 +245,14 @@ for batch in micro_batches:
 
 @pytest.mark.long
 def test_the_examples_of_the_methods_leave_equal_replicas(environ, tmp_path):
-    examples = [snippets("compressors.md")[0] + ACCUMULATION,
-                snippets("local-sgd.md")[0].replace("...", THREE_STEPS),
-                snippets("stragglers.md")[0]]
-    program = METHOD_SETUP + "".join(f"model = make_model()\n{example}check_replicas()\n"
-                                     for example in examples)
+    examples = [
+        snippets("compressors.md")[0] + ACCUMULATION,
+        snippets("local-sgd.md")[0].replace("...", THREE_STEPS),
+        snippets("stragglers.md")[0],
+    ]
+    program = METHOD_SETUP + "".join(
+        f"model = make_model()\n{example}check_replicas()\n" for example in examples
+    )
     run_on_two_ranks(program, environ, tmp_path)
     assert list((tmp_path / "runs/mine").glob("step-*.h5"))
 
@@ -227,8 +262,12 @@ def test_the_examples_of_the_methods_leave_equal_replicas(environ, tmp_path):
 def test_the_hdf5_dataset_is_read_by_workers(start_method, environ, tmp_path):
     with h5py.File(tmp_path / "images.h5", "w") as file:
         file["labels"] = numpy.arange(32)
-        file.create_dataset("images", data=numpy.arange(32.0).repeat(4).reshape(32, 2, 2),
-                            chunks=(1, 2, 2), compression="gzip")
+        file.create_dataset(
+            "images",
+            data=numpy.arange(32.0).repeat(4).reshape(32, 2, 2),
+            chunks=(1, 2, 2),
+            compression="gzip",
+        )
     program = f"""
 import h5py
 import torch

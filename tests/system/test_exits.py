@@ -19,19 +19,39 @@ def leaving(environ, tmp_path):
 
 def run(environ, *arguments):
     """Return what became of two ranks of the program, without `mpitrain.start`."""
-    printed = mpitrain("launch", "-n", 2, "--print", PROGRAMS / "exits.py", *arguments,
-                       environ=environ, code=0).stdout
+    printed = mpitrain(
+        "launch", "-n", 2, "--print", PROGRAMS / "exits.py", *arguments, environ=environ, code=0
+    ).stdout
     assert "-m mpitrain.start " in printed
-    return subprocess.run(printed.replace("-m mpitrain.start ", ""), shell=True, env=environ,
-                          capture_output=True, text=True, timeout=LIMIT, check=False)
+    return subprocess.run(
+        printed.replace("-m mpitrain.start ", ""),
+        shell=True,
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
 
 
 def exit_code_of_rank_0(environ, leaving, how):
     """Return the rank's own: MPICH's mpiexec may report 9, for the other rank that it killed."""
     # It can also miss the exit of a shell, but not its death by a signal.
     script = '"$@"; echo $? >> "$LEAVING.code"; kill -9 $$'
-    mpitrain("launch", "-n", 2, "--", "sh", "-c", script, "sh", sys.executable,
-             PROGRAMS / "exits.py", how, environ=environ)
+    mpitrain(
+        "launch",
+        "-n",
+        2,
+        "--",
+        "sh",
+        "-c",
+        script,
+        "sh",
+        sys.executable,
+        PROGRAMS / "exits.py",
+        how,
+        environ=environ,
+    )
     return int(leaving.with_suffix(".code").read_text().split()[0])
 
 
@@ -54,13 +74,18 @@ def test_a_failed_communicator_that_is_shut_down_keeps_nobody_at_the_exit(enviro
 
 
 def test_an_interrupt_inside_a_blocking_call_breaks_the_communicator_and_ends_the_job(
-        environ, leaving):
+    environ, leaving
+):
     assert exit_code_of_rank_0(environ, leaving, "interrupt") == 130
     assert since(leaving) < SOON
     told = leaving.read_text().splitlines()
     assert len(told) == 2
-    assert all(text.startswith("the Communicator failed earlier: barrier(): interrupted by "
-                               "KeyboardInterrupt") for text in told), told
+    assert all(
+        text.startswith(
+            "the Communicator failed earlier: barrier(): interrupted by KeyboardInterrupt"
+        )
+        for text in told
+    ), told
 
 
 @pytest.mark.long
@@ -72,11 +97,19 @@ def test_at_the_end_the_others_wait_for_a_rank_that_still_works(environ):
 
 def test_the_message_of_the_rank_that_aborts_is_never_lost(environ, leaving):
     """Without `mpitrain launch`: the rank prints it, then ends all ranks by MPI_Abort."""
-    printed = mpitrain("launch", "-n", 2, "--print", PROGRAMS / "exits.py", "uncaught",
-                       environ=environ, code=0).stdout
+    printed = mpitrain(
+        "launch", "-n", 2, "--print", PROGRAMS / "exits.py", "uncaught", environ=environ, code=0
+    ).stdout
     for _ in range(3):
-        ended = subprocess.run(printed, shell=True, env=environ, capture_output=True, text=True,
-                               timeout=LIMIT, check=False)
+        ended = subprocess.run(
+            printed,
+            shell=True,
+            env=environ,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT,
+            check=False,
+        )
         assert ended.returncode != 0
         assert "rank 0 of 2: ValueError: a bad batch" in unmarked(ended.stderr)
 
@@ -98,14 +131,22 @@ def test_the_end_of_a_forked_child_is_not_that_of_its_rank(environ):
 
 
 def test_a_bound_call_after_the_shutdown_says_so_each_time(environ):
-    said = mpitrain("launch", "-n", 2, "--no-tag-output", PROGRAMS / "bound_after.py",
-                    environ=environ, code=0).stdout
+    said = mpitrain(
+        "launch", "-n", 2, "--no-tag-output", PROGRAMS / "bound_after.py", environ=environ, code=0
+    ).stdout
     assert said.count("the Communicator is shut down") == 6, said
 
 
 def test_the_outcome_lies_in_the_run_directory_wherever_the_program_has_gone(environ, tmp_path):
-    code = ("import mpitrain, os; from mpitrain import Ending; comm = mpitrain.init(); "
-            "os.chdir('/'); Ending(comm).done()")
-    subprocess.run([sys.executable, "-c", code], env={**environ, "MPITRAIN_RUN_DIR": "."},
-                   cwd=tmp_path, timeout=LIMIT, check=True)
+    code = (
+        "import mpitrain, os; from mpitrain import Ending; comm = mpitrain.init(); "
+        "os.chdir('/'); Ending(comm).done()"
+    )
+    subprocess.run(
+        [sys.executable, "-c", code],
+        env={**environ, "MPITRAIN_RUN_DIR": "."},
+        cwd=tmp_path,
+        timeout=LIMIT,
+        check=True,
+    )
     assert (tmp_path / "outcome").read_text().startswith("done")

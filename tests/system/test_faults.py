@@ -23,8 +23,10 @@ LONG = 300_000  # elements: several chunks of the slots, several segments of a r
 
 def launch(*arguments):
     """Return (exit code, output, seconds since rank 1 misbehaved) of the program on 3 ranks."""
-    with tempfile.TemporaryDirectory() as folder, Launch(
-            3, PROGRAM.name, arguments, (), os.environ, Path(folder)) as started:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Launch(3, PROGRAM.name, arguments, (), os.environ, Path(folder)) as started,
+    ):
         ended = started.finish()
     return ended.code, "\n".join([*ended.output, *ended.errors]), ended.seconds
 
@@ -47,10 +49,22 @@ ENDS = {
 
 # In a long call the others wait in another place: tried with a death and with a silence, for what
 # else there is comes from the launcher, or was announced, whatever the call.
-@pytest.mark.parametrize("fault, count", [
-    *((fault, 1000) for fault in ("kill", "stop", "raise", "busy-kill")),
-    *(pytest.param(*case, marks=pytest.mark.long) for case in (
-        ("exit", 1000), ("stuck", 1000), ("busy-stop", 1000), ("kill", LONG), ("stop", LONG)))])
+@pytest.mark.parametrize(
+    "fault, count",
+    [
+        *((fault, 1000) for fault in ("kill", "stop", "raise", "busy-kill")),
+        *(
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in (
+                ("exit", 1000),
+                ("stuck", 1000),
+                ("busy-stop", 1000),
+                ("kill", LONG),
+                ("stop", LONG),
+            )
+        ),
+    ],
+)
 def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
     code, output, seconds = launch(fault, count)
     assert code != 0
@@ -63,26 +77,46 @@ def test_a_long_wait_is_told_with_the_words_of_its_deadline(monkeypatch):
     monkeypatch.setenv("MPITRAIN_WARN_AFTER", "2")
     code, output, _ = launch("stop", 1000)
     assert code != 0
-    warned = re.findall(r"mpitrain: rank (\d): (.*) \(a warning: the call times out after 10 s",
-                        output)
+    warned = re.findall(
+        r"mpitrain: rank (\d): (.*) \(a warning: the call times out after 10 s", output
+    )
     ended = re.search(r"Timeout: (.*)", last_line(output))[1]
     assert {rank for rank, _ in warned} == {"0", "2"}, output[-3000:]
     own = dict(warned)[re.search(r"rank (\d) of 3 on \S+ failed", last_line(output))[1]]
     for text in (own, ended):
-        assert re.search(r"^comm\.all_reduce\(\) at faults.py:\d+ in <module>: not ended after "
-                         r".* s; not arrived: rank 1; rank 1 on .*faults.py.*is stopped", text)
+        assert re.search(
+            r"^comm\.all_reduce\(\) at faults.py:\d+ in <module>: not ended after "
+            r".* s; not arrived: rank 1; rank 1 on .*faults.py.*is stopped",
+            text,
+        )
     assert without_seconds(own) == without_seconds(ended)
 
 
 ABSENT = PROGRAM.with_name("absent.py")
 
 
-@pytest.mark.parametrize("absent", [
-    *(pytest.param(one, marks=pytest.mark.long) for one in ("0", "1")), "0 2"])
+@pytest.mark.parametrize(
+    "absent", [*(pytest.param(one, marks=pytest.mark.long) for one in ("0", "1")), "0 2"]
+)
 def test_the_ranks_that_never_come_to_init_are_named(absent):
-    done = subprocess.run([sys.executable, "-m", "mpitrain", "launch", "-n", "4", str(ABSENT),
-                           "never", *absent.split()], capture_output=True, text=True, timeout=LIMIT,
-                          stdin=subprocess.DEVNULL, check=False)
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "launch",
+            "-n",
+            "4",
+            str(ABSENT),
+            "never",
+            *absent.split(),
+        ],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        stdin=subprocess.DEVNULL,
+        check=False,
+    )
     some = f"ranks {absent}" if len(absent) > 1 else f"rank {absent}"
     expected = f"Timeout: mpitrain.init: {some.replace('0 2', '0, 2')} did not call it within 4 s"
     assert done.returncode != 0
@@ -91,18 +125,36 @@ def test_the_ranks_that_never_come_to_init_are_named(absent):
 
 def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys_finalize():
     library = command.find_mpi()
-    chosen = command.local(command.own_mpiexec(library), library, 3, launch_facts.cores(),
-                           [sys.executable, str(ABSENT), "never", "1"], root=os.geteuid() == 0)
-    done = subprocess.run(chosen.argv, env={**os.environ, **chosen.settings}, capture_output=True,
-                          text=True, stdin=subprocess.DEVNULL, timeout=LIMIT, check=False)
+    chosen = command.local(
+        command.own_mpiexec(library),
+        library,
+        3,
+        launch_facts.cores(),
+        [sys.executable, str(ABSENT), "never", "1"],
+        root=os.geteuid() == 0,
+    )
+    done = subprocess.run(
+        chosen.argv,
+        env={**os.environ, **chosen.settings},
+        capture_output=True,
+        text=True,
+        stdin=subprocess.DEVNULL,
+        timeout=LIMIT,
+        check=False,
+    )
     assert done.returncode != 0
     assert "mpitrain.init: rank 1 did not call it within 4 s" in done.stderr
 
 
 def test_a_rank_that_comes_while_the_others_ask_for_it_is_let_in():
-    done = subprocess.run([sys.executable, "-m", "mpitrain", "launch", "-n", "3", str(ABSENT),
-                           "asked", "1"], capture_output=True, text=True, timeout=LIMIT,
-                          stdin=subprocess.DEVNULL, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "mpitrain", "launch", "-n", "3", str(ABSENT), "asked", "1"],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        stdin=subprocess.DEVNULL,
+        check=False,
+    )
     assert done.returncode == 0, done
     assert done.stdout.count("is in") == 3
 
@@ -115,11 +167,32 @@ def without_seconds(text):
 @pytest.mark.few(2)
 @pytest.mark.parametrize("fault", ["kill", "stuck"])
 def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_path):
-    subprocess.run([sys.executable, "-m", "mpitrain", "launch", "-n", "3", "--run-dir",
-                    str(tmp_path), str(PROGRAM), fault, "1000"], capture_output=True,
-                   stdin=subprocess.DEVNULL, timeout=LIMIT, check=False)
-    told = subprocess.run([sys.executable, "-m", "mpitrain", "jobs", "why", str(tmp_path)],
-                          capture_output=True, text=True, timeout=LIMIT, check=True).stdout
+    subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "launch",
+            "-n",
+            "3",
+            "--run-dir",
+            str(tmp_path),
+            str(PROGRAM),
+            fault,
+            "1000",
+        ],
+        capture_output=True,
+        stdin=subprocess.DEVNULL,
+        timeout=LIMIT,
+        check=False,
+    )
+    told = subprocess.run(
+        [sys.executable, "-m", "mpitrain", "jobs", "why", str(tmp_path)],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=True,
+    ).stdout
     for rank in range(3):
         assert re.search(rf"^rank {rank} on \S+ \(pid \d+\), .*at faults.py:\d+", told, re.M), told
     if fault == "stuck":  # the stack of the rank that held Python's lock, written without it
@@ -127,15 +200,25 @@ def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_p
         assert "faults.py" in (tmp_path / "stacks.1").read_text()
 
 
-@pytest.mark.parametrize("fault, said", [
-    ("skip", r"rank 1 of 3 .* has ended its program, and rank \d waits in comm.all_reduce\(\) at "),
-    ("swap", r"broadcast.*all_reduce|all_reduce.*broadcast"),
-    *(pytest.param(*case, marks=pytest.mark.long) for case in (
-        ("root", r"broadcast"),
-        ("count", r"float32 x 500\b.*float32 x 1000\b|float32 x 1000\b.*float32 x 500\b"),
-        ("dtype", r"float64 x 1000.*float32 x 1000|float32 x 1000.*float64 x 1000"),
-        ("op", r"all_reduce max.*all_reduce sum|all_reduce sum.*all_reduce max"))),
-])
+@pytest.mark.parametrize(
+    "fault, said",
+    [
+        (
+            "skip",
+            r"rank 1 of 3 .* has ended its program, and rank \d waits in comm.all_reduce\(\) at ",
+        ),
+        ("swap", r"broadcast.*all_reduce|all_reduce.*broadcast"),
+        *(
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in (
+                ("root", r"broadcast"),
+                ("count", r"float32 x 500\b.*float32 x 1000\b|float32 x 1000\b.*float32 x 500\b"),
+                ("dtype", r"float64 x 1000.*float32 x 1000|float32 x 1000.*float64 x 1000"),
+                ("op", r"all_reduce max.*all_reduce sum|all_reduce sum.*all_reduce max"),
+            )
+        ),
+    ],
+)
 def test_ranks_in_different_calls_are_told_which(fault, said):
     code, output, _ = launch(fault, 1000)
     assert code != 0
@@ -144,26 +227,38 @@ def test_ranks_in_different_calls_are_told_which(fault, said):
     assert "Disagreement" in last_line(output) or fault == "root", last_line(output)
 
 
-@pytest.mark.parametrize("algorithm", [
-    "ring", pytest.param("hierarchical", marks=pytest.mark.long), *(
-        pytest.param(name, marks=pytest.mark.rare) for name in (
-            "recursive_doubling", "rabenseifner", "direct", "tree", "double_tree"))])
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        "ring",
+        pytest.param("hierarchical", marks=pytest.mark.long),
+        *(
+            pytest.param(name, marks=pytest.mark.rare)
+            for name in ("recursive_doubling", "rabenseifner", "direct", "tree", "double_tree")
+        ),
+    ],
+)
 def test_a_shorter_operand_never_passes_for_a_sum(algorithm):
     """MPI calls a message of fewer bytes than awaited a success."""
     code, output, _ = launch("count", 1000, algorithm)
     assert code != 0
     assert "wrong sum" not in output
-    assert re.search(r"Disagreement.*float32 x (500|1000)\b.*float32 x (500|1000)\b",
-                     last_line(output)), output[-3000:]
+    assert re.search(
+        r"Disagreement.*float32 x (500|1000)\b.*float32 x (500|1000)\b", last_line(output)
+    ), output[-3000:]
 
 
-@pytest.mark.parametrize("fault", ["count", *(
-    pytest.param(fault, marks=pytest.mark.long) for fault in ("dtype", "op"))])
+@pytest.mark.parametrize(
+    "fault", ["count", *(pytest.param(fault, marks=pytest.mark.long) for fault in ("dtype", "op"))]
+)
 def test_debug_compares_before_the_call(fault):
     code, output, seconds = launch(f"{fault}-debug", 1000, "ring")
     assert code != 0
-    assert re.search(r"rank 0 is in all_reduce sum float32 x 1000 at faults.py:\d+, rank 1 in "
-                     r"all_reduce .* at faults.py:\d+;", last_line(output)), output[-3000:]
+    assert re.search(
+        r"rank 0 is in all_reduce sum float32 x 1000 at faults.py:\d+, rank 1 in "
+        r"all_reduce .* at faults.py:\d+;",
+        last_line(output),
+    ), output[-3000:]
 
 
 @pytest.mark.long
@@ -173,24 +268,49 @@ def test_an_announced_absence_outlasts_the_deadline():
     assert output.count("is through") == 3
 
 
-@pytest.mark.parametrize("algorithm", [
-    "auto", "library", pytest.param("ring", marks=pytest.mark.long), *(
-        pytest.param(name, marks=pytest.mark.rare) for name in (
-            "recursive_doubling", "rabenseifner", "double_tree"))])
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        "auto",
+        "library",
+        pytest.param("ring", marks=pytest.mark.long),
+        *(
+            pytest.param(name, marks=pytest.mark.rare)
+            for name in ("recursive_doubling", "rabenseifner", "double_tree")
+        ),
+    ],
+)
 def test_a_kill_at_a_random_moment_never_hangs_and_never_sums_wrong(algorithm, tmp_path):
     moment = random.Random(algorithm).uniform(0.05, 0.6)
-    process = subprocess.Popen([sys.executable, "-m", "mpitrain", "launch", "-n", "3", "--run-dir",
-                                str(tmp_path), str(PROGRAM), "none", str(LONG), algorithm],
-                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                               stdin=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        [
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "launch",
+            "-n",
+            "3",
+            "--run-dir",
+            str(tmp_path),
+            str(PROGRAM),
+            "none",
+            str(LONG),
+            algorithm,
+        ],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        stdin=subprocess.DEVNULL,
+    )
     victim = started(tmp_path, rank=1)
     time.sleep(moment)
     os.kill(victim, signal.SIGKILL)
     output, _ = process.communicate(timeout=LIMIT)
     assert "wrong sum" not in output
     assert process.returncode != 0
-    assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)|rank 1 .*gone",
-                     last_line(output)), output[-3000:]
+    assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)|rank 1 .*gone", last_line(output)), (
+        output[-3000:]
+    )
 
 
 def started(run_dir, rank):

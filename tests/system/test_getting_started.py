@@ -53,8 +53,9 @@ def test_its_loop_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_pat
     assert ended.code == 0, ended
     assert outcome.read(launched.run_dir).verdict == "done"
 
-    with Launch(2, [str(script)], (tmp_path / "out", 30_000, 0.02), (), environ,
-                tmp_path) as launched:
+    with Launch(
+        2, [str(script)], (tmp_path / "out", 30_000, 0.02), (), environ, tmp_path
+    ) as launched:
         launched.wait_for("stepping")
         mpitrain("jobs", "stop", launched.run_dir, environ=environ, code=0)
         ended = launched.finish()
@@ -65,8 +66,12 @@ def test_its_loop_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_pat
 @pytest.mark.parametrize("page", ["docs/getting-started.md", "jobs/README.md"])
 def test_the_options_and_verbs_of_a_page_exist(capsys, page):
     text = re.sub(r"(?<=\S)\n(?=\S)", " ", (ROOT / page).read_text())  # a command may be wrapped
-    commands = re.findall(r"(?:^    |`)(?:\.venv/bin/)?mpitrain (submit|jobs|doctor|launch)"
-                          r"( [^`\n#;]*)", text, re.MULTILINE)
+    commands = re.findall(
+        r"(?:^    |`)(?:\.venv/bin/)?mpitrain (submit|jobs|doctor|launch)"
+        r"( [^`\n#;]*)",
+        text,
+        re.MULTILINE,
+    )
     assert len(commands) > 6
     helps = {}
     for command in {command for command, _ in commands}:
@@ -75,8 +80,9 @@ def test_the_options_and_verbs_of_a_page_exist(capsys, page):
         helps[command] = capsys.readouterr().out
     for command, rest in commands:
         words = shlex.split(rest)
-        until = next((i for i, word in enumerate(words) if word.endswith((".py", "mpitrain"))),
-                     len(words))
+        until = next(
+            (i for i, word in enumerate(words) if word.endswith((".py", "mpitrain"))), len(words)
+        )
         for word in words[:until]:
             assert not word.startswith("-") or word in helps[command], f"{command} {rest}"
         if command == "jobs" and words and words[0].islower():

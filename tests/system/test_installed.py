@@ -17,41 +17,62 @@ import pytest
 from launched import LIMIT, mpitrain
 
 ROOT = Path(__file__).resolve().parents[2]
-NOT_SOURCES = shutil.ignore_patterns(".git", ".venv*", "build", "dist", "*.egg-info", "runs",
-                                     "*.so", "__pycache__", ".*_cache")
+NOT_SOURCES = shutil.ignore_patterns(
+    ".git", ".venv*", "build", "dist", "*.egg-info", "runs", "*.so", "__pycache__", ".*_cache"
+)
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir", "-q")
 OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation")
-SMALL = ("--layers=1", "--width=16", "--context=16", "--batch=4", "--data=text.txt",
-         "--out=runs/mine")
+SMALL = (
+    "--layers=1",
+    "--width=16",
+    "--context=16",
+    "--batch=4",
+    "--data=text.txt",
+    "--out=runs/mine",
+)
 
 
 def run(*words, folder):
     """Run a command that must succeed; compile quickly, and nothing for GPUs."""
-    done = subprocess.run([*map(str, words)], cwd=folder, capture_output=True, text=True,
-                          timeout=LIMIT, env={**os.environ, "CFLAGS": "-O0", "NVCC": "false"},
-                          check=False)
+    done = subprocess.run(
+        [*map(str, words)],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        env={**os.environ, "CFLAGS": "-O0", "NVCC": "false"},
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def sdist(source, folder):
     """Make the archive of the sources; return its path."""
-    run(sys.executable, "-c", "import sys, setuptools.build_meta as b; b.build_sdist(sys.argv[1])",
-        folder, folder=source)
-    archive, = folder.glob("*.tar.gz")
+    run(
+        sys.executable,
+        "-c",
+        "import sys, setuptools.build_meta as b; b.build_sdist(sys.argv[1])",
+        folder,
+        folder=source,
+    )
+    (archive,) = folder.glob("*.tar.gz")
     return archive
 
 
 def wheel(source, folder):
     """Build the wheel; return its path."""
     run(*PIP, "wheel", *OFFLINE, "-w", folder, source, folder=folder)
-    built, = folder.glob("*.whl")
+    (built,) = folder.glob("*.whl")
     return built
 
 
 def git_url(source, folder):
     """Make the tree a repository; return its URL."""
-    for words in (["init", "-q"], ["add", "-A"],
-                  ["-c", "user.name=a", "-c", "user.email=a@b.c", "commit", "-q", "-m", "all"]):
+    for words in (
+        ["init", "-q"],
+        ["add", "-A"],
+        ["-c", "user.name=a", "-c", "user.email=a@b.c", "commit", "-q", "-m", "all"],
+    ):
         run("git", *words, folder=source)
     return f"git+file://{source}"
 
@@ -59,16 +80,26 @@ def git_url(source, folder):
 @pytest.fixture(scope="module")
 def install(tmp_path_factory):
     """Return a function that installs the package in one way, once; the sources are gone then."""
+
     @cache
     def into(way):
         folder = tmp_path_factory.mktemp(way.__name__)
         source, packed, site = (folder / name for name in ("source", "packed", "site"))
         shutil.copytree(ROOT, source, ignore=NOT_SOURCES)
         packed.mkdir()
-        run(*PIP, "install", *OFFLINE, "--no-compile", "--target", site, way(source, packed),
-            folder=folder)
+        run(
+            *PIP,
+            "install",
+            *OFFLINE,
+            "--no-compile",
+            "--target",
+            site,
+            way(source, packed),
+            folder=folder,
+        )
         shutil.rmtree(source)
         return site
+
     return into
 
 
@@ -84,9 +115,14 @@ def test_the_archive_has_every_file_of_the_repository(tmp_path):
 
 @pytest.mark.rare
 def test_each_way_installs_the_same_files(install):
-    files = [{str(path.relative_to(site)) for path in site.rglob("*")
-              if "dist-info" not in str(path) and "__pycache__" not in str(path)}
-             for site in map(install, (sdist, wheel, git_url))]
+    files = [
+        {
+            str(path.relative_to(site))
+            for path in site.rglob("*")
+            if "dist-info" not in str(path) and "__pycache__" not in str(path)
+        }
+        for site in map(install, (sdist, wheel, git_url))
+    ]
     assert files[0] == files[1] == files[2]
     assert {"mpitrain/jobs/train_text.py", "mpitrain/_native/libmpitrain.so"} <= files[0]
 
@@ -102,8 +138,11 @@ def test_outside_a_checkout_the_example_trains_saves_and_goes_on(install, enviro
 
     (tmp_path / "run.toml").write_text(
         'name = "more"\nranks_per_node = 1\n'
-        f'program = {json.dumps(["jobs/train_text.py", "--steps=3", *SMALL])}\n')
-    again = mpitrain("submit", "run.toml", "--site", "local", **options)   # its script goes on
+        f"program = {json.dumps(['jobs/train_text.py', '--steps=3', *SMALL])}\n"
+    )
+    again = mpitrain("submit", "run.toml", "--site", "local", **options)  # its script goes on
     assert "resuming from step 2 in runs/mine" in again.stdout
     assert {path.name for path in tmp_path.glob("runs/mine/checkpoints/*.h5")} == {
-        "step-00000002.h5", "step-00000003.h5"}
+        "step-00000002.h5",
+        "step-00000003.h5",
+    }

@@ -9,12 +9,20 @@ from launched import mpitrain, until
 from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).resolve().parents[2]
-TRAIN = [str(ROOT / "jobs" / "train_text.py"), "--width=32", "--layers=2", "--context=32",
-         "--batch=4", "--log-every=1", "--eval-every=100000"]
+TRAIN = [
+    str(ROOT / "jobs" / "train_text.py"),
+    "--width=32",
+    "--layers=2",
+    "--context=32",
+    "--batch=4",
+    "--log-every=1",
+    "--eval-every=100000",
+]
 
 
 def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
-        start_launch, environ, tmp_path):
+    start_launch, environ, tmp_path
+):
     out = tmp_path / "out"
     environ["PYTHONPATH"] = str(ROOT)
     launched = start_launch(2, TRAIN, "--steps=100000", "--save-every=100000", f"--out={out}")

@@ -44,13 +44,19 @@ def test_one_rank_may_call_mpi_finalize_itself(run_launch):
 @pytest.mark.long
 @pytest.mark.parametrize("timeout", ["600", "4"])
 def test_a_rank_may_work_on_after_the_shutdown(run_launch, timeout):
-    ended = run_launch(2, "deadlines.py", "works",
-                       variables={"MPITRAIN_FINALIZE_TIMEOUT": "3", "MPITRAIN_TIMEOUT": timeout})
+    ended = run_launch(
+        2,
+        "deadlines.py",
+        "works",
+        variables={"MPITRAIN_FINALIZE_TIMEOUT": "3", "MPITRAIN_TIMEOUT": timeout},
+    )
     assert ended.code == 0 and "[1] finished" in ended.output, ended
 
 
 def test_the_soft_limit_on_locked_memory_is_raised(environ):
-    code = ("from resource import *; hard = getrlimit(RLIMIT_MEMLOCK)[1]; "
-            "setrlimit(RLIMIT_MEMLOCK, (0, hard)); import mpitrain; mpitrain.init(); "
-            "assert getrlimit(RLIMIT_MEMLOCK)[0] == hard != 0")
+    code = (
+        "from resource import *; hard = getrlimit(RLIMIT_MEMLOCK)[1]; "
+        "setrlimit(RLIMIT_MEMLOCK, (0, hard)); import mpitrain; mpitrain.init(); "
+        "assert getrlimit(RLIMIT_MEMLOCK)[0] == hard != 0"
+    )
     subprocess.run([sys.executable, "-c", code], env=environ, timeout=LIMIT, check=True)

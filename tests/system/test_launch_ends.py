@@ -58,14 +58,27 @@ def test_of_other_errors_one_traceback_is_shown(run_launch):
     assert all(line.startswith(f"[{rank}] ") for line in ended.errors[:-1]), ended
 
 
-@pytest.mark.parametrize("how, told", [
-    ("returns", r"rank 1 of 2 on \S+ failed: Disagreement: this rank has ended its program after 7 "
-                r"steps, and rank 0 still trains, in \w+\.\w+\(\) at uneven.py:\d+ in train; .*"
-                r"mpitrain.Sampler, or train within `with optimizer.join\(\):`$"),
-    ("exits", r"rank 1 of 2 on \S+ failed: Disagreement: this rank has ended its program, and "
-              r"rank 0 waits in comm.all_reduce\(\) at uneven.py:\d+ in <module>; "),
-    pytest.param("waits", r"this rank waits in comm.\w+\(\) at .*, and rank \d waits in comm",
-                 marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "how, told",
+    [
+        (
+            "returns",
+            r"rank 1 of 2 on \S+ failed: Disagreement: this rank has ended its program after 7 "
+            r"steps, and rank 0 still trains, in \w+\.\w+\(\) at uneven.py:\d+ in train; .*"
+            r"mpitrain.Sampler, or train within `with optimizer.join\(\):`$",
+        ),
+        (
+            "exits",
+            r"rank 1 of 2 on \S+ failed: Disagreement: this rank has ended its program, and "
+            r"rank 0 waits in comm.all_reduce\(\) at uneven.py:\d+ in <module>; ",
+        ),
+        pytest.param(
+            "waits",
+            r"this rank waits in comm.\w+\(\) at .*, and rank \d waits in comm",
+            marks=pytest.mark.long,
+        ),
+    ],
+)
 def test_a_rank_that_stops_before_the_others_is_named_at_once(run_launch, how, told):
     ended = run_launch(2, "uneven.py", how)
     assert ended.code == 1
@@ -118,8 +131,12 @@ def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
 def test_ranks_save_though_nobody_reads_on_or_the_run_directory_is_gone(environ, tmp_path, before):
     """A Ctrl-C also ends the `tee` behind the launch, and /tmp is tidied up in long runs."""
     code = f"{before} until test -e $MPITRAIN_RUN_DIR/stop; do echo x; sleep 0.1; done; touch saved"
-    with subprocess.Popen([*COMMAND, "launch", "-n", "1", "--", "sh", "-c", code], env=environ,
-                          cwd=tmp_path, stdout=subprocess.PIPE) as launched:
+    with subprocess.Popen(
+        [*COMMAND, "launch", "-n", "1", "--", "sh", "-c", code],
+        env=environ,
+        cwd=tmp_path,
+        stdout=subprocess.PIPE,
+    ) as launched:
         for _ in range(1 + before.count("echo")):
             launched.stdout.readline()
         launched.send_signal(signal.SIGINT)
@@ -152,9 +169,14 @@ def test_a_terminate_signal_asks_for_a_stop(start_launch):
 
 def test_after_nohup_the_end_of_the_terminal_is_not_heard(environ, tmp_path):
     code = "touch begun; sleep 1; test ! -e $MPITRAIN_RUN_DIR/stop"
-    with subprocess.Popen(["nohup", *COMMAND, "launch", "-n", "1", "--", "sh", "-c", code],
-                          env=environ, cwd=tmp_path, stdin=subprocess.DEVNULL,
-                          stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as launched:
+    with subprocess.Popen(
+        ["nohup", *COMMAND, "launch", "-n", "1", "--", "sh", "-c", code],
+        env=environ,
+        cwd=tmp_path,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    ) as launched:
         until((tmp_path / "begun").exists)
         launched.send_signal(signal.SIGHUP)
         assert launched.wait(LIMIT) == 0
@@ -223,7 +245,13 @@ def test_killing_the_launcher_itself_leaves_no_rank(start_launch):
 def test_output_that_nobody_reads_ends_the_job(environ):
     """Else chatter.py would talk for ever."""
     line = f"{sys.executable} -m mpitrain launch -n 2 {PROGRAMS / 'chatter.py'} | head -3"
-    ended = subprocess.run(["bash", "-c", f"set -o pipefail; {line}"], env=environ, timeout=LIMIT,
-                           capture_output=True, text=True, check=False)
+    ended = subprocess.run(
+        ["bash", "-c", f"set -o pipefail; {line}"],
+        env=environ,
+        timeout=LIMIT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert ended.returncode == 141
     assert ended.stderr == ""

@@ -22,13 +22,19 @@ def got(ended):
     return sorted(line for line in ended.output if " got " in line)
 
 
-@pytest.mark.parametrize("name, exits, code", [
-    ("SIGUSR1", 0, 75), ("SIGTERM", 143, 76),
-    pytest.param("SIGUSR2", 75, 75, marks=pytest.mark.long),
-    pytest.param("SIGHUP", 0, 76, marks=pytest.mark.long),
-    pytest.param("SIGINT", 1, 76, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "name, exits, code",
+    [
+        ("SIGUSR1", 0, 75),
+        ("SIGTERM", 143, 76),
+        pytest.param("SIGUSR2", 75, 75, marks=pytest.mark.long),
+        pytest.param("SIGHUP", 0, 76, marks=pytest.mark.long),
+        pytest.param("SIGINT", 1, 76, marks=pytest.mark.long),
+    ],
+)
 def test_a_signal_reaches_each_handler_once_and_rank_0_has_time_to_save(
-        start_launch, name, exits, code):
+    start_launch, name, exits, code
+):
     launched = running(start_launch, 3, name, "SIGTERM", f"exit={exits}")
     launched.process.send_signal(signal.Signals[name])
     ended = launched.finish()
@@ -43,10 +49,16 @@ def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     assert "[0] saved" in ended.output and ended.code == 76 and len(ended.errors) == 1, ended
 
 
-@pytest.mark.parametrize("asked, handled, name", [
-    (WARNING, ["SIGUSR1", "SIGTERM"], "SIGUSR1"),
-    pytest.param(WARNING, ["SIGTERM"], "SIGTERM", marks=pytest.mark.long),
-    pytest.param(("stop", "cancelled"), ["SIGUSR1", "SIGTERM"], "SIGTERM", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "asked, handled, name",
+    [
+        (WARNING, ["SIGUSR1", "SIGTERM"], "SIGUSR1"),
+        pytest.param(WARNING, ["SIGTERM"], "SIGTERM", marks=pytest.mark.long),
+        pytest.param(
+            ("stop", "cancelled"), ["SIGUSR1", "SIGTERM"], "SIGTERM", marks=pytest.mark.long
+        ),
+    ],
+)
 def test_a_request_by_file_becomes_a_signal(start_launch, asked, handled, name):
     launched = running(start_launch, 1, *handled)
     outcome.ask(launched.run_dir, *asked)
@@ -128,7 +140,11 @@ def test_a_program_with_its_own_checkpoints_is_requeued_any_number_of_times(run_
 def test_a_program_that_ignores_the_warning_is_ended_in_time_to_requeue_it(run_launch, tmp_path):
     (tmp_path / "run").mkdir()
     outcome.ask(tmp_path / "run", *WARNING)
-    ended = run_launch(1, "handles.py", options=("--keep-stop", "--timeout", "100"),
-                       variables={"MPITRAIN_JOB_END": str(int(time.time()) + 25)})
+    ended = run_launch(
+        1,
+        "handles.py",
+        options=("--keep-stop", "--timeout", "100"),
+        variables={"MPITRAIN_JOB_END": str(int(time.time()) + 25)},
+    )
     assert ended.code == 75 and "just before the time limit" in ended.errors[-1], ended
     assert outcome.read(tmp_path / "run").verdict == "requeue"

@@ -28,11 +28,11 @@ def render(data):
         elif re.fullmatch(r"\x1b\[1?A", token):
             row -= 1
         elif token in ("\x1b[K", "\x1b[2K"):
-            rows[row] = rows.get(row, "")[:column if token == "\x1b[K" else 0]
+            rows[row] = rows.get(row, "")[: column if token == "\x1b[K" else 0]
         elif len(token) == 1:
             row, column = (row + 1, 0) if column == COLUMNS else (row, column)
             text = rows.get(row, "").ljust(column)
-            rows[row] = text[:column] + token + text[column + 1:]
+            rows[row] = text[:column] + token + text[column + 1 :]
             column += 1
     return [rows[row].rstrip() for row in sorted(rows) if rows[row].strip()]
 
@@ -43,14 +43,32 @@ class Session:
     def __init__(self, environ, run_dir, ranks, *words):
         self.master, self.slave = os.openpty()
         fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", 30, COLUMNS, 0, 0))
-        environ = {name: value for name, value in environ.items()
-                   if name not in ("COLUMNS", "LINES", "CI", "NO_COLOR")}
+        environ = {
+            name: value
+            for name, value in environ.items()
+            if name not in ("COLUMNS", "LINES", "CI", "NO_COLOR")
+        }
         self.data = b""
         self.process = subprocess.Popen(
-            ["setsid", "--ctty", *COMMAND, "launch", "-n", str(ranks), "--timeout", "100",
-             "--run-dir", run_dir, PROGRAMS / "draws.py", *map(str, words)],
-            env={**environ, "TERM": "xterm"}, stdin=self.slave, stdout=self.slave,
-            stderr=self.slave)
+            [
+                "setsid",
+                "--ctty",
+                *COMMAND,
+                "launch",
+                "-n",
+                str(ranks),
+                "--timeout",
+                "100",
+                "--run-dir",
+                run_dir,
+                PROGRAMS / "draws.py",
+                *map(str, words),
+            ],
+            env={**environ, "TERM": "xterm"},
+            stdin=self.slave,
+            stdout=self.slave,
+            stderr=self.slave,
+        )
 
     def rows(self):
         while select.select([self.master], [], [], 0)[0]:
@@ -59,11 +77,13 @@ class Session:
 
     def expect(self, pattern):
         """Wait until a row matches, while the launch runs."""
+
         def shown():
             ended = self.process.poll() is not None
             found = any(re.search(pattern, row) for row in self.rows())
             assert found or not ended, self.rows()
             return found
+
         until(shown, self.rows)
 
     def finish(self):
@@ -82,7 +102,8 @@ class Session:
 def session(environ, tmp_path):
     with contextlib.ExitStack() as stack:
         yield lambda *words: stack.enter_context(
-            contextlib.closing(Session(environ, tmp_path, *words)))
+            contextlib.closing(Session(environ, tmp_path, *words))
+        )
 
 
 def test_a_tqdm_bar_is_live_and_complete_and_stays_one_row(session, tmp_path):
@@ -102,12 +123,16 @@ def test_the_bars_of_rich_are_live_and_fill_the_width(session, tmp_path):
     (tmp_path / "go").touch()
     rows = terminal.finish()
     assert [(row.split()[:2], row.split()[-1]) for row in rows] == [
-        (["[0]", "training"], "10/10"), (["[0]", "testing"], "10/10")]
+        (["[0]", "training"], "10/10"),
+        (["[0]", "testing"], "10/10"),
+    ]
     assert all(COLUMNS - 2 <= len(row) <= COLUMNS for row in rows)
 
 
-@pytest.mark.parametrize("how, rank", [
-    ("breakpoint", 0), ("breakpoint", 2), pytest.param("dist", 1, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "how, rank",
+    [("breakpoint", 0), ("breakpoint", 2), pytest.param("dist", 1, marks=pytest.mark.long)],
+)
 def test_a_debugger_prompts_and_reads_the_terminal(session, how, rank):
     terminal = session(3, how, rank)
     whole_lines = rank > 0 and command.find_mpi().vendor == "Open MPI"  # it holds the prompt back

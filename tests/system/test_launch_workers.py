@@ -28,8 +28,20 @@ def test_workers_start_as_under_plain_python_where_a_fork_is_safe(run_launch):
 @pytest.mark.long
 def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_path):
     (tmp_path / "cxi0").mkdir()
-    ended = mpitrain("launch", "-n", 2, "--", sys.executable, "-c", ON_SLINGSHOT, tmp_path,
-                     PROGRAMS / "workers.py", "fork", environ=environ, code=0)
+    ended = mpitrain(
+        "launch",
+        "-n",
+        2,
+        "--",
+        sys.executable,
+        "-c",
+        ON_SLINGSHOT,
+        tmp_path,
+        PROGRAMS / "workers.py",
+        "fork",
+        environ=environ,
+        code=0,
+    )
     assert "[[100, 201], [100, 201]]" in ended.stdout  # the lambda sees what set_offset assigns
     assert ended.stderr.count("start from a forkserver, because fork() is unsafe here: Sling") == 1
     assert ended.stderr.count("fork() after MPI_Init can corrupt memory") == 2
@@ -43,6 +55,7 @@ def test_a_killed_rank_ends_the_job_although_its_forked_worker_lives(run_launch)
 
 def test_a_plain_mpiexec_ends_such_a_job_too(environ):
     printed = mpitrain("launch", "-n", 3, "--print", PROGRAMS / "orphan.py", environ=environ).stdout
-    ended = subprocess.run(printed, shell=True, env=environ, capture_output=True, text=True,
-                           timeout=LIMIT, check=False)
+    ended = subprocess.run(
+        printed, shell=True, env=environ, capture_output=True, text=True, timeout=LIMIT, check=False
+    )
     assert ended.returncode != 0 and "not ended" not in ended.stdout

@@ -40,8 +40,13 @@ def test_what_ranks_share_is_removed_though_they_take_long_to_vanish(monkeypatch
     killed, kill, members = [], tree.kill, tree.members
     nobody = 1 << 23  # above every process id of Linux
     monkeypatch.setattr(tree, "kill", lambda pids: (killed.append(time.monotonic()), kill(pids)))
-    monkeypatch.setattr(tree, "members", lambda name: members(name) or (
-        [nobody] if killed and time.monotonic() < killed[-1] + 3 else []))
+    monkeypatch.setattr(
+        tree,
+        "members",
+        lambda name: (
+            members(name) or ([nobody] if killed and time.monotonic() < killed[-1] + 3 else [])
+        ),
+    )
     assert main.main(["-n", "2", "--run-dir", str(tmp_path), str(PROGRAMS / "leaves.py")]) == 137
     shared = "".join((tmp_path / f"shares.{rank}").read_text() for rank in range(2)).split()
     assert not [path for path in shared if os.path.exists(path)]

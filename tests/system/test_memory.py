@@ -28,9 +28,16 @@ def measured(mode, environ, folder):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("schedule", [
-    "dear", *(pytest.param(name, marks=pytest.mark.rare) for name in (
-        "at_end", "wait_free", "priority"))])
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        "dear",
+        *(
+            pytest.param(name, marks=pytest.mark.rare)
+            for name in ("at_end", "wait_free", "priority")
+        ),
+    ],
+)
 def test_no_schedule_keeps_a_second_copy_of_the_gradients(schedule, environ, tmp_path):
     plain, state = peak("plain", environ, tmp_path)
     copy = state / 2  # AdamW has two moments

@@ -10,12 +10,16 @@ def run(run_launch, tmp_path):
     def run(ranks, text):
         (tmp_path / "program.py").write_text(text)
         return run_launch(ranks, [str(tmp_path / "program.py")])
+
     return run
 
 
 @pytest.mark.parametrize("first", ["from mpi4py import MPI", ""])
 def test_a_program_may_finalize_mpi(run, first):
-    ended = run(3, first + """
+    ended = run(
+        3,
+        first
+        + """
 import numpy, pytest, mpitrain as mt
 x = numpy.ones(100_000)
 mt.init().all_reduce(x, async_op=True)
@@ -25,12 +29,15 @@ assert (x == 3).all() and not mt.is_initialized()
 mt.shutdown()
 with pytest.raises(mt.errors.UsageError, match="cannot start again"):
     mt.init()
-""")
+""",
+    )
     assert ended.code == 0, ended
 
 
 def test_finalize_in_a_finally_block_does_not_hide_the_exception(run):
-    ended = run(3, """
+    ended = run(
+        3,
+        """
 import numpy, mpitrain as mt
 from mpi4py import MPI
 comm = mt.init()
@@ -40,12 +47,15 @@ try:
     comm.all_reduce(numpy.ones(1))
 finally:
     MPI.Finalize()
-""")
+""",
+    )
     assert ended.code == 1 and "no such sample" in "".join(ended.errors), ended
 
 
 def test_a_communicator_is_used_or_refused(run):
-    ended = run(3, """
+    ended = run(
+        3,
+        """
 import pytest, torch, torch.distributed as dist, mpitrain as mt, mpitrain.horovod as hvd
 from mpi4py import MPI
 world = MPI.COMM_WORLD
@@ -72,12 +82,15 @@ dist.init_process_group()
 assert (dist.get_rank(), dist.get_world_size()) == (part.rank, part.size)
 MPI.Finalize()
 dist.destroy_process_group()
-""")
+""",
+    )
     assert ended.code == 0, ended
 
 
 def test_ddp_names_a_late_rank(run):
-    ended = run(2, """
+    ended = run(
+        2,
+        """
 import datetime, threading, torch, torch.distributed as dist
 dist.init_process_group()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
@@ -87,13 +100,16 @@ dist.group.WORLD.set_timeout(datetime.timedelta(seconds=2))
 if dist.get_rank() == 1:
     threading.Event().wait()
 loss.backward()
-""")
+""",
+    )
     errors = "".join(ended.errors)
     assert ended.code and "not arrived: rank 1" in errors and "Pickl" not in errors, ended
 
 
 def test_running_out_of_communicators_is_explained(run):
-    ended = run(2, """
+    ended = run(
+        2,
+        """
 import contextlib, torch.distributed as dist
 dist.init_process_group()
 from mpi4py import MPI
@@ -105,5 +121,6 @@ for comm in held[-12:]:
     comm.Free()
 for _ in range(3):
     dist.new_group([0, 1])
-""")
+""",
+    )
     assert ended.code and "destroy_process_group(group)" in "".join(ended.errors), ended

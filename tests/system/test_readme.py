@@ -35,8 +35,9 @@ def program(sign):
 @pytest.mark.long
 def test_the_loop_before_the_diff_runs():
     code = program("-").replace("optimizer.step()", "optimizer.step(); step = 0") + AFTER
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True,
-                          timeout=LIMIT, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=LIMIT, check=False
+    )
     assert done.returncode == 0, done.stderr
 
 

@@ -58,8 +58,9 @@ def test_a_killed_run_leaves_valid_files_and_its_report_tells_how_to_go_on(envir
         assert json.loads(path.read_text())[2]["name"] == "run"
     said = mpitrain("trace", "merge", tmp_path / "trace", environ=environ, code=0).stdout
     assert "did not end cleanly" in said
-    page = mpitrain("report", tmp_path / "out", "--run-dir", tmp_path / "run", environ=environ,
-                    code=0).stdout
+    page = mpitrain(
+        "report", tmp_path / "out", "--run-dir", tmp_path / "run", environ=environ, code=0
+    ).stdout
     assert "SIGKILL" in page and "to resume: " in page
 
 
@@ -68,8 +69,23 @@ def test_bench_step_prints_a_row_for_every_way(environ, tmp_path):
     pytest.importorskip("torch")
     profile = tmp_path / "few.csv"
     profile.write_text("name,nbytes,forward,backward\na,4000,0.001,0.002\nb,400,0.001,0.002\n")
-    said = mpitrain("bench", "step", "-n", "2", "--model", f"replay:{profile}", "--schedule",
-                    "wait_free,dear", "--peers", "mpi", "--rounds", "2", "--steps", "1",
-                    environ=environ, code=0).stdout
+    said = mpitrain(
+        "bench",
+        "step",
+        "-n",
+        "2",
+        "--model",
+        f"replay:{profile}",
+        "--schedule",
+        "wait_free,dear",
+        "--peers",
+        "mpi",
+        "--rounds",
+        "2",
+        "--steps",
+        "1",
+        environ=environ,
+        code=0,
+    ).stdout
     rows = re.findall(r"^(\w+) +\d+\.\d+ ", said, re.M)
     assert rows == ["alone", "no_exchange", "wait_free", "dear", "mpi"]

@@ -41,12 +41,17 @@ dist.all_reduce(torch.ones(1))
 
 pytestmark = pytest.mark.skipif(
     "mpitrain" not in {entry.name for entry in entry_points(group="torch.backends")},
-    reason="installed before torch could find the backend: make install")
+    reason="installed before torch could find the backend: make install",
+)
 
 
 WAYS = {  # what a program may ask for, told-: with its rank and address, as Lightning does it
-    "none": "cpu:mpitrain", "mpi": "cpu:mpi,cuda:mpi", "gloo": "cpu:gloo,cuda:gloo",
-    "told-mpitrain": "cpu:mpitrain", "told-mpi": "cpu:mpi,cuda:mpi"}
+    "none": "cpu:mpitrain",
+    "mpi": "cpu:mpi,cuda:mpi",
+    "gloo": "cpu:gloo,cuda:gloo",
+    "told-mpitrain": "cpu:mpitrain",
+    "told-mpi": "cpu:mpi,cuda:mpi",
+}
 
 
 @pytest.fixture
@@ -62,7 +67,8 @@ def result(ended):
 
 
 def test_under_mpitrain_launch_every_way_works_and_a_rank_that_does_not_come_is_named(
-        environ, program):
+    environ, program
+):
     """In one launch, since most of its time goes into loading torch."""
     program.write_text(PROGRAM + LATE)
     ended = mpitrain("launch", "-n", 2, program, *WAYS, environ=environ)
@@ -78,15 +84,22 @@ def test_under_mpitrain_launch_every_way_works_and_a_rank_that_does_not_come_is_
 def test_under_plain_mpiexec(environ, program):
     mpiexec = Path(sys.executable).with_name("mpiexec")
     environ = {**environ, "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    ended = subprocess.run([mpiexec, "-n", "2", sys.executable, program, "plain"], env=environ,
-                           capture_output=True, text=True, timeout=LIMIT, check=False)
+    ended = subprocess.run(
+        [mpiexec, "-n", "2", sys.executable, program, "plain"],
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
     assert result(ended) == ["cpu:mpitrain", "2"]
 
 
 @pytest.mark.long
 def test_the_variable_leaves_torch_alone(environ, program):
-    ended = mpitrain("launch", "-n", 2, program, "none",
-                     environ={**environ, "MPITRAIN_BACKEND": "0"})
+    ended = mpitrain(
+        "launch", "-n", 2, program, "none", environ={**environ, "MPITRAIN_BACKEND": "0"}
+    )
     assert result(ended) == ["cpu:gloo", "2"]
 
 

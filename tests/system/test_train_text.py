@@ -24,7 +24,7 @@ from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).parents[2]
 JOB = ROOT / "jobs" / "train_text.py"
-PACED = ROOT / "tests" / "slurm" / "programs" / "paced.py"   # the same, PACE seconds a step
+PACED = ROOT / "tests" / "slurm" / "programs" / "paced.py"  # the same, PACE seconds a step
 RANKS = 2
 BATCH = 4
 SMALL = ("--width=32", "--layers=2", "--context=32", f"--batch={BATCH}", "--log-every=1")
@@ -39,9 +39,15 @@ def launched(*options, ranks=RANKS, launcher=(), job=JOB, **variables):
 
 def started(words, **variables):
     path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    return subprocess.Popen(words, cwd=ROOT, env={**os.environ, "PYTHONPATH": path, **variables},
-                            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                            stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        words,
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": path, **variables},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
 
 
 def ended(process, seconds=LIMIT):
@@ -91,9 +97,13 @@ def bits_saved(path):
     found = {}
 
     def note(name, item):
-        if isinstance(item, h5py.Dataset) and not name.startswith("integrity") \
-                and name not in ("documents/provenance", "documents/communication"):
+        if (
+            isinstance(item, h5py.Dataset)
+            and not name.startswith("integrity")
+            and name not in ("documents/provenance", "documents/communication")
+        ):
             found[name] = (item.dtype.str, item.shape, np.asarray(item[()]).tobytes())
+
     with h5py.File(path) as file:
         file.visititems(note)
     return found
@@ -105,8 +115,9 @@ def next_samples(path):
         state = json.loads(file["documents/data"][()])["state"]
     batches = []
     for rank in range(RANKS):
-        sampler = Sampler(state["length"], BATCH, seed=state["seed"],
-                          comm=SimpleNamespace(rank=rank, size=RANKS))
+        sampler = Sampler(
+            state["length"], BATCH, seed=state["seed"], comm=SimpleNamespace(rank=rank, size=RANKS)
+        )
         sampler.load_state_dict(state)
         batches.append([batch for _, batch in zip(range(5), sampler, strict=False)])
     return batches
@@ -115,18 +126,17 @@ def next_samples(path):
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.rare)])
 def test_twelve_steps_sigkill_and_eight_more_are_twenty_steps_bit_for_bit(tmp_path, workers):
-    options = (*SLOWER, "--steps=20", "--save-every=12", f"--workers={workers}",
-               "--eval-every=12")
+    options = (*SLOWER, "--steps=20", "--save-every=12", f"--workers={workers}", "--eval-every=12")
     straight, killed = tmp_path / "straight", tmp_path / "killed"
     finished(*options, f"--out={straight}")
 
-    process = launched(*options, f"--out={killed}", launcher=("--run-dir", tmp_path / "run"),
-                       job=PACED, HOLD="13")
+    process = launched(
+        *options, f"--out={killed}", launcher=("--run-dir", tmp_path / "run"), job=PACED, HOLD="13"
+    )
     until(lambda: checkpoint(killed, 12).exists(), process)
     for rank in records.processes(tmp_path / "run").values():
         os.kill(rank.pid, signal.SIGKILL)
     assert ended(process).returncode != 0
-
 
     assert "resuming from step 12" in finished(*options, f"--out={killed}")
     one, other = checkpoint(straight, 20), checkpoint(killed, 20)
@@ -134,18 +144,34 @@ def test_twelve_steps_sigkill_and_eight_more_are_twenty_steps_bit_for_bit(tmp_pa
     assert {name.split("/")[0] for name in bits_saved(one)} >= {"model", "optimizer", "rng"}
     assert bits_saved(one) != bits_saved(checkpoint(straight, 12))
     assert next_samples(one) == next_samples(other) != next_samples(checkpoint(straight, 12))
-    assert rows(straight, "summary")[0]["bits_per_byte"] \
-        == rows(killed, "summary")[0]["bits_per_byte"]
+    assert (
+        rows(straight, "summary")[0]["bits_per_byte"] == rows(killed, "summary")[0]["bits_per_byte"]
+    )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how, code", [
-    ("SIGUSR1 to one rank", 75), *(pytest.param(how, 76, marks=pytest.mark.rare) for how in (
-        "a file named stop", "SIGTERM to one rank"))])
+@pytest.mark.parametrize(
+    "how, code",
+    [
+        ("SIGUSR1 to one rank", 75),
+        *(
+            pytest.param(how, 76, marks=pytest.mark.rare)
+            for how in ("a file named stop", "SIGTERM to one rank")
+        ),
+    ],
+)
 def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, how, code):
     out, run = tmp_path / "out", tmp_path / "run"
-    process = launched(*SMALL, "--steps=60", "--save-every=1000", "--eval-every=1000",
-                       f"--out={out}", launcher=("--run-dir", run), job=PACED, PACE="0.5")
+    process = launched(
+        *SMALL,
+        "--steps=60",
+        "--save-every=1000",
+        "--eval-every=1000",
+        f"--out={out}",
+        launcher=("--run-dir", run),
+        job=PACED,
+        PACE="0.5",
+    )
     until(lambda: rows(out, "step"), process)
     if how.startswith("a file"):
         (run / "stop").touch()
@@ -171,8 +197,11 @@ def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, h
 @pytest.mark.long
 def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(tmp_path):
     out, run = tmp_path / "out", tmp_path / "run"
-    process = ended(launched(*SMALL, "--steps=100000", "--time-limit=81", f"--out={out}",
-                             launcher=("--run-dir", run)))   # the margin is 80 s and two steps
+    process = ended(
+        launched(
+            *SMALL, "--steps=100000", "--time-limit=81", f"--out={out}", launcher=("--run-dir", run)
+        )
+    )  # the margin is 80 s and two steps
     step = rows(out, "stopped")[0]["step"]
     assert process.returncode == 75, process.out + process.err
     assert outcome.read(run) == ("requeue", f"the time limit is near; saved after step {step}")
@@ -181,11 +210,14 @@ def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(tmp_path):
 
 @pytest.mark.long
 def test_two_hundred_short_steps_beat_the_bigram_model_on_held_out_text(tmp_path):
-    last = finished("--steps=200", "--layers=2", "--context=64",
-                    f"--out={tmp_path}").splitlines()[-1]
-    summary, = rows(tmp_path, "summary")
-    assert last == (f"[0] bits per byte {summary['bits_per_byte']:.2f} on held-out text; "
-                    f"a bigram model has {summary['bigram_bits_per_byte']:.2f}")
+    last = finished("--steps=200", "--layers=2", "--context=64", f"--out={tmp_path}").splitlines()[
+        -1
+    ]
+    (summary,) = rows(tmp_path, "summary")
+    assert last == (
+        f"[0] bits per byte {summary['bits_per_byte']:.2f} on held-out text; "
+        f"a bigram model has {summary['bigram_bits_per_byte']:.2f}"
+    )
     assert summary["bits_per_byte"] < summary["bigram_bits_per_byte"] - 0.3
 
 
@@ -216,8 +248,10 @@ WRONG = {  # one for each part that refuses; what else they refuse: tests/pure, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("option", ["--bach=4", *(
-    pytest.param(option, marks=pytest.mark.rare) for option in list(WRONG)[1:])])
+@pytest.mark.parametrize(
+    "option",
+    ["--bach=4", *(pytest.param(option, marks=pytest.mark.rare) for option in list(WRONG)[1:])],
+)
 def test_bad_input_ends_the_run_soon_with_one_line(tmp_path, option):
     (tmp_path / "short.txt").write_text("a" * 400)
     name, _, value = option.partition("=")
@@ -226,7 +260,7 @@ def test_bad_input_ends_the_run_soon_with_one_line(tmp_path, option):
     run = tmp_path / "run"
     process = ended(launched(f"--out={tmp_path / 'out'}", option, launcher=("--run-dir", run)))
     found = min(failure.time for failure in records.Reader(run).look().failures.values())
-    assert time.time() - found < 60   # the others would wait for ten times as long
+    assert time.time() - found < 60  # the others would wait for ten times as long
     assert process.returncode != 0 and process.out == ""
     assert len(process.err.splitlines()) == 1
     assert WRONG[f"{name}={value}"] in process.err
@@ -241,12 +275,20 @@ def trained(tmp_path_factory):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("option, said", [
-    ("--width=64", "'embed.weight' is (256, 32) in the checkpoint and (256, 64) in the model"),
-    *(pytest.param(*case, marks=pytest.mark.rare) for case in (
-        ("--layers=1", "blocks.1."), (f"--data={__file__}", "holds a model of another text"),
-        ("--fresh", "checkpoints up to step 4"))),
-])
+@pytest.mark.parametrize(
+    "option, said",
+    [
+        ("--width=64", "'embed.weight' is (256, 32) in the checkpoint and (256, 64) in the model"),
+        *(
+            pytest.param(*case, marks=pytest.mark.rare)
+            for case in (
+                ("--layers=1", "blocks.1."),
+                (f"--data={__file__}", "holds a model of another text"),
+                ("--fresh", "checkpoints up to step 4"),
+            )
+        ),
+    ],
+)
 def test_a_checkpoint_that_does_not_fit_is_refused_in_one_line(trained, option, said):
     before = bits_saved(checkpoint(trained, 4))
     process = ended(launched(*SMALL, "--steps=8", f"--out={trained}", option))

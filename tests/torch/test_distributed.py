@@ -29,8 +29,10 @@ GPU = "works on a GPU, without asking for one"
 LEFT_OUT = {  # (test, name of the backend or "" for both): why
     ("test_SyncBatchNorm_process_group", ""): "needs torchvision",
     ("test_batch_isend_irecv_mixed_backend_err", ""): "needs NCCL",
-    ("test_batch_isend_irecv_op_err", ""): GPU, ("test_all_to_all_cuda", ""): GPU,
-    ("test_all_to_all_cuda_complex", ""): GPU, ("test_all_to_all_full_group_cuda", ""): GPU,
+    ("test_batch_isend_irecv_op_err", ""): GPU,
+    ("test_all_to_all_cuda", ""): GPU,
+    ("test_all_to_all_cuda_complex", ""): GPU,
+    ("test_all_to_all_full_group_cuda", ""): GPU,
     ("test_all_to_all_group_cuda", ""): GPU,
     ("test_ddp_logging_data_cpu", "gloo"): "wants the name that C++ takes for gloo's class",
 }
@@ -64,10 +66,15 @@ if "MPITRAIN_LAUNCH" not in os.environ:
     pytest.skip("runs in ranks: see tests/run.py", allow_module_level=True)
 prepare()
 SUITES = {name: suite(name) for name in NAMES}
-CASES = {name: type("Case", (module.TestDistBackend, module.DistributedTest._DistTestBase), {
-    "__test__": False}) for name, module in SUITES.items()}
-TESTS = [(name, test) for name in NAMES for test in sorted(dir(CASES[name]))
-         if test.startswith("test_")]
+CASES = {
+    name: type(
+        "Case", (module.TestDistBackend, module.DistributedTest._DistTestBase), {"__test__": False}
+    )
+    for name, module in SUITES.items()
+}
+TESTS = [
+    (name, test) for name in NAMES for test in sorted(dir(CASES[name])) if test.startswith("test_")
+]
 
 
 class Ours(type):

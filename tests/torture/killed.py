@@ -27,7 +27,11 @@ from mpitrain.executors.runners.dtypes import OPS
 CALLS, FATAL = 12, 5
 DEADLINE = 4.0  # seconds
 ARGUMENTS = {  # entry of struct mt_mpi: the arguments of the MPI function, all passed as words
-    "isend": 7, "irecv": 7, "test": 3, "testsome": 5}
+    "isend": 7,
+    "irecv": 7,
+    "test": 3,
+    "testsome": 5,
+}
 
 
 class Trap:
@@ -68,8 +72,9 @@ def trap_entries(runner, names, trap):
 
 def trap_folds(runner, op, trap):
     """Spring the trap in the native runner's kernel that folds float32."""
-    kind = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int64,
-                            ctypes.c_int64, ctypes.c_double)
+    kind = ctypes.CFUNCTYPE(
+        None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int64, ctypes.c_int64, ctypes.c_double
+    )
     # struct mt_engine begins with struct mt_mpi, the handle of MPI_BYTE, and a pointer to the
     # table of kernels: its name, then a row of 12 kernels for each op; float32 is the second.
     place = ctypes.c_void_p.from_address(runner._engine + ctypes.sizeof(native._Mpi) + 8)
@@ -91,8 +96,11 @@ def trap_folds(runner, op, trap):
 
 def trap_python(where, trap):
     """Spring the trap in the Python runner."""
-    owner, name = {"message": (python.PythonRunner, "_post"), "fold": (python, "fold"),
-                   "test": (python.PythonRunner, "_test")}[where]
+    owner, name = {
+        "message": (python.PythonRunner, "_post"),
+        "fold": (python, "fold"),
+        "test": (python.PythonRunner, "_test"),
+    }[where]
     real = getattr(owner, name)
 
     def trapped(*arguments):
@@ -168,8 +176,14 @@ arguments = sys.argv[1:]
 comm = mpitrain.init(timeout=DEADLINE)
 begun = time.monotonic()
 try:
-    loop(comm, *arguments[:2], int(arguments[2]), int(arguments[3]), arguments[4],
-         float(arguments[5]))
+    loop(
+        comm,
+        *arguments[:2],
+        int(arguments[2]),
+        int(arguments[3]),
+        arguments[4],
+        float(arguments[5]),
+    )
 except Error as error:
     Path(arguments[6], f"told.{comm.rank}").write_text(f"{type(error).__name__}: {error}")
     time.sleep(max(0.0, begun + DEADLINE + 6 - time.monotonic()))  # others may still ask this one

@@ -32,19 +32,32 @@ class Victim:
 
     def __init__(self, folder):
         library = str(folder / "faults.so")
-        subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, str(HERE / "faults.c"),
-                        "-ldl"], check=True)
+        subprocess.run(
+            ["cc", "-O1", "-shared", "-fPIC", "-o", library, str(HERE / "faults.c"), "-ldl"],
+            check=True,
+        )
         self.process = subprocess.Popen(
             [sys.executable, str(HERE / "victim.py"), json.dumps(sys.path)],
-            env={**os.environ, "LD_PRELOAD": library}, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, text=True)
+            env={**os.environ, "LD_PRELOAD": library},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
 
     def save(self, directory, mode, size, step, keep=2, faults=None):
         """Save on `size` ranks; faults: rank -> environment. Return the exit codes."""
-        cases = [{"directory": str(directory), "mode": mode, "rank": rank, "size": size,
-                  "step": step, "keep": keep, "environment": {
-                      "FAULT_DIR": str(directory), **(faults or {}).get(rank, {})}}
-                 for rank in range(size)]
+        cases = [
+            {
+                "directory": str(directory),
+                "mode": mode,
+                "rank": rank,
+                "size": size,
+                "step": step,
+                "keep": keep,
+                "environment": {"FAULT_DIR": str(directory), **(faults or {}).get(rank, {})},
+            }
+            for rank in range(size)
+        ]
         self.process.stdin.write(json.dumps(cases) + "\n")
         self.process.stdin.flush()
         return json.loads(self.process.stdout.readline())
@@ -88,18 +101,22 @@ def operations(victim, directory, mode, size, rank):
     """Return the log of a save of NEW in which nothing goes wrong, and its number of operations."""
     log = directory.parent / "log"
     log.unlink(missing_ok=True)
-    assert victim.save(directory, mode, size, NEW, faults={rank: {"FAULT_LOG": str(log)}}) \
+    assert (
+        victim.save(directory, mode, size, NEW, faults={rank: {"FAULT_LOG": str(log)}})
         == [0] * size
+    )
     return log.read_text().splitlines()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("size, rank", [(1, 0), (2, 0), (2, 1)])
-@pytest.mark.parametrize("before", [[], [OLD - 2, OLD - 1, OLD], [OLD, NEW]],
-                         ids=["first", "pruning", "again"])
-def test_a_sound_checkpoint_is_found_whatever_fails(tmp_path, victim, lister, kind, mode, size,
-                                                    rank, before):
+@pytest.mark.parametrize(
+    "before", [[], [OLD - 2, OLD - 1, OLD], [OLD, NEW]], ids=["first", "pruning", "again"]
+)
+def test_a_sound_checkpoint_is_found_whatever_fails(
+    tmp_path, victim, lister, kind, mode, size, rank, before
+):
     start, work = tmp_path / "start", tmp_path / "work"
     start.mkdir()
     for step in before:
@@ -110,24 +127,27 @@ def test_a_sound_checkpoint_is_found_whatever_fails(tmp_path, victim, lister, ki
     for at in range(1, count + 1):
         shutil.rmtree(work)
         shutil.copytree(start, work)
-        codes = victim.save(work, mode, size, NEW, faults={
-            rank: {"FAULT_AT": str(at), "FAULT_KIND": kind}})
+        codes = victim.save(
+            work, mode, size, NEW, faults={rank: {"FAULT_AT": str(at), "FAULT_KIND": kind}}
+        )
         steps = found(work, lister)
         newest = steps[0] if steps else 0
         context = (kind, at, codes, steps, sorted(os.listdir(work)))
-        assert None not in steps, context                 # no half file under a final name
+        assert None not in steps, context  # no half file under a final name
         assert newest in (NEW, max(before, default=0)), context
         if kind in ("kill", "torn"):
             assert codes[rank] == -9, context
         elif NEW not in before:
             saved = all(code == 0 for code in codes)
-            assert newest == NEW or not saved, context    # what is called saved is there
+            assert newest == NEW or not saved, context  # what is called saved is there
             if not saved and newest != NEW:
-                assert steps == before[::-1], context     # and nothing else was touched
+                assert steps == before[::-1], context  # and nothing else was touched
         outcomes["new" if newest == NEW else "old"] += 1
         _check_that_it_goes_on(victim, lister, work, mode, size, context)
-    print(f"{kind}, {mode}, {size} ranks, rank {rank}, {len(before)} before: {count} faults: "
-          f"{dict(outcomes)}")
+    print(
+        f"{kind}, {mode}, {size} ranks, rank {rank}, {len(before)} before: {count} faults: "
+        f"{dict(outcomes)}"
+    )
 
 
 def _check_that_it_goes_on(victim, lister, work, mode, size, context):
@@ -144,16 +164,16 @@ class Disk:
     """Names and bytes, as a log of operations makes them; what was synced, and what was not."""
 
     def __init__(self, root):
-        self.files = {}   # inode -> bytes
-        self.names = {}   # path -> inode, or None for a directory
+        self.files = {}  # inode -> bytes
+        self.names = {}  # path -> inode, or None for a directory
         self.root = root
         for path in sorted(root.rglob("*")):
             self.names[str(path)] = None
             if path.is_file():
                 self.names[str(path)] = len(self.files)
                 self.files[len(self.files)] = path.read_bytes()
-        self.synced = dict(self.files)          # inode -> bytes that survive
-        self.pending = []                       # name operations that may be lost, oldest first
+        self.synced = dict(self.files)  # inode -> bytes that survive
+        self.pending = []  # name operations that may be lost, oldest first
         self.durable = dict(self.names)
 
     def apply(self, what, path, other, offset, data):
@@ -162,7 +182,7 @@ class Disk:
             old = self.files[inode]
             if what == "write":
                 new = old.ljust(offset, b"\0")
-                new = new[:offset] + data + new[offset + len(data):]
+                new = new[:offset] + data + new[offset + len(data) :]
             else:
                 new = old[:offset].ljust(offset, b"\0")
             self.files[inode] = new
@@ -191,13 +211,16 @@ class Disk:
         for kept in range(len(self.pending) + 1):
             if kept:
                 rename(names, *self.pending[kept - 1])
-            yield names, self.synced                          # everything unsynced is lost
-            mixed = {inode: self.files[inode] if chance.random() < 0.5 else self.synced[inode]
-                     for inode in self.files}
-            yield names, mixed                                # some of it is not
-            torn = {inode: _torn(self.synced[inode], self.files[inode], chance)
-                    for inode in self.files}
-            yield names, torn                                 # or it is in parts
+            yield names, self.synced  # everything unsynced is lost
+            mixed = {
+                inode: self.files[inode] if chance.random() < 0.5 else self.synced[inode]
+                for inode in self.files
+            }
+            yield names, mixed  # some of it is not
+            torn = {
+                inode: _torn(self.synced[inode], self.files[inode], chance) for inode in self.files
+            }
+            yield names, torn  # or it is in parts
 
 
 def rename(names, what, source, target):
@@ -217,8 +240,11 @@ def rename(names, what, source, target):
 
 
 def _taken(names, path):
-    return {name[len(path):]: names.pop(name) for name in list(names)
-            if name == path or name.startswith(path + "/")}
+    return {
+        name[len(path) :]: names.pop(name)
+        for name in list(names)
+        if name == path or name.startswith(path + "/")
+    }
 
 
 def _torn(old, new, chance):
@@ -227,15 +253,16 @@ def _torn(old, new, chance):
     sectors = []
     for at in range(0, length, 512):
         source = new if chance.random() < 0.5 else old
-        sectors.append(source[at:at + 512].ljust(min(512, length - at), b"\0"))
+        sectors.append(source[at : at + 512].ljust(min(512, length - at), b"\0"))
     return b"".join(sectors)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize("before", [[], [OLD - 2, OLD - 1, OLD]], ids=["first", "pruning"])
-def test_a_power_failure_at_any_moment_leaves_a_sound_checkpoint(tmp_path, victim, lister, mode,
-                                                                 size, before):
+def test_a_power_failure_at_any_moment_leaves_a_sound_checkpoint(
+    tmp_path, victim, lister, mode, size, before
+):
     """Replays the log of a save: writes that were not synced are lost, or some, or half of each."""
     work, lost = tmp_path / "work", tmp_path / "lost" / "work"
     work.mkdir()
@@ -243,8 +270,12 @@ def test_a_power_failure_at_any_moment_leaves_a_sound_checkpoint(tmp_path, victi
         assert victim.save(work, mode, size, step, keep=5) == [0] * size
     disk, chance, checked = Disk(work), random.Random(3), Counter()
     log = tmp_path / "log"
-    assert victim.save(work, mode, size, NEW, faults={
-        rank: {"FAULT_LOG": str(log)} for rank in range(size)}) == [0] * size
+    assert (
+        victim.save(
+            work, mode, size, NEW, faults={rank: {"FAULT_LOG": str(log)} for rank in range(size)}
+        )
+        == [0] * size
+    )
     lines = log.read_text().splitlines()
     committed = False
     for line in lines:
@@ -268,5 +299,7 @@ def test_a_power_failure_at_any_moment_leaves_a_sound_checkpoint(tmp_path, victi
             if committed:
                 assert newest == NEW, (line[:200], steps)
             checked["new" if newest == NEW else "old"] += 1
-    print(f"{mode}, {size} ranks, {len(before)} before: {len(lines)} operations, "
-          f"{sum(checked.values())} states: {dict(checked)}")
+    print(
+        f"{mode}, {size} ranks, {len(before)} before: {len(lines)} operations, "
+        f"{sum(checked.values())} states: {dict(checked)}"
+    )

@@ -33,28 +33,32 @@ def test_thousands_of_flipped_bits_are_detected_or_change_nothing(tmp_path, list
         counts = flips(whole, bits, lister)
         detected, harmless = detected + counts[0], harmless + counts[1]
         missed += counts[2]
-    print(f"{mode}: {sum(sizes)} bytes, {FLIPS} flips: {detected} detected, {harmless} harmless, "
-          f"{len(missed)} missed, {lister.crashes} crashes of the listing process")
+    print(
+        f"{mode}: {sum(sizes)} bytes, {FLIPS} flips: {detected} detected, {harmless} harmless, "
+        f"{len(missed)} missed, {lister.crashes} crashes of the listing process"
+    )
     assert missed == []
 
 
 def mangle(data, chance):
     """Return `data` with one thing wrong, of the kinds that disks, copies and people make."""
     at, length = chance.randrange(len(data)), 1 << chance.randrange(12)
-    piece = data[at:at + length]
+    piece = data[at : at + length]
     elsewhere = chance.randrange(len(data))
-    return chance.choice([
-        lambda: data[:at] + chance.randbytes(len(piece)) + data[at + length:],
-        lambda: data[:at] + bytes(len(piece)) + data[at + length:],
-        lambda: data[:at] + b"\xff" * len(piece) + data[at + length:],
-        lambda: data[:at] + data[at + length:],
-        lambda: data[:at] + chance.randbytes(length) + data[at:],
-        lambda: data[:elsewhere] + piece + data[elsewhere + len(piece):],
-        lambda: data[:at],
-        lambda: data[at:],
-        lambda: data[:at] + chance.randbytes(len(data) - at),
-        lambda: data[:at] + piece[:8] + (1 << 62 | at).to_bytes(8, "little") + data[at + 16:],
-    ])()
+    return chance.choice(
+        [
+            lambda: data[:at] + chance.randbytes(len(piece)) + data[at + length :],
+            lambda: data[:at] + bytes(len(piece)) + data[at + length :],
+            lambda: data[:at] + b"\xff" * len(piece) + data[at + length :],
+            lambda: data[:at] + data[at + length :],
+            lambda: data[:at] + chance.randbytes(length) + data[at:],
+            lambda: data[:elsewhere] + piece + data[elsewhere + len(piece) :],
+            lambda: data[:at],
+            lambda: data[at:],
+            lambda: data[:at] + chance.randbytes(len(data) - at),
+            lambda: data[:at] + piece[:8] + (1 << 62 | at).to_bytes(8, "little") + data[at + 16 :],
+        ]
+    )()
 
 
 def test_garbled_files_never_crash_the_job_nor_take_its_memory(tmp_path, lister):
@@ -82,7 +86,9 @@ def test_garbled_files_never_crash_the_job_nor_take_its_memory(tmp_path, lister)
             refused += 1
             assert "\n" not in str(error)
         slowest = max(slowest, time.monotonic() - begun)
-    print(f"{HOSTILE} garbled files: {refused} refused, {lister.crashes} crashes of the listing "
-          f"process, slowest {slowest:.2f} s")
+    print(
+        f"{HOSTILE} garbled files: {refused} refused, {lister.crashes} crashes of the listing "
+        f"process, slowest {slowest:.2f} s"
+    )
     assert refused > HOSTILE * 0.9
     assert slowest < 10

@@ -43,44 +43,82 @@ class Case(NamedTuple):
     alone: bool  # whether nobody ends the survivors
 
     def __str__(self):
-        return (f"{self.number}-{self.collective}-{self.algorithm}-{self.executor}-"
-                f"{self.victim}-of-{self.ranks}-{self.where}")
+        return (
+            f"{self.number}-{self.collective}-{self.algorithm}-{self.executor}-"
+            f"{self.victim}-of-{self.ranks}-{self.where}"
+        )
 
 
 def draw(number):
     """Return the Case of that number: every row of the table comes up, and the rest by chance."""
     chance = random.Random(number)
-    rows = [(collective, name) for collective, table in TABLE.items()
-            for name in (*table, "library", "auto") if name != "hierarchical"]
+    rows = [
+        (collective, name)
+        for collective, table in TABLE.items()
+        for name in (*table, "library", "auto")
+        if name != "hierarchical"
+    ]
     rows.append(("all_reduce", "hierarchical"))
     collective, algorithm = rows[number % len(rows)]
     executor = "auto" if algorithm == "auto" else chance.choice(("native", "native", "python"))
     where = [["message", "test"], ["message", "fold", "test"]]["reduce" in collective]
     if algorithm == "auto":  # through shared slots
-        where = ["fold", "moment"] if "reduce" in collective and collective != "reduce" else [
-            "moment"]
+        where = (
+            ["fold", "moment"] if "reduce" in collective and collective != "reduce" else ["moment"]
+        )
     elif algorithm == "library":
         where = ["test"]
     where = chance.choice(where)
     ranks = chance.choice((2, 3, 4))
-    return Case(number, collective, algorithm, executor, ranks, chance.randrange(ranks), where,
-                round(chance.random(), 3), chance.choice((1000, 50_000, 300_000)), number % 2 == 0)
+    return Case(
+        number,
+        collective,
+        algorithm,
+        executor,
+        ranks,
+        chance.randrange(ranks),
+        where,
+        round(chance.random(), 3),
+        chance.choice((1000, 50_000, 300_000)),
+        number % 2 == 0,
+    )
 
 
 def run(case, folder):
     """Return (exit code, output) of the case."""
     variables = launch.rank_environment({"MPITRAIN_EXECUTOR": case.executor})
-    program = [str(PROGRAM), case.collective, case.algorithm, str(case.count), str(case.victim),
-               case.where, str(case.part), str(folder)]
+    program = [
+        str(PROGRAM),
+        case.collective,
+        case.algorithm,
+        str(case.count),
+        str(case.victim),
+        case.where,
+        str(case.part),
+        str(folder),
+    ]
     line = [sys.executable, "-m", "mpitrain", "launch", "-n", str(case.ranks), *program]
     if case.alone:
         library = command.find_mpi()
-        chosen = command.local(command.own_mpiexec(library), library, case.ranks, launch.cores(),
-                               [*SHELL, sys.executable, *program], root=os.geteuid() == 0)
+        chosen = command.local(
+            command.own_mpiexec(library),
+            library,
+            case.ranks,
+            launch.cores(),
+            [*SHELL, sys.executable, *program],
+            root=os.geteuid() == 0,
+        )
         line = [chosen.argv[0], *SURVIVE[library.vendor], *chosen.argv[1:]]
         variables = {**chosen.settings, **variables}
-    done = subprocess.run(line, env=variables, capture_output=True, text=True, timeout=LIMIT,
-                          stdin=subprocess.DEVNULL, check=False)
+    done = subprocess.run(
+        line,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        stdin=subprocess.DEVNULL,
+        check=False,
+    )
     return done.returncode, done.stdout + done.stderr
 
 
@@ -91,8 +129,9 @@ def test_a_rank_that_dies_in_a_call_is_named_and_nobody_is_left(case, tmp_path):
     assert "a wrong number" not in told.values(), told
     if not case.alone:
         assert code != 0, output
-        assert re.search(rf"rank {case.victim} of \d.*(SIGKILL|exited silently)",
-                         output.strip().splitlines()[-1]), output[-3000:]
+        assert re.search(
+            rf"rank {case.victim} of \d.*(SIGKILL|exited silently)", output.strip().splitlines()[-1]
+        ), output[-3000:]
         return
     assert set(told) == set(range(case.ranks)) - {case.victim}, (told, output[-3000:])
     for text in told.values():

@@ -23,7 +23,7 @@ from mpitrain.checkpoint.prune import Pruner  # noqa: E402
 
 BLOCK = 256
 open_direct = files.open_direct  # memory has none: there it is the same way with a plain descriptor
-DEAD = 2 ** 22 + 1  # no process has this number
+DEAD = 2**22 + 1  # no process has this number
 
 
 class Clock:
@@ -43,14 +43,26 @@ class Clock:
 def job_of(case):
     """Return the Job of one rank."""
     rank, size, step = case["rank"], case["size"], case["step"]
-    entries = [Entry("/model/a", "float32", (150,), 4), Entry("/model/b", "uint8", (700,), 1),
-               Entry("/model/c", "uint8", (70000,), 1),  # large enough to be written directly
-               Entry("/rng/torch_cpu", "uint8", (size, 40), 1, "rows")]
+    entries = [
+        Entry("/model/a", "float32", (150,), 4),
+        Entry("/model/b", "uint8", (700,), 1),
+        Entry("/model/c", "uint8", (70000,), 1),  # large enough to be written directly
+        Entry("/rng/torch_cpu", "uint8", (size, 40), 1, "rows"),
+    ]
     if rank == 0:
         entries.append(Entry("/documents/model", "text", (), 30, "root"))
     temporary = f".tmp-{os.uname().nodename}@{DEAD}-aa-{file_name(step)}"
-    return Job(case["directory"], temporary, file_name(step), case["mode"], step, rank, size,
-               BLOCK, tuple(entries))
+    return Job(
+        case["directory"],
+        temporary,
+        file_name(step),
+        case["mode"],
+        step,
+        rank,
+        size,
+        BLOCK,
+        tuple(entries),
+    )
 
 
 def memory_of(job):

@@ -39,10 +39,14 @@ def way(name, task, comm):
 
     def step(number):
         adamw.zero_grad()
-        loss = (whole(*task.samples(0, number, comm.rank)) if name == "ddp"
-                else task.loss(model, 0, number, comm.rank))
+        loss = (
+            whole(*task.samples(0, number, comm.rank))
+            if name == "ddp"
+            else task.loss(model, 0, number, comm.rank)
+        )
         loss.backward()
         adamw.step()
+
     return step, every, -(-STEPS // every) * every
 
 
@@ -69,9 +73,11 @@ def main():
     comm = mt.init()
     task = Text(chosen.batch, comm.size, chosen.width, chosen.context)
     peers.gloo_group(comm)
-    ways = {name: way(name, task, comm)
-            for name in ("ddp", "alone", *method_spec.split(chosen.methods))
-            if name != method_spec.DENSE}
+    ways = {
+        name: way(name, task, comm)
+        for name in ("ddp", "alone", *method_spec.split(chosen.methods))
+        if name != method_spec.DENSE
+    }
     taken = {name: [] for name in ways}
     for turn in range(-1, chosen.rounds):  # the first sets up what is needed
         for name, (step, every, steps) in ways.items():
@@ -86,10 +92,18 @@ def main():
     if comm.rank == 0:
         print(f"{'way':<36} {'ms a step':>10}  least .. most of {chosen.rounds} turns")
         for name, seconds in taken.items():
-            print(f"{name:<36} {1e3 * statistics.median(seconds):10.1f}  "
-                  f"{1e3 * min(seconds):.1f} .. {1e3 * max(seconds):.1f}")
-        print("--seconds", ",".join(f"{statistics.median(seconds):.4g}"
-                                    for name, seconds in taken.items() if name != "alone"))
+            print(
+                f"{name:<36} {1e3 * statistics.median(seconds):10.1f}  "
+                f"{1e3 * min(seconds):.1f} .. {1e3 * max(seconds):.1f}"
+            )
+        print(
+            "--seconds",
+            ",".join(
+                f"{statistics.median(seconds):.4g}"
+                for name, seconds in taken.items()
+                if name != "alone"
+            ),
+        )
     peers.end(comm)
     mt.shutdown()
 

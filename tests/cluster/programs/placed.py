@@ -7,5 +7,9 @@ import numpy
 import mpitrain
 
 comm = mpitrain.init()
-print(os.uname().nodename, os.environ["LOCAL_RANK"], os.environ["MINE"],
-      comm.all_reduce(numpy.array([comm.rank + 1]))[0])
+print(
+    os.uname().nodename,
+    os.environ["LOCAL_RANK"],
+    os.environ["MINE"],
+    comm.all_reduce(numpy.array([comm.rank + 1]))[0],
+)

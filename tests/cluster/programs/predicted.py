@@ -35,11 +35,13 @@ from mpitrain.cli.perfmodel import constants, network, profiles, step_model
 from mpitrain.collectives.machine import DEFAULT, Link
 from mpitrain.gradients import arena
 
-METHODS = ("wait_free,int8,top_k,power_sgd(warmup=0),local_sgd(every=4),"
-           "diloco(every=4, fragments=2, delay=1),gossip")
-SHORT = 8     # bytes of the all-reduces that tell alpha
-STREAM = 8    # all-reduces in a row, as buckets travel
-SECONDS = 1   # at least: idle cores are counted in hundredths of one
+METHODS = (
+    "wait_free,int8,top_k,power_sgd(warmup=0),local_sgd(every=4),"
+    "diloco(every=4, fragments=2, delay=1),gossip"
+)
+SHORT = 8  # bytes of the all-reduces that tell alpha
+STREAM = 8  # all-reduces in a row, as buckets travel
+SECONDS = 1  # at least: idle cores are counted in hundredths of one
 TIMES = 3
 
 
@@ -72,16 +74,22 @@ def main():
 def measured(comm, given):
     """Return what there is to predict from, and seconds a step in each round. Collective."""
     profile, lane = profiles.read(given.model), comm.lane("streams")
-    found = {"model": given.model, "size": comm.size, "each": comm.local_size,
-             "cores": os.cpu_count(), "methods": {}}
+    found = {
+        "model": given.model,
+        "size": comm.size,
+        "each": comm.local_size,
+        "cores": os.cpu_count(),
+        "methods": {},
+    }
     last = streams(comm, lane) | computed(comm, profile)
     for name in method_spec.split(given.methods):  # in turn: together they fill the memory
         before = last | packs(comm, name, profile)
         taken = trained(comm, profile, name, given.steps, given.rounds)
         gc.collect()
         after = packs(comm, name, profile) | (last := streams(comm, lane) | computed(comm, profile))
-        means = comm.all_reduce(numpy.array([(before[key] + after[key]) / 2 for key in before]),
-                                "mean")
+        means = comm.all_reduce(
+            numpy.array([(before[key] + after[key]) / 2 for key in before]), "mean"
+        )
         found["methods"][name] = dict(zip(before, means.tolist(), strict=True)), taken
     return found
 
@@ -92,8 +100,14 @@ def trained(comm, profile, name, count, rounds):
     A first round is not counted: what is under way when a round begins is as much as at its end.
     """
     way = ways.Way(name, *models.replay(profile, comm.rank), begin={})
-    way.optimizer = mt.DistributedOptimizer(way.optimizer, way.model, comm, schedule="wait_free",
-                                            bucket_bytes=BUCKET_BYTES, **options(name))
+    way.optimizer = mt.DistributedOptimizer(
+        way.optimizer,
+        way.model,
+        comm,
+        schedule="wait_free",
+        bucket_bytes=BUCKET_BYTES,
+        **options(name),
+    )
     for _ in range(TIMES):
         way.step()
     moments = []
@@ -122,8 +136,11 @@ def stream(comm, lane, nbytes, seconds):
         for work in [lane.all_reduce(row) for row in rows]:
             work.wait()
         ticks = Path("/proc/stat").read_text().split()[4:6]  # idle, and waiting for a disk
-        moments.append(comm.broadcast(numpy.array([
-            time.perf_counter(), sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")])))
+        moments.append(
+            comm.broadcast(
+                numpy.array([time.perf_counter(), sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")])
+            )
+        )
     taken, idle = numpy.diff(moments, axis=0).mean(axis=0) / STREAM
     return taken, (os.cpu_count() * taken - idle) / comm.size
 
@@ -141,6 +158,7 @@ def computed(comm, profile):
     def keep(param):
         kept[param].copy_(param.grad)
         param.grad = None
+
     hooks = [param.register_post_accumulate_grad_hook(keep) for param in kept]
     for _ in range(1 + TIMES):
         comm.barrier()
@@ -156,8 +174,9 @@ def computed(comm, profile):
         moments.append(numpy.diff([begun, forward, backward, time.thread_time()]))
     for hook in hooks:
         hook.remove()
-    return dict(zip(("forward", "backward", "update"), numpy.median(moments[1:], axis=0),
-                    strict=True))
+    return dict(
+        zip(("forward", "backward", "update"), numpy.median(moments[1:], axis=0), strict=True)
+    )
 
 
 def packs(comm, name, profile):
@@ -177,33 +196,45 @@ def options(name):
 
 def table(found):
     """Return the rows: predicted, measured, and the network that was found."""
-    lines = [f"{'ms a step':<40} {'predicted':>9} {'measured':>9} {'off':>6}  least .. most"
-             "   Gbit/s     us  ns a byte for TCP"]
+    lines = [
+        f"{'ms a step':<40} {'predicted':>9} {'measured':>9} {'off':>6}  least .. most"
+        "   Gbit/s     us  ns a byte for TCP"
+    ]
     for name, (gauged, taken) in found["methods"].items():
         link, tcp = fitted(found, gauged)
         predicted, median = seconds(found, name, gauged, link, tcp), statistics.median(taken)
-        lines.append(f"{name:<40} {1e3 * predicted:9.0f} {1e3 * median:9.0f} "
-                     f"{100 * (predicted / median - 1):+4.0f} % {1e3 * min(taken):6.0f} .. "
-                     f"{1e3 * max(taken):<6.0f} {8e-9 / link.beta:6.2f} {1e6 * link.alpha:6.0f}"
-                     f"  {1e9 * tcp['cpu_per_byte']:.2f}")
+        lines.append(
+            f"{name:<40} {1e3 * predicted:9.0f} {1e3 * median:9.0f} "
+            f"{100 * (predicted / median - 1):+4.0f} % {1e3 * min(taken):6.0f} .. "
+            f"{1e3 * max(taken):<6.0f} {8e-9 / link.beta:6.2f} {1e6 * link.alpha:6.0f}"
+            f"  {1e9 * tcp['cpu_per_byte']:.2f}"
+        )
     return "\n".join(lines)
 
 
 def placed(found, link, **host):
     """Return the Cluster of a measurement, were their nodes linked so."""
     size, each = found["size"], found["each"]
-    return network.make_cluster(replace(DEFAULT, inter=link), size, each, network.Host(
-        found["cores"] * each / size, polling_load=constants.POLLING_LOAD, **host))
+    return network.make_cluster(
+        replace(DEFAULT, inter=link),
+        size,
+        each,
+        network.Host(found["cores"] * each / size, polling_load=constants.POLLING_LOAD, **host),
+    )
 
 
 def fitted(found, gauged):
     """Return the Link, and what TCP costs a Host, with which all-reduces take what they took."""
+
     def message(nbytes, alpha, beta=0.0, **tcp):
         return placed(found, Link(alpha, beta), **tcp).collective("all_reduce", nbytes)
+
     alpha = solved(lambda alpha: message(SHORT, alpha).seconds, gauged["short"])
     beta = solved(lambda beta: message(BUCKET_BYTES, alpha, beta).seconds, gauged["long"])
-    start = solved(lambda start: message(SHORT, alpha, cpu_per_message=start).cpu_seconds,
-                   min(gauged["start"], 0.99 * gauged["short"] * found["cores"] / found["size"]))
+    start = solved(
+        lambda start: message(SHORT, alpha, cpu_per_message=start).cpu_seconds,
+        min(gauged["start"], 0.99 * gauged["short"] * found["cores"] / found["size"]),
+    )
     carry = solved(
         lambda carry: (
             message(
@@ -235,12 +266,15 @@ def seconds(found, name, gauged, link, tcp):
     else:  # what a replay computes is to write its gradients, and to copy them
         ranks = placed(found, link, **tcp, copy_rate=profile.nbytes / gauged["backward"])
     _, nbytes, _ = profile.gradients()
-    ends = [members[-1] + 1 for members in arena.cut([""] * len(nbytes), nbytes, BUCKET_BYTES,
-                                                     arena.EDGE_BYTES)]
+    ends = [
+        members[-1] + 1
+        for members in arena.cut([""] * len(nbytes), nbytes, BUCKET_BYTES, arena.EDGE_BYTES)
+    ]
     if name == "wait_free":
         return step_model.dense_step(profile, name, ranks, models.AHEAD, ends).seconds
-    return step_model.method_step(profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD,
-                           ends).seconds
+    return step_model.method_step(
+        profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD, ends
+    ).seconds
 
 
 if __name__ == "__main__":

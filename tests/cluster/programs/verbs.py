@@ -14,8 +14,14 @@ FOLDS = {"sum": np.sum, "mean": np.mean, "max": np.max, "min": np.min, "prod": n
 
 def rows(comm, collective):
     """Return auto and the rows of the table that these ranks can run."""
-    return ["auto", *(name for name, row in TABLE[collective].items()
-                      if row.refuses(comm.size, comm.nodes) is None)]
+    return [
+        "auto",
+        *(
+            name
+            for name, row in TABLE[collective].items()
+            if row.refuses(comm.size, comm.nodes) is None
+        ),
+    ]
 
 
 def check_place(comm, layout):
@@ -24,7 +30,7 @@ def check_place(comm, layout):
     assert comm.nodes == nodes, (comm.nodes, nodes)
     assert comm.node_count == len(layout)
     assert comm.local_size == layout[comm.node]
-    assert comm.local_rank == comm.rank - sum(layout[:comm.node])
+    assert comm.local_rank == comm.rank - sum(layout[: comm.node])
 
 
 def check_all_reduce(comm, algorithm, count, op, dtype):
@@ -41,7 +47,7 @@ def check_scattered(comm, count):
     total = np.arange(count) * comm.size + comm.size * (comm.size - 1) // 2
     for algorithm in rows(comm, "reduce_scatter"):
         chunk = comm.reduce_scatter(np.arange(count) + comm.rank, algorithm=algorithm)
-        expected = total[bounds[comm.rank]:bounds[comm.rank + 1]]
+        expected = total[bounds[comm.rank] : bounds[comm.rank + 1]]
         assert np.array_equal(chunk, expected), (algorithm, count)
     for algorithm in rows(comm, "all_gather"):
         gathered = comm.all_gather(np.full(count, comm.rank), algorithm=algorithm)
@@ -69,8 +75,13 @@ def main():
         for algorithm in [*rows(comm, "all_reduce"), "library"]:
             check_all_reduce(comm, algorithm, count, "sum", np.float32)
             check_all_reduce(comm, algorithm, count, "mean", np.float64)
-        for op, dtype in (("max", np.int32), ("min", np.int64), ("prod", np.float64),
-                          ("sum", np.float16), ("mean", np.float32)):
+        for op, dtype in (
+            ("max", np.int32),
+            ("min", np.int64),
+            ("prod", np.float64),
+            ("sum", np.float16),
+            ("mean", np.float32),
+        ):
             check_all_reduce(comm, "auto", count, op, dtype)
             check_all_reduce(comm, "hierarchical", count, op, dtype)
         check_scattered(comm, count)

@@ -19,9 +19,21 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 CPU = torch.device("cpu")
-OWN = {"empty.memory_format", "empty_strided", "set_.source_Storage", "record_stream", "is_pinned",
-       "set_.source_Storage_storage_offset", "_local_scalar_dense", "_pin_memory", "resize_",
-       "set_.source_Tensor", "is_same_size", "sym_size.int", "_has_compatible_shallow_copy_type"}
+OWN = {
+    "empty.memory_format",
+    "empty_strided",
+    "set_.source_Storage",
+    "record_stream",
+    "is_pinned",
+    "set_.source_Storage_storage_offset",
+    "_local_scalar_dense",
+    "_pin_memory",
+    "resize_",
+    "set_.source_Tensor",
+    "is_same_size",
+    "sym_size.int",
+    "_has_compatible_shallow_copy_type",
+}
 CALL = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
 _runtime = ctypes.CDLL("libcudart.so.13")
@@ -52,14 +64,21 @@ class Kernels(TorchDispatchMode):
         host_args, host_kwargs = tree_map(_in_host_memory, (args, kwargs))
         if where is not None:
             host_kwargs["device"] = CPU
-        if (schema.name.endswith("_") and all(x.is_cuda or not x.dim() for x in tensors)
-                and not any(argument.name == "generator" for argument in schema.arguments)):
+        if (
+            schema.name.endswith("_")
+            and all(x.is_cuda or not x.dim() for x in tensors)
+            and not any(argument.name == "generator" for argument in schema.arguments)
+        ):
             _later(lambda: func(*host_args, **host_kwargs), tensors)
             return args[0] if schema.returns else None
         torch.cuda.current_stream().synchronize()
-        given = {x.data_ptr(): mine for x, mine in zip(
-            tree_leaves((host_args, host_kwargs)), tree_leaves((args, kwargs)), strict=False)
-            if isinstance(x, torch.Tensor) and x.layout is torch.strided and x.numel()}
+        given = {
+            x.data_ptr(): mine
+            for x, mine in zip(
+                tree_leaves((host_args, host_kwargs)), tree_leaves((args, kwargs)), strict=False
+            )
+            if isinstance(x, torch.Tensor) and x.layout is torch.strided and x.numel()
+        }
         writes = any(value.alias_info for value in schema.returns)
         found = func(*host_args, **host_kwargs)
         return tree_map(lambda x: _out(x, there, given if writes else {}), found)
@@ -79,8 +98,15 @@ def _is_own(func, args, kwargs):
         return True
     if name in ("copy_", "_to_copy"):
         both = args[:2] if name == "copy_" else args[:1]
-        return (all(x.is_contiguous() and x.dtype == kwargs.get("dtype", both[0].dtype)
-                    and not x.is_conj() for x in both) and len({x.shape for x in both}) == 1)
+        return (
+            all(
+                x.is_contiguous()
+                and x.dtype == kwargs.get("dtype", both[0].dtype)
+                and not x.is_conj()
+                for x in both
+            )
+            and len({x.shape for x in both}) == 1
+        )
     returned = [value.alias_info for value in func._schema.returns]
     return bool(returned) and all(info and not info.is_write for info in returned)  # a view
 
@@ -93,8 +119,9 @@ def _in_host_memory(x):
         return x
     if x.layout is torch.sparse_coo:
         parts = _in_host_memory(x._indices()), _in_host_memory(x._values())
-        return torch.sparse_coo_tensor(*parts, x.shape, is_coalesced=x.is_coalesced(),
-                                       check_invariants=False)
+        return torch.sparse_coo_tensor(
+            *parts, x.shape, is_coalesced=x.is_coalesced(), check_invariants=False
+        )
     whole = x.untyped_storage()
     address = _runtime.stand_in_usable(whole.data_ptr())
     storage = torch._C._construct_storage_from_data_pointer(address or 0, CPU, whole.nbytes())
@@ -104,6 +131,7 @@ def _in_host_memory(x):
 
 def _later(function, keep):
     """Let the current stream call `function`."""
+
     def call(_):
         try:
             with torch.no_grad():
@@ -112,6 +140,7 @@ def _later(function, keep):
             _errors.append(error)
         finally:
             _late.pop(id(callback))
+
     callback = CALL(call)
     _late[id(callback)] = callback, keep
     _runtime.stand_in_call(torch.cuda.current_stream().cuda_stream, callback, None)
@@ -123,14 +152,18 @@ def _out(x, there, given):
         return x
     if x.layout is torch.sparse_coo:
         parts = (_out(part, there, given) for part in (x._indices(), x._values()))
-        return torch.sparse_coo_tensor(*parts, x.shape, is_coalesced=x.is_coalesced(),
-                                       check_invariants=False)
+        return torch.sparse_coo_tensor(
+            *parts, x.shape, is_coalesced=x.is_coalesced(), check_invariants=False
+        )
     if x.data_ptr() in given:
         return given[x.data_ptr()]
     made = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device="cuda")
     dense = made.as_strided((made.untyped_storage().nbytes() // made.element_size(),), (1,))
-    return made.copy_(x) if x.is_contiguous() else (dense.copy_(x.as_strided(
-        dense.shape, (1,))), made)[1]
+    return (
+        made.copy_(x)
+        if x.is_contiguous()
+        else (dense.copy_(x.as_strided(dense.shape, (1,))), made)[1]
+    )
 
 
 def everywhere():
@@ -144,6 +177,7 @@ def everywhere():
     def within(thread):
         with Kernels():
             run(thread)
+
     threading.Thread.run = within
     for kind in ("flash", "mem_efficient", "cudnn"):  # attention that there is for GPUs only
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)

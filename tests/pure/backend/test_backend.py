@@ -17,15 +17,19 @@ from mpitrain.horovod import negotiation
 from mpitrain.runtime import launch
 
 
-@pytest.mark.parametrize("variables, ours", [
-    ({}, False),
-    ({"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "here"}, False),
-    ({"MPITRAIN_LAUNCH": "name", "MASTER_ADDR": "here"}, True),
-    ({"PMI_RANK": "0", "PMI_SIZE": "2"}, True),
-    ({"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2", "MASTER_ADDR": "here"}, True),
-    ({"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}, True),
-    ({"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2", "MASTER_ADDR": "here"}, False),
-    ({"PMI_RANK": "0", "PMI_SIZE": "2", "TORCHELASTIC_RUN_ID": "1"}, False)])
+@pytest.mark.parametrize(
+    "variables, ours",
+    [
+        ({}, False),
+        ({"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "here"}, False),
+        ({"MPITRAIN_LAUNCH": "name", "MASTER_ADDR": "here"}, True),
+        ({"PMI_RANK": "0", "PMI_SIZE": "2"}, True),
+        ({"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2", "MASTER_ADDR": "here"}, True),
+        ({"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}, True),
+        ({"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2", "MASTER_ADDR": "here"}, False),
+        ({"PMI_RANK": "0", "PMI_SIZE": "2", "TORCHELASTIC_RUN_ID": "1"}, False),
+    ],
+)
 def test_who_is_brought_together_by_mpi(variables, ours):
     assert launch.by_mpi(variables) is ours
 
@@ -37,9 +41,11 @@ def test_the_variable_takes_two_values():
 
 
 def test_registering_loads_no_mpi():
-    code = ("import sys, torch, mpitrain.backend; mpitrain.backend.register(); "
-            "print('mpi4py' in sys.modules, torch.distributed.is_backend_available('mpitrain'), "
-            "torch.distributed.is_mpi_available())")
+    code = (
+        "import sys, torch, mpitrain.backend; mpitrain.backend.register(); "
+        "print('mpi4py' in sys.modules, torch.distributed.is_backend_available('mpitrain'), "
+        "torch.distributed.is_mpi_available())"
+    )
     told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert told.stdout.split() == ["False", "True", "False"]
 
@@ -66,8 +72,9 @@ def test_errors_are_those_of_mpitrain_and_of_torch():
 def test_a_callback_may_wait_for_another_future():
     first = work.Future()
     second = first.then(lambda future: future.value() + 1)
-    third = second.then(lambda future: first.then(lambda again: again.value() * 10).wait()
-                        + future.value())
+    third = second.then(
+        lambda future: first.then(lambda again: again.value() * 10).wait() + future.value()
+    )
     first.set_result(1)
     assert third.wait() == 12
 
@@ -83,11 +90,16 @@ def test_a_callback_that_fails_ends_its_future():
 def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
     monkeypatch.setattr(p2p, "CHUNK_BYTES", 4)
     begun = []
-    engine = SimpleNamespace(lanes=[], submit=lambda lane, operation: begun.append(operation.work),
-                             poll=lambda: None)
+    engine = SimpleNamespace(
+        lanes=[], submit=lambda lane, operation: begun.append(operation.work), poll=lambda: None
+    )
     mpi = SimpleNamespace(Get_attr=lambda _: 100)
-    post = p2p.Messages(SimpleNamespace(_engine=engine, _duplicate=lambda name: mpi, size=2,
-                                             _name="world", _ranks=None, mpi=mpi), "messages")
+    post = p2p.Messages(
+        SimpleNamespace(
+            _engine=engine, _duplicate=lambda name: mpi, size=2, _name="world", _ranks=None, mpi=mpi
+        ),
+        "messages",
+    )
     message = post.recv(torch.zeros(10, dtype=torch.uint8), 1, 0)
     begun[-1].ended = True  # short, it overtakes the others between nodes
     assert len(begun) == 3 and not message.done()

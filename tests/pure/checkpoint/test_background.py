@@ -37,14 +37,16 @@ def test_what_is_changed_after_the_call_is_not_in_the_checkpoint(tmp_path, mode,
         for step in (1, 2, 3):
             with torch.no_grad():
                 net.weight.fill_(step)
-            checkpoints.save(step, model=net, optimizer=optimizer, extra={"step": step},
-                             blocking=False)
+            checkpoints.save(
+                step, model=net, optimizer=optimizer, extra={"step": step}, blocking=False
+            )
             with torch.no_grad():
                 net.weight.fill_(-1)
         extra = {}
         assert checkpoints.load(model=net, optimizer=optimizer, extra=extra) == 3
         assert extra == {"step": 3} and (net.weight == 3).all()
         checkpoints.close()
+
     together(size, program)
     found = [name for name in os.listdir(tmp_path) if name.startswith((".", "step"))]
     assert sorted(found) == [f"step-0000000{step}.h5" for step in (1, 2, 3)]
@@ -56,11 +58,13 @@ def test_the_same_file_comes_from_both_ways_to_save(tmp_path, monkeypatch):
     monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {})
     net, contents = model(1.0), []
     for blocking in (True, False):
+
         def program(comm, path=tmp_path / str(blocking), blocking=blocking):
             checkpoints = Checkpoints(path, comm=comm)
             path = checkpoints.save(1, model=net, blocking=blocking)
             checkpoints.close()
             return path
+
         with open(together(2, program)[0], "rb") as file:
             contents.append(file.read())
     assert contents[0] == contents[1]
@@ -71,9 +75,12 @@ def test_saves_in_the_background_are_pruned(tmp_path):
         with Checkpoints(tmp_path, keep=2, comm=comm) as checkpoints:
             for step in range(1, 6):
                 checkpoints.save(step, model=model(1.0, 5), blocking=False)
+
     together(1, program)
     assert sorted(name for name in os.listdir(tmp_path) if name.startswith("step")) == [
-        "step-00000004.h5", "step-00000005.h5"]
+        "step-00000004.h5",
+        "step-00000005.h5",
+    ]
 
 
 PROGRAM = """
@@ -121,6 +128,7 @@ def test_a_failure_in_the_background_is_raised_by_the_next_save_on_all_ranks(tmp
             checkpoints.save(3, model=model(3.0), blocking=False)
         checkpoints.close()
         return str(error.value)
+
     first, second = together(2, program)
     assert first == second and "here" in first
     together(1, lambda comm: Checkpoints(tmp_path / "gone", comm=comm))  # sweeps the empty messages
@@ -129,6 +137,7 @@ def test_a_failure_in_the_background_is_raised_by_the_next_save_on_all_ranks(tmp
 
 def kill_writer_before(rank_to_kill, act):
     """Return a program: one rank's writer process is killed, then `act` runs."""
+
     def program(comm, path):
         checkpoints = Checkpoints(path, comm=comm)
         checkpoints.save(1, model=model(1.0), blocking=False)
@@ -140,6 +149,7 @@ def kill_writer_before(rank_to_kill, act):
         if comm.rank == rank_to_kill:
             checkpoints._background._process.kill()
         return act(checkpoints)
+
     return program
 
 
@@ -152,11 +162,14 @@ def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_
         checkpoints.save(4, model=model(4.0), blocking=False)
         checkpoints.close()
         return str(error.value)
+
     program = kill_writer_before(victim, act)
     texts = together(2, lambda comm: program(comm, tmp_path))
     assert len(set(texts)) == 1
     assert sorted(name for name in os.listdir(tmp_path) if name.startswith("step")) == [
-        "step-00000001.h5", "step-00000004.h5"]
+        "step-00000001.h5",
+        "step-00000004.h5",
+    ]
     together(1, lambda comm: Checkpoints(tmp_path, comm=comm))  # sweeps what is left over
     assert not [name for name in os.listdir(tmp_path) if name.startswith(".")]
     assert verify_file(str(tmp_path / "step-00000004.h5")).step == 4
@@ -176,11 +189,13 @@ def test_waiting_for_an_earlier_save_is_counted_and_warned_of(tmp_path, caplog):
             time.sleep(0.5)
             background._process.send_signal(signal.SIGCONT)
             return poll(seconds)
+
         background.poll = wait_and_go_on
         checkpoints.save(3, model=model(1.0), blocking=False)
         waited = checkpoints.waited - before
         checkpoints.close()
         return waited
+
     assert together(1, program)[0] >= 0.5
     assert "the save of step 3 waited" in caplog.text
 
@@ -190,15 +205,23 @@ def test_a_process_that_is_not_needed_is_not_started(tmp_path):
         with Checkpoints(tmp_path, comm=comm) as checkpoints:
             checkpoints.save(1, model=model(1.0, 5))
             assert checkpoints._background._process is None
+
     together(1, program)
 
 
 def test_the_writer_knows_neither_mpi_nor_torch(tmp_path):
-    text = ("import sys, json; sys.path[:] = json.loads(sys.argv[1]);"
-            "import mpitrain.checkpoint.writer;"
-            "print([name for name in ('torch', 'numpy', 'h5py', 'mpi4py') if name in sys.modules])")
-    done = subprocess.run([sys.executable, "-c", text, json.dumps(sys.path)], check=True,
-                          capture_output=True, text=True, timeout=PATIENCE)
+    text = (
+        "import sys, json; sys.path[:] = json.loads(sys.argv[1]);"
+        "import mpitrain.checkpoint.writer;"
+        "print([name for name in ('torch', 'numpy', 'h5py', 'mpi4py') if name in sys.modules])"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", text, json.dumps(sys.path)],
+        check=True,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
     assert done.stdout == "[]\n"
     assert exchange.PATIENCE > 0
 
@@ -223,8 +246,13 @@ process.send_signal(signal.SIGCONT)
 @pytest.mark.long
 def test_a_last_save_that_fails_with_nobody_to_ask_is_told_at_the_end(tmp_path):
     text = LAST.format(path=sys.path, directory=str(tmp_path / "here"))
-    done = subprocess.run([sys.executable, "-c", text], timeout=PATIENCE, check=False, text=True,
-                          capture_output=True, env={**os.environ, "MPITRAIN_LAUNCH": "a name",
-                                                    "OMPI_COMM_WORLD_SIZE": "1"})
+    done = subprocess.run(
+        [sys.executable, "-c", text],
+        timeout=PATIENCE,
+        check=False,
+        text=True,
+        capture_output=True,
+        env={**os.environ, "MPITRAIN_LAUNCH": "a name", "OMPI_COMM_WORLD_SIZE": "1"},
+    )
     assert done.returncode == 0, done
     assert "mpitrain: a checkpoint was not saved: " in done.stderr and "here" in done.stderr

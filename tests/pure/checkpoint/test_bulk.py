@@ -25,7 +25,7 @@ def by(request, monkeypatch):
 
 
 def expected(data, block):
-    return [zlib.crc32(data[at:at + block]) for at in range(0, len(data), block)]
+    return [zlib.crc32(data[at : at + block]) for at in range(0, len(data), block)]
 
 
 def ways():
@@ -37,15 +37,19 @@ def ways():
     one.restype = ctypes.c_uint32
     one.argtypes = [ctypes.c_int64, ctypes.c_uint32, ctypes.c_void_p, ctypes.c_int64]
     library.mt_crc32_ways.restype = ctypes.c_int64
-    return [lambda data, start=0, number=number: one(number, start, bulk.address(data), len(data))
-            if len(data) else start for number in range(library.mt_crc32_ways())]
+    return [
+        lambda data, start=0, number=number: (
+            one(number, start, bulk.address(data), len(data)) if len(data) else start
+        )
+        for number in range(library.mt_crc32_ways())
+    ]
 
 
 def test_every_way_is_zlibs_for_every_length_at_any_alignment():
     room = memoryview(bytearray(random.Random(1).randbytes(4200)))
     for crc in ways():
         for length in range(4097):
-            data = room[length % 67:length % 67 + length]
+            data = room[length % 67 : length % 67 + length]
             assert crc(data, 77 * length) == zlib.crc32(data, 77 * length)
 
 
@@ -53,7 +57,7 @@ def test_every_way_is_zlibs_at_every_alignment():
     room = memoryview(bytearray(random.Random(2).randbytes(3000)))
     for crc in ways():
         for at in range(256):
-            assert crc(room[at:at + 2000 + at]) == zlib.crc32(room[at:at + 2000 + at])
+            assert crc(room[at : at + 2000 + at]) == zlib.crc32(room[at : at + 2000 + at])
 
 
 def test_every_way_is_zlibs_for_many_bytes():
@@ -84,8 +88,10 @@ def test_blocks_are_summed_each_for_itself_and_copied(by, length, block):
     assert into.tobytes() == data + b"\xaa"
 
 
-@pytest.mark.parametrize("offset, length, block", [
-    (0, 0, 256), (3, 1, 256), (5, 3 * MIB + 7, MIB), (0, 1 << 18, 1 << 18), (9, 70001, 1000)])
+@pytest.mark.parametrize(
+    "offset, length, block",
+    [(0, 0, 256), (3, 1, 256), (5, 3 * MIB + 7, MIB), (0, 1 << 18, 1 << 18), (9, 70001, 1000)],
+)
 def test_a_part_of_a_file_is_summed_as_it_is_read(by, tmp_path, offset, length, block):
     data = random.Random(length).randbytes(length)
     path = tmp_path / "file"
@@ -110,8 +116,8 @@ def test_a_copy_is_exact_at_any_length_and_alignment(by):
     for length in [*range(200), 500]:
         for at in (0, 1, 15, 63, 64):
             target = bytearray(b"\xaa" * 800)
-            bulk.copy(memoryview(target)[at:at + length], source[7:7 + length])
-            assert target == b"\xaa" * at + source[7:7 + length] + b"\xaa" * (800 - at - length)
+            bulk.copy(memoryview(target)[at : at + length], source[7 : 7 + length])
+            assert target == b"\xaa" * at + source[7 : 7 + length] + b"\xaa" * (800 - at - length)
 
 
 # ---- output --------------------------------------------------------------------------------------
@@ -124,10 +130,14 @@ def written(path, runs=RUNS, block=MIB, flaw=lambda data: data):
     chance, whole, data = random.Random(6), bytearray(41 * MIB), []
     for offset, length in runs:
         data.append((offset, memoryview(bytearray(chance.randbytes(length)))))
-        whole[offset:offset + length] = data[-1][1]
+        whole[offset : offset + length] = data[-1][1]
     path.write_bytes(bytes(len(whole)))
-    found = output.write_runs(str(path), ((at, flaw(bytes_)) for at, bytes_ in data),
-                              sum(length for _, length in runs), block)
+    found = output.write_runs(
+        str(path),
+        ((at, flaw(bytes_)) for at, bytes_ in data),
+        sum(length for _, length in runs),
+        block,
+    )
     return found, [crc for _, each in data for crc in expected(each, block)], whole
 
 
@@ -150,8 +160,9 @@ def test_every_byte_lands_in_its_place_by_each_way(by, tmp_path, monkeypatch, di
     assert (tmp_path / "file").read_bytes() == whole
 
 
-def test_what_the_file_system_refuses_to_write_directly_goes_through_the_cache(tmp_path,
-                                                                               monkeypatch):
+def test_what_the_file_system_refuses_to_write_directly_goes_through_the_cache(
+    tmp_path, monkeypatch
+):
     real = files.write_at
 
     def refusing(descriptor, data, offset):
@@ -177,9 +188,14 @@ def test_direct_writes_are_whole_pages_at_whole_pages_from_whole_pages(tmp_path,
 
     real = files.write_at
     monkeypatch.setattr(files, "open_direct", open_it)
-    monkeypatch.setattr(files, "write_at", lambda descriptor, data, offset: (
-        seen.append((descriptor, bulk.address(data), len(data), offset)) if len(data) else None,
-        real(descriptor, data, offset)))
+    monkeypatch.setattr(
+        files,
+        "write_at",
+        lambda descriptor, data, offset: (
+            seen.append((descriptor, bulk.address(data), len(data), offset)) if len(data) else None,
+            real(descriptor, data, offset),
+        ),
+    )
     written(tmp_path / "file")
     direct = [rest for descriptor, *rest in seen if descriptor == opened[0]]
     assert sum(length for _, length, _ in direct) == 4096 + 3 * 8 * MIB + 4096
@@ -230,6 +246,7 @@ def test_the_first_error_is_raised_and_nothing_stays_open(tmp_path, monkeypatch,
 
 
 # ---- crew ----------------------------------------------------------------------------------------
+
 
 @pytest.mark.parametrize("threads", [1, 2, 4])
 def test_every_item_is_worked_on_once(threads):

@@ -19,8 +19,15 @@ def edges(tmp_path_factory):
     spec.loader.exec_module(build)
     program = tmp_path_factory.mktemp("edges") / "edges"
     try:
-        command = [*build.compiler(), *build.FLAGS, *build.SANITIZE, "-o", str(program),
-                   str(HERE / "bulk_edges.c"), str(NATIVE / "bulk.c")]
+        command = [
+            *build.compiler(),
+            *build.FLAGS,
+            *build.SANITIZE,
+            "-o",
+            str(program),
+            str(HERE / "bulk_edges.c"),
+            str(NATIVE / "bulk.c"),
+        ]
     except build.BuildError as error:
         pytest.skip(str(error))
     done = subprocess.run(command, capture_output=True, text=True)

@@ -20,8 +20,10 @@ from mpitrain.errors import UsageError
 def test_boxes_hold_exactly_the_elements_in_their_order(shape):
     numbers = numpy.arange(numpy.prod(shape)).reshape(shape)
     for lo, hi in itertools.combinations_with_replacement(range(numbers.size + 1), 2):
-        found = [numbers[tuple(slice(at, at + n) for at, n in zip(start, extent, strict=True))]
-                 for start, extent in collective.pieces(shape, lo, hi)]
+        found = [
+            numbers[tuple(slice(at, at + n) for at, n in zip(start, extent, strict=True))]
+            for start, extent in collective.pieces(shape, lo, hi)
+        ]
         flat = [number for box in found for number in box.flatten().tolist()]
         assert flat == list(range(lo, hi))
         assert len(found) <= 2 * len(shape)
@@ -31,9 +33,12 @@ def test_boxes_hold_exactly_the_elements_in_their_order(shape):
 def test_datasets_written_in_boxes_have_the_bytes_of_every_span(tmp_path, size):
     chance = random.Random(size)
     entries = [Entry(f"/model/{name}", name, (3, 5, 11), DTYPES[name][0]) for name in DTYPES]
-    entries += [Entry("/model/scalar", "float32", (), 4), Entry("/model/none", "int8", (0,), 1),
-                Entry("/rng/torch_cpu", "uint8", (size, 300), 1, "rows"),
-                Entry("/documents/model", "text", (), 77, "root")]
+    entries += [
+        Entry("/model/scalar", "float32", (), 4),
+        Entry("/model/none", "int8", (0,), 1),
+        Entry("/rng/torch_cpu", "uint8", (size, 300), 1, "rows"),
+        Entry("/documents/model", "text", (), 77, "root"),
+    ]
     data = {entry.path: chance.randbytes(entry.nbytes) for entry in entries}
     path = str(tmp_path / "file.h5")
     made = hdf5.create(path, entries)
@@ -42,18 +47,26 @@ def test_datasets_written_in_boxes_have_the_bytes_of_every_span(tmp_path, size):
         job = Job(str(tmp_path), "file.h5", "-", "collective", 1, rank, size, 256, known)
         spans = job.spans()
         with h5py.File(path, "r+") as file:
-            sums = collective.write_spans(file, job, lambda which, spans=spans: memoryview(
-                bytearray(data[entries[spans[which].entry].path][spans[which].lo:spans[which].hi])))
+            sums = collective.write_spans(
+                file,
+                job,
+                lambda which, spans=spans: memoryview(
+                    bytearray(
+                        data[entries[spans[which].entry].path][spans[which].lo : spans[which].hi]
+                    )
+                ),
+            )
         assert len(sums) == sum(-(-(hi - lo) // 256) for _, lo, hi in spans)
     with open(path, "rb") as file:
         whole = file.read()
     for entry, offset in zip(entries, made["offsets"], strict=True):
-        assert whole[offset:offset + entry.nbytes] == data[entry.path]
+        assert whole[offset : offset + entry.nbytes] == data[entry.path]
 
 
 def test_an_h5py_without_mpi_is_refused_on_all_ranks(tmp_path, monkeypatch):
     class Config:
         mpi = False
+
     monkeypatch.setattr(h5py, "get_config", Config)
     with pytest.raises(UsageError, match="built with MPI.*mode='shared' needs none") as error:
         together(2, lambda comm: Checkpoints(tmp_path, mode="collective", comm=comm))

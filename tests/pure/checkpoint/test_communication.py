@@ -11,8 +11,11 @@ from mpitrain.checkpoint import Checkpoints
 from mpitrain.cli import inspect
 from mpitrain.errors import Disagreement, Mismatch
 
-PLAN = {"schedule": "wait_free", "algorithm": "auto", "buckets": [
-    {"parameters": ["weight"], "nbytes": 64, "algorithms": {"all_reduce": "ring"}}]}
+PLAN = {
+    "schedule": "wait_free",
+    "algorithm": "auto",
+    "buckets": [{"parameters": ["weight"], "nbytes": 64, "algorithms": {"all_reduce": "ring"}}],
+}
 NAMES = {"bucket 0": torch.float32, "bucket/1": torch.bfloat16}
 COUNT = 700
 
@@ -22,8 +25,10 @@ class ErrorFeedback(torch.optim.SGD):
 
     def __init__(self, model, rank, count=COUNT):
         super().__init__(model.parameters(), lr=1.0)
-        self.residuals = {name: (torch.arange(count) * (rank + 1.0) / 7).to(dtype)
-                          for name, dtype in NAMES.items()}
+        self.residuals = {
+            name: (torch.arange(count) * (rank + 1.0) / 7).to(dtype)
+            for name, dtype in NAMES.items()
+        }
         self.taken = None
 
     def communication_state(self):
@@ -49,7 +54,9 @@ def save(path, size, mode="shared", make=ErrorFeedback):
     def program(comm):
         model = torch.nn.Linear(2, 2)
         return Checkpoints(path, mode=mode, comm=comm).save(
-            1, model=model, optimizer=make(model, comm.rank))
+            1, model=model, optimizer=make(model, comm.rank)
+        )
+
     return together(size, program)[0]
 
 
@@ -59,13 +66,16 @@ def load(path, size, make=ErrorFeedback):
         optimizer = make(model, 50 + comm.rank)
         Checkpoints(path, comm=comm).load(model=model, optimizer=optimizer)
         return optimizer.taken
+
     return together(size, program)
 
 
 def mean(size, name):
     """Return the mean of the residuals of `size` ranks, rounded once to their dtype."""
-    rows = [ErrorFeedback(torch.nn.Linear(2, 2), rank).residuals[name].double().numpy()
-            for rank in range(size)]
+    rows = [
+        ErrorFeedback(torch.nn.Linear(2, 2), rank).residuals[name].double().numpy()
+        for rank in range(size)
+    ]
     return torch.tensor(numpy.mean(rows, 0)).to(NAMES[name])
 
 
@@ -108,8 +118,11 @@ def test_convert_writes_what_so_many_ranks_would_load(tmp_path, capsys, world):
     assert inspect.main(["convert", source, str(tmp_path / "b"), "--world", str(world)]) == 0
     for rank, state in enumerate(load(tmp_path / "b", world)):
         for name in NAMES:
-            wanted = (mean(2, name) if world != 2
-                      else ErrorFeedback(torch.nn.Linear(2, 2), rank).residuals[name])
+            wanted = (
+                mean(2, name)
+                if world != 2
+                else ErrorFeedback(torch.nn.Linear(2, 2), rank).residuals[name]
+            )
             assert torch.equal(state["rows"][name], wanted)
 
 
@@ -118,8 +131,12 @@ def test_what_does_not_fit_is_refused_before_anything_changes(tmp_path):
     model = torch.nn.Linear(2, 2)
     before = {name: value.clone() for name, value in model.state_dict().items()}
     with pytest.raises(Mismatch, match="does not fit: residual 'bucket 0' has 700 elements"):
-        together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(
-            model=model, optimizer=ErrorFeedback(model, 0, count=5)))
+        together(
+            1,
+            lambda comm: Checkpoints(tmp_path, comm=comm).load(
+                model=model, optimizer=ErrorFeedback(model, 0, count=5)
+            ),
+        )
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
@@ -130,6 +147,7 @@ def test_an_optimizer_without_place_for_them_goes_on_with_a_warning(tmp_path, ca
         optimizer = Quiet(model.parameters(), lr=1.0)
         optimizer.taken = None
         return optimizer
+
     assert load(tmp_path, 1, make) == [None]
     assert "which this optimizer cannot load" in caplog.text
 
@@ -137,6 +155,7 @@ def test_an_optimizer_without_place_for_them_goes_on_with_a_warning(tmp_path, ca
 def test_a_file_without_them_is_loaded_and_nothing_given(tmp_path):
     def make(model, rank):
         return Quiet(model.parameters(), lr=1.0)
+
     save(tmp_path, 2, make=make)
     assert load(tmp_path, 2) == [None, None]
 

@@ -19,8 +19,9 @@ from mpitrain.errors import Disagreement, SaveFailed, UsageError
 
 @pytest.mark.parametrize("operation", ["write_at", "sync", "rename", "sync_directory"])
 @pytest.mark.parametrize("failing", [0, 1])
-def test_one_ranks_failure_is_every_ranks_and_leaves_nothing(tmp_path, monkeypatch, operation,
-                                                             failing):
+def test_one_ranks_failure_is_every_ranks_and_leaves_nothing(
+    tmp_path, monkeypatch, operation, failing
+):
     run = Run()
     saved(tmp_path, run, 1)
     before = sorted(os.listdir(tmp_path))
@@ -35,6 +36,7 @@ def test_one_ranks_failure_is_every_ranks_and_leaves_nothing(tmp_path, monkeypat
         if here.get(threading.get_ident()) == failing:
             raise OSError(28, "No space left on device", "disk")
         return real(*arguments)
+
     monkeypatch.setattr(files, operation, broken)
     if failing == 1 and operation in ("rename", "sync_directory"):
         together(2, program)  # only rank 0 names files
@@ -59,23 +61,31 @@ def test_too_little_space_is_known_before_anything_is_written(tmp_path, monkeypa
 
 def test_ranks_that_hold_different_tensors_are_told_which(tmp_path):
     with pytest.raises(Disagreement, match="/model/0.weight.*rank 1"):
-        together(2, lambda comm: Checkpoints(tmp_path, comm=comm).save(
-            1, model=Run(width=40 + comm.rank).model))
+        together(
+            2,
+            lambda comm: Checkpoints(tmp_path, comm=comm).save(
+                1, model=Run(width=40 + comm.rank).model
+            ),
+        )
     with pytest.raises(Disagreement, match="step is 0 on rank 0 and 1 on rank 1"):
-        together(2, lambda comm: Checkpoints(tmp_path, comm=comm).save(
-            comm.rank, model=Run().model))
+        together(
+            2, lambda comm: Checkpoints(tmp_path, comm=comm).save(comm.rank, model=Run().model)
+        )
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.parametrize("parts, words", [
-    ({"model": 5}, "model=int: give a torch.nn.Module"),
-    ({"optimizer": torch.optim.SGD([torch.ones(1)])}, "optimizer= needs model="),
-    ({"extra": {"f": print}}, "/extra/f is a builtin_function_or_method"),
-    ({"extra": [1]}, "extra=list: give a dict"),
-    ({"data": 5}, "data=int: it has no state_dict"),
-    ({"extra": {"x": torch.ones(2).to_sparse()}}, "/extra/x is of layout torch.sparse_coo"),
-    ({"extra": {"x": torch.ones(2, device="meta")}}, "/extra/x is on the meta device"),
-])
+@pytest.mark.parametrize(
+    "parts, words",
+    [
+        ({"model": 5}, "model=int: give a torch.nn.Module"),
+        ({"optimizer": torch.optim.SGD([torch.ones(1)])}, "optimizer= needs model="),
+        ({"extra": {"f": print}}, "/extra/f is a builtin_function_or_method"),
+        ({"extra": [1]}, "extra=list: give a dict"),
+        ({"data": 5}, "data=int: it has no state_dict"),
+        ({"extra": {"x": torch.ones(2).to_sparse()}}, "/extra/x is of layout torch.sparse_coo"),
+        ({"extra": {"x": torch.ones(2, device="meta")}}, "/extra/x is on the meta device"),
+    ],
+)
 def test_what_cannot_be_saved_is_a_usage_error_on_all_ranks(tmp_path, parts, words):
     with pytest.raises(UsageError, match=words):
         together(2, lambda comm: Checkpoints(tmp_path, comm=comm).save(1, **parts))
@@ -101,9 +111,14 @@ def test_a_directory_that_cannot_be_made_is_told_as_that():
         Checkpoints("/proc/x")
 
 
-@pytest.mark.parametrize("options, words", [({"keep": 0}, "keep=0"),
-                                            ({"keep": "all"}, "keep='all'"),
-                                            ({"mode": "share"}, "did you mean 'shared'")])
+@pytest.mark.parametrize(
+    "options, words",
+    [
+        ({"keep": 0}, "keep=0"),
+        ({"keep": "all"}, "keep='all'"),
+        ({"mode": "share"}, "did you mean 'shared'"),
+    ],
+)
 def test_unusable_options_are_usage_errors(tmp_path, options, words):
     with pytest.raises(UsageError, match=words):
         Checkpoints(tmp_path, comm=ThreadComm(0, 1, None), **options)

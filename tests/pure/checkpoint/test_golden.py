@@ -16,17 +16,25 @@ from mpitrain.checkpoint import Checkpoints, layout
 from mpitrain.data import Sampler
 
 GOLDEN = sorted((Path(__file__).parents[1] / "golden").iterdir())
-KEPT = {"plan": {"schedule": "dear", "buckets": []},
-        "rows": {"bucket 0": torch.arange(6, dtype=torch.bfloat16) / 8}}
+KEPT = {
+    "plan": {"schedule": "dear", "buckets": []},
+    "rows": {"bucket 0": torch.arange(6, dtype=torch.bfloat16) / 8},
+}
 
 
 def run(filled=True):
     """Return a run whose every number is known."""
-    model = torch.nn.ModuleDict({"wte": torch.nn.Embedding(5, 3),
-                                 "norm": torch.nn.BatchNorm1d(3),
-                                 "head": torch.nn.Linear(3, 5, dtype=torch.bfloat16)})
-    optimizer = torch.optim.AdamW([{"params": model["wte"].parameters(), "lr": 0.5},
-                                   {"params": model["head"].parameters()}], lr=0.25)
+    model = torch.nn.ModuleDict(
+        {
+            "wte": torch.nn.Embedding(5, 3),
+            "norm": torch.nn.BatchNorm1d(3),
+            "head": torch.nn.Linear(3, 5, dtype=torch.bfloat16),
+        }
+    )
+    optimizer = torch.optim.AdamW(
+        [{"params": model["wte"].parameters(), "lr": 0.5}, {"params": model["head"].parameters()}],
+        lr=0.25,
+    )
     scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4])
     optimizer.communication_state = lambda: KEPT
     optimizer.load_communication_state = lambda state: setattr(optimizer, "taken", state)
@@ -34,6 +42,7 @@ def run(filled=True):
 
     class One:
         rank, size = 0, 1
+
     data = Sampler(100, 4, seed=5, comm=One)
     extra = {}
     if filled:
@@ -46,8 +55,13 @@ def run(filled=True):
         passes = iter(data)
         next(passes), next(passes)
         extra = {"note": "golden", "pair": (1, 2.5), "t": torch.arange(4, dtype=torch.int16)}
-    return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "data": data,
-            "extra": extra}
+    return {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "data": data,
+        "extra": extra,
+    }
 
 
 def flat(value):

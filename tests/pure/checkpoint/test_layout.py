@@ -17,8 +17,11 @@ def replicated(sizes):
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4, 6, 33])
 @pytest.mark.parametrize("sizes", [SIZES, SIZES[::-1], [0], [], [5] * 40, [BLOCK] * 7])
 def test_every_byte_is_written_by_exactly_one_rank(ranks, sizes):
-    entries = [*replicated(sizes), Entry("/rng/x", "uint8", (ranks, BLOCK + 9), 1, "rows"),
-               Entry("/extra/y", "uint8", (77,), 1, "root")]
+    entries = [
+        *replicated(sizes),
+        Entry("/rng/x", "uint8", (ranks, BLOCK + 9), 1, "rows"),
+        Entry("/extra/y", "uint8", (77,), 1, "root"),
+    ]
     written = {number: [] for number in range(len(entries))}
     for rank in range(ranks):
         for number, lo, hi in layout.spans(entries, ranks, BLOCK)[rank]:
@@ -44,15 +47,18 @@ def test_the_shares_differ_by_at_most_two_blocks(ranks):
 
 
 def test_blocks_are_numbered_without_gaps_in_row_order():
-    entries = [*replicated([3 * BLOCK + 1, 0, 9]),
-               Entry("/rng/x", "uint8", (3, BLOCK + 1), 1, "rows")]
+    entries = [
+        *replicated([3 * BLOCK + 1, 0, 9]),
+        Entry("/rng/x", "uint8", (3, BLOCK + 1), 1, "rows"),
+    ]
     firsts, count = layout.first_blocks(entries, BLOCK)
     numbers = []
     for rank in range(3):
         for number, lo, hi in layout.spans(entries, 3, BLOCK)[rank]:
-            numbers += [layout.block_of(firsts[number], entries[number].row_nbytes, start,
-                                        BLOCK)
-                        for start in range(lo, hi, BLOCK)]
+            numbers += [
+                layout.block_of(firsts[number], entries[number].row_nbytes, start, BLOCK)
+                for start in range(lo, hi, BLOCK)
+            ]
     assert sorted(numbers) == list(range(count)) == list(range(4 + 1 + 3 * 2))
 
 
@@ -60,9 +66,12 @@ def test_blocks_do_not_depend_on_the_number_of_ranks():
     entries = replicated(SIZES)
 
     def cuts(ranks):
-        return sorted((number, start, min(start + BLOCK, hi)) for rank in range(ranks)
-                      for number, lo, hi in layout.spans(entries, ranks, BLOCK)[rank]
-                      for start in range(lo, hi, BLOCK))
+        return sorted(
+            (number, start, min(start + BLOCK, hi))
+            for rank in range(ranks)
+            for number, lo, hi in layout.spans(entries, ranks, BLOCK)[rank]
+            for start in range(lo, hi, BLOCK)
+        )
 
     assert cuts(1) == cuts(2) == cuts(5)
 
@@ -74,14 +83,22 @@ def test_different_keys_have_different_components_that_hdf5_takes_as_one():
     assert not any("/" in part or part.startswith(".") or not part for part in parts)
 
 
-@pytest.mark.parametrize("step", [0, 1, 1200, 99_999_999, 100_000_000, 10 ** 17])
+@pytest.mark.parametrize("step", [0, 1, 1200, 99_999_999, 100_000_000, 10**17])
 def test_a_file_name_gives_back_its_step(step):
     assert layout.step_of(layout.file_name(step)) == step
 
 
-@pytest.mark.parametrize("name", ["latest", "step-1.h5", "step-00001200.pin",
-                                  ".tmp-step-00001200.h5", "step-00001200.h5.tmp",
-                                  "xstep-00001200.h5"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "latest",
+        "step-1.h5",
+        "step-00001200.pin",
+        ".tmp-step-00001200.h5",
+        "step-00001200.h5.tmp",
+        "xstep-00001200.h5",
+    ],
+)
 def test_other_names_are_no_checkpoints(name):
     assert layout.step_of(name) is None
 

@@ -21,28 +21,55 @@ def many_shards(tmp_path_factory):
     return convert.rewrite(verify.verify_file(saved(folder, Run())), folder / "many", 41, "sharded")
 
 
-@pytest.mark.parametrize("limits, code, result", [
-    ("-n 24 -d 3000000 -t 100", 0, "every byte agrees"), ("-d 20000", 1, "UNREADABLE")])
+@pytest.mark.parametrize(
+    "limits, code, result",
+    [("-n 24 -d 3000000 -t 100", 0, "every byte agrees"), ("-d 20000", 1, "UNREADABLE")],
+)
 def test_a_sound_checkpoint_is_not_damaged_under_limits(many_shards, limits, code, result):
-    done = subprocess.run(["bash", "-c", f'ulimit {limits}; exec "$@"', "-", sys.executable, "-m",
-                           "mpitrain", "ckpt", "verify", "--full", many_shards],
-                          capture_output=True, text=True, timeout=PATIENCE, check=False)
+    done = subprocess.run(
+        [
+            "bash",
+            "-c",
+            f'ulimit {limits}; exec "$@"',
+            "-",
+            sys.executable,
+            "-m",
+            "mpitrain",
+            "ckpt",
+            "verify",
+            "--full",
+            many_shards,
+        ],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=False,
+    )
     assert done.returncode == code and result in done.stdout, done
 
 
 def failing(number):
     def fail(*_):
         raise MemoryError if number == errno.ENOMEM else OSError(number, os.strerror(number))
+
     return fail
 
 
-@pytest.mark.parametrize("module, function", [(files, "read_at"), (verify, "sums_of_file"),
-                                              (load, "_load_model")])
-@pytest.mark.parametrize("number, remedy", [
-    (errno.EMFILE, "ulimit -n"), (errno.ENOMEM, "ulimit -d"), (errno.EACCES, "permissions"),
-    (errno.EIO, "file system")])
-def test_an_error_of_the_environment_ends_the_load_on_all_ranks(tmp_path, monkeypatch, module,
-                                                                function, number, remedy):
+@pytest.mark.parametrize(
+    "module, function", [(files, "read_at"), (verify, "sums_of_file"), (load, "_load_model")]
+)
+@pytest.mark.parametrize(
+    "number, remedy",
+    [
+        (errno.EMFILE, "ulimit -n"),
+        (errno.ENOMEM, "ulimit -d"),
+        (errno.EACCES, "permissions"),
+        (errno.EIO, "file system"),
+    ],
+)
+def test_an_error_of_the_environment_ends_the_load_on_all_ranks(
+    tmp_path, monkeypatch, module, function, number, remedy
+):
     for step in (1, 2):
         saved(tmp_path, Run(), step)
     monkeypatch.setattr(module, function, failing(number))

@@ -31,11 +31,13 @@ GOLDEN = {
 
 def train(directory, options, steps, mode="shared"):
     """Resume, train, and save after step 6. The weight's first dimension is the number of ranks."""
+
     def program(comm):
         model = torch.nn.Linear(600, 2, bias=False, dtype=torch.float64)
         model.weight.data = torch.arange(1200.0, dtype=torch.float64).sin().reshape(2, 600)
-        optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.001), model, comm,
-                                            schedule="at_end", **options())
+        optimizer = mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), 0.001), model, comm, schedule="at_end", **options()
+        )
         checkpoints = mt.Checkpoints(directory, comm=comm, mode=mode)
         first = checkpoints.load(model=model, optimizer=optimizer)
         for step in range(first + 1, steps + 1):
@@ -46,6 +48,7 @@ def train(directory, options, steps, mode="shared"):
             if step == 6:
                 checkpoints.save(step, model=model, optimizer=optimizer)
         return first, model.weight.detach().numpy()
+
     return run(2, program)[0]
 
 
@@ -60,9 +63,13 @@ def test_a_released_checkpoint_resumes_with_its_method_state(tmp_path, method):
     numpy.testing.assert_allclose(weight, numpy.load(tmp_path / "weight.npy"), rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("option, method", [
-    *(("compressor", name) for name in compressors.TABLE),
-    *(("synchronizer", name) for name in synchronizers.TABLE)])
+@pytest.mark.parametrize(
+    "option, method",
+    [
+        *(("compressor", name) for name in compressors.TABLE),
+        *(("synchronizer", name) for name in synchronizers.TABLE),
+    ],
+)
 def test_convert_keeps_the_state_of_every_method(tmp_path, option, method):
     train(tmp_path, lambda: {option: method}, 6)
     saved = verify_file(str(tmp_path / NAME))

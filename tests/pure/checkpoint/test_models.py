@@ -15,7 +15,9 @@ class Strided(torch.nn.Module):
     def __init__(self, value):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.full((4, 4), value))
-        self.register_buffer("positions", torch.polar(torch.ones(6), torch.arange(6.) * value).real)
+        self.register_buffer(
+            "positions", torch.polar(torch.ones(6), torch.arange(6.0) * value).real
+        )
         self.register_buffer("diagonal", torch.full((5, 5), value).diagonal())
 
 
@@ -35,8 +37,11 @@ class Copying(torch.nn.Linear):
     def __init__(self, value):
         super().__init__(3, 3)
         torch.nn.init.constant_(self.weight, value)
-        self.register_state_dict_post_hook(lambda module, state, prefix, _: state.update(
-            {name: tensor.clone() for name, tensor in state.items()}))
+        self.register_state_dict_post_hook(
+            lambda module, state, prefix, _: state.update(
+                {name: tensor.clone() for name, tensor in state.items()}
+            )
+        )
 
 
 @pytest.mark.parametrize("blocking", [True, False])
@@ -48,11 +53,13 @@ def test_a_model_comes_back_however_it_holds_its_tensors(tmp_path, make, blockin
         with Checkpoints(tmp_path, comm=comm) as checkpoints:
             checkpoints.save(4, model=model, blocking=blocking)
             return checkpoints.load(model=other)
+
     assert together(1, program) == [4]
     for one, two in zip(model.state_dict().values(), other.state_dict().values(), strict=True):
         assert torch.equal(one, two)
-    assert all(torch.equal(p, q) for p, q in zip(model.parameters(), other.parameters(),
-                                                 strict=True))
+    assert all(
+        torch.equal(p, q) for p, q in zip(model.parameters(), other.parameters(), strict=True)
+    )
 
 
 def test_a_save_tells_the_run_directory_how_far_the_run_has_come(tmp_path, monkeypatch):
@@ -81,9 +88,12 @@ def test_the_order_in_which_parameters_were_updated_does_not_matter():
 def test_functions_among_the_options_stay_those_of_the_program(tmp_path):
     def decays(param):
         return param.ndim > 1
+
     model = torch.nn.Linear(2, 2)
-    optimizers = [torch.optim.SGD([{"params": model.parameters(), "decays": decays}], lr=rate)
-                  for rate in (0.1, 0.2)]
+    optimizers = [
+        torch.optim.SGD([{"params": model.parameters(), "decays": decays}], lr=rate)
+        for rate in (0.1, 0.2)
+    ]
     with Checkpoints(tmp_path) as checkpoints:
         checkpoints.save(1, model=model, optimizer=optimizers[0])
         checkpoints.load(model=model, optimizer=optimizers[1])

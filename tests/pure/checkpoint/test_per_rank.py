@@ -31,24 +31,35 @@ class Stream:
 
 def state_of(rank):
     """Return a state whose length depends on the rank."""
-    return {"shard": rank, "buffer": torch.arange(3 * rank, dtype=torch.bfloat16),
-            "order": numpy.arange(rank + 1), 7: (None, b"x" * rank, torch.tensor(rank == 1))}
+    return {
+        "shard": rank,
+        "buffer": torch.arange(3 * rank, dtype=torch.bfloat16),
+        "order": numpy.arange(rank + 1),
+        7: (None, b"x" * rank, torch.tensor(rank == 1)),
+    }
 
 
 def save(directory, size, blocking=True, **options):
     def program(comm):
         with Checkpoints(directory, comm=comm, **options) as checkpoints:
-            return checkpoints.save(1, data=Stream(state_of(comm.rank)), blocking=blocking, state={
-                "a/meter": {"total": 0.5 * comm.rank}, "ema": Stream(torch.ones(4))})
+            return checkpoints.save(
+                1,
+                data=Stream(state_of(comm.rank)),
+                blocking=blocking,
+                state={"a/meter": {"total": 0.5 * comm.rank}, "ema": Stream(torch.ones(4))},
+            )
+
     return together(size, program)[0]
 
 
 def load(directory, size, data=True):
     def program(comm):
         stream, meter, ema = Stream(), {}, Stream()
-        Checkpoints(directory, comm=comm).load(data=stream if data else None,
-                                               state={"a/meter": meter, "ema": ema})
+        Checkpoints(directory, comm=comm).load(
+            data=stream if data else None, state={"a/meter": meter, "ema": ema}
+        )
         return repr(stream.state), meter, ema.state.tolist()
+
     with torch.random.fork_rng():
         return together(size, program)
 
@@ -56,8 +67,15 @@ def load(directory, size, data=True):
 EXPECTED = [(repr(state_of(rank)), {"total": 0.5 * rank}, [1.0] * 4) for rank in range(3)]
 
 
-@pytest.mark.parametrize("options", [{}, {"mode": "sharded"}, {"coherent": False},
-                                     pytest.param({"blocking": False}, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"mode": "sharded"},
+        {"coherent": False},
+        pytest.param({"blocking": False}, marks=pytest.mark.long),
+    ],
+)
 def test_each_rank_gets_its_own_state(tmp_path, options):
     save(tmp_path, 3, **options)
     assert load(tmp_path, 3) == EXPECTED
@@ -82,6 +100,7 @@ def test_tensors_that_print_alike_are_told_apart(tmp_path):
         checkpoints.save(1, data=Stream(values))
         checkpoints.load(data=loaded)
         return loaded.state.sum().item()
+
     assert together(2, program) == [0, 1]
 
 
@@ -102,8 +121,17 @@ def test_convert_keeps_it_or_refuses(tmp_path):
 
 
 def test_a_dict_is_loaded_in_place(tmp_path):
-    Checkpoints(tmp_path).save(1, state={"sums": {
-        "losses": [1, 2], "by epoch": {0: [3]}, "a": torch.ones(2), "b": torch.full((2,), 2.0)}})
+    Checkpoints(tmp_path).save(
+        1,
+        state={
+            "sums": {
+                "losses": [1, 2],
+                "by epoch": {0: [3]},
+                "a": torch.ones(2),
+                "b": torch.full((2,), 2.0),
+            }
+        },
+    )
     losses, tensor = [], torch.zeros(2)
     sums = {"losses": losses, "by epoch": defaultdict(list), "a": tensor, "b": tensor, "stale": 0}
     Checkpoints(tmp_path).load(state={"sums": sums})
@@ -118,8 +146,9 @@ def test_an_object_without_state_is_reported(tmp_path):
 
 def test_mistakes_are_named(tmp_path):
     with pytest.raises(Disagreement, match="per-rank state is .*/0.* on rank 0"):
-        together(2, lambda comm: Checkpoints(tmp_path, comm=comm).save(
-            1, state={str(comm.rank): {}}))
+        together(
+            2, lambda comm: Checkpoints(tmp_path, comm=comm).save(1, state={str(comm.rank): {}})
+        )
     save(tmp_path, 1)
     with pytest.raises(Mismatch, match=r"saved without state\['other'\]"):
         Checkpoints(tmp_path).load(state={"other": {}})

@@ -59,8 +59,9 @@ def test_a_new_run_in_a_used_directory_loses_nothing_and_is_told(tmp_path, caplo
     for step in (100, 200, 300, 400):
         saved(tmp_path, Run(), step, keep=2)
     assert steps_in(tmp_path) == [300, 400, 1000, 2000, 3000]
-    assert ("holds step 3000 of another run, "
-            "which load() would choose instead of step 100") in caplog.text
+    assert (
+        "holds step 3000 of another run, which load() would choose instead of step 100"
+    ) in caplog.text
     caplog.clear()
     saved(tmp_path, Run(), 3001, keep=2)
     assert steps_in(tmp_path) == [3000, 3001] and "another run" not in caplog.text
@@ -77,7 +78,8 @@ def test_a_save_does_not_wait_for_the_room_of_what_it_prunes(tmp_path, monkeypat
             during = steps_in(tmp_path), unnamed(tmp_path)
             may_go.set()
         return during
-    (kept, left), = together(1, program)
+
+    ((kept, left),) = together(1, program)
     assert kept == [2, 3] and len(left) == 1 and left[0].endswith("step-00000001.h5")
     assert unnamed(tmp_path) == []
 
@@ -90,6 +92,7 @@ def test_small_checkpoints_written_for_this_process_need_no_listing_process(tmp_
         with Checkpoints(tmp_path, keep=1, comm=comm) as checkpoints:
             for step in (1, 2, 3):
                 checkpoints.save(step, **Run().parts(), blocking=step != 2)
+
     together(2, program)
     assert steps_in(tmp_path) == [2, 3] and read == []
 
@@ -97,6 +100,7 @@ def test_small_checkpoints_written_for_this_process_need_no_listing_process(tmp_
 def test_what_cannot_be_removed_is_told_and_fails_nothing(tmp_path, monkeypatch, caplog):
     def broken(path):
         raise OSError(30, "Read-only file system", path)
+
     for step in (1, 2):
         saved(tmp_path, Run(), step)
     monkeypatch.setattr(files, "remove", broken)
@@ -104,6 +108,7 @@ def test_what_cannot_be_removed_is_told_and_fails_nothing(tmp_path, monkeypatch,
     def program(comm):
         with Checkpoints(tmp_path, keep=1, comm=comm) as checkpoints:
             checkpoints.save(3, **Run().parts())
+
     together(1, program)
     assert steps_in(tmp_path) == [2, 3] and len(unnamed(tmp_path)) == 1
     assert "a pruned checkpoint is left at" in caplog.text
@@ -116,7 +121,7 @@ def unnamed(path):
 
 def test_what_a_dead_save_left_is_removed_and_a_living_one_is_not(tmp_path):
     host = os.uname().nodename
-    dead = tmp_path / f".tmp-{host}@{2 ** 22 + 1}-aa-step-00000001.h5"
+    dead = tmp_path / f".tmp-{host}@{2**22 + 1}-aa-step-00000001.h5"
     alive = tmp_path / f".tmp-{host}@{os.getpid()}-aa-step-00000001.h5"
     foreign = tmp_path / ".tmp-elsewhere@1-aa-step-00000001.h5"
     old = tmp_path / ".tmp-elsewhere@2-aa-step-00000001.h5"
@@ -135,7 +140,9 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(tmp_path):
             checkpoints = Checkpoints(tmp_path, keep=2, comm=comm)
             for step in range(1, 7):
                 checkpoints.save(step, **runs[number].parts())
+
         together(1, program)
+
     threads = [threading.Thread(target=job, args=(number,)) for number in (0, 1)]
     for thread in threads:
         thread.start()
@@ -151,7 +158,7 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(tmp_path):
 def test_a_clock_that_goes_backwards_changes_nothing(tmp_path):
     for step in (1, 2, 3):
         path = saved(tmp_path, Run().train(step), step)
-        os.utime(path, (10 ** 9 - step, 10 ** 9 - step))
+        os.utime(path, (10**9 - step, 10**9 - step))
     assert loaded(tmp_path)[0].step == 3
     saved(tmp_path, Run(), 4, keep=2)
     assert steps_in(tmp_path) == [3, 4]

@@ -24,6 +24,7 @@ from mpitrain.errors import Damaged, Mismatch
 
 # -- damage --------------------------------------------------------------------------------------
 
+
 def test_the_newest_that_verifies_is_loaded_and_the_reason_is_written_down(tmp_path):
     for step in (1, 2, 3):
         run = Run().train(step)
@@ -35,9 +36,12 @@ def test_the_newest_that_verifies_is_loaded_and_the_reason_is_written_down(tmp_p
         file.truncate(3000)
 
     def program(comm):
-        run, checkpoints = Run(seed=99, comm=ThreadComm(0, 1, None)), Checkpoints(tmp_path,
-                                                                                comm=comm)
+        run, checkpoints = (
+            Run(seed=99, comm=ThreadComm(0, 1, None)),
+            Checkpoints(tmp_path, comm=comm),
+        )
         return checkpoints.load(**run.parts()), run.digest(), checkpoints.skipped
+
     for step, digest, skipped in together(2, program):
         assert step == 1
         assert digest == expected
@@ -46,7 +50,10 @@ def test_the_newest_that_verifies_is_loaded_and_the_reason_is_written_down(tmp_p
     with open(tmp_path / "history.jsonl") as file:
         events = [json.loads(line) for line in file]
     assert [(event["event"], event["checkpoint"][5:13]) for event in events[-3:]] == [
-        ("damaged", "00000003"), ("damaged", "00000002"), ("loaded", "00000001")]
+        ("damaged", "00000003"),
+        ("damaged", "00000002"),
+        ("loaded", "00000001"),
+    ]
     assert "/model/2.bias" in events[-3]["why"]
 
 
@@ -71,8 +78,7 @@ def test_what_is_no_hdf5_file_is_damaged(tmp_path, content):
 def test_an_unfinished_file_is_never_a_candidate(tmp_path):
     path = saved(tmp_path, Run())
     os.rename(path, tmp_path / ".tmp-elsewhere@1-aa-step-00000001.h5")
-    assert together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(
-        model=Run().model)) == [0]
+    assert together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(model=Run().model)) == [0]
 
 
 def test_latest_is_only_a_hint(tmp_path):
@@ -83,6 +89,7 @@ def test_latest_is_only_a_hint(tmp_path):
 
 
 # -- what does not fit ---------------------------------------------------------------------------
+
 
 def mismatch(path, run):
     """Return the error of loading into `run`, which must not have been changed."""
@@ -95,11 +102,14 @@ def mismatch(path, run):
     return str(error.value)
 
 
-@pytest.mark.parametrize("other, words", [
-    (lambda: Run(width=41), r"'0.weight' is \(40, 30\) in the checkpoint and \(41, 30\)"),
-    (lambda: Run(dtype=torch.float64), "'0.weight' is float32 in the checkpoint and float64"),
-    (lambda: Run(optimizer="SGD"), "the optimizer was AdamW and is SGD"),
-])
+@pytest.mark.parametrize(
+    "other, words",
+    [
+        (lambda: Run(width=41), r"'0.weight' is \(40, 30\) in the checkpoint and \(41, 30\)"),
+        (lambda: Run(dtype=torch.float64), "'0.weight' is float32 in the checkpoint and float64"),
+        (lambda: Run(optimizer="SGD"), "the optimizer was AdamW and is SGD"),
+    ],
+)
 def test_another_model_is_refused_by_its_first_difference(tmp_path, other, words):
     saved(tmp_path, Run().train(1))
     assert re.search(words, mismatch(tmp_path, other()))
@@ -128,8 +138,12 @@ def test_reordered_parameters_get_their_own_state(tmp_path):
     saved(tmp_path, run)
     for group in other.optimizer.param_groups:
         group["params"].reverse()
-    together(1, lambda comm: Checkpoints(tmp_path, comm=comm).load(
-        model=other.model, optimizer=other.optimizer))
+    together(
+        1,
+        lambda comm: Checkpoints(tmp_path, comm=comm).load(
+            model=other.model, optimizer=other.optimizer
+        ),
+    )
     for mine, theirs in zip(run.model.parameters(), other.model.parameters(), strict=True):
         assert bits(run.optimizer.state[mine]) == bits(other.optimizer.state[theirs])
 

@@ -20,22 +20,37 @@ from mpitrain.utils import filesystem
 def lose_writes(monkeypatch):
     """Let the file system silently drop the whole blocks of tensors."""
     write = files.write_at
-    monkeypatch.setattr(files, "write_at", lambda descriptor, data, offset: (
-        len(data) == 256 or write(descriptor, data, offset)))
+    monkeypatch.setattr(
+        files,
+        "write_at",
+        lambda descriptor, data, offset: len(data) == 256 or write(descriptor, data, offset),
+    )
 
 
-@pytest.mark.parametrize("mounts, nodes, options, expected", [
-    (["nfs4"] * 3, 3, {}, {0}), (["ext4", "nfs", "nfs"], 3, {}, {0}), (["unknown"] * 3, 2, {}, {0}),
-    (["lustre"] * 3, 3, {}, {0, 1, 2}), (["nfs"] * 3, 1, {}, {0, 1, 2}),
-    (["nfs"] * 3, 3, {"mode": "sharded"}, {0, 1, 2}),
-    (["beegfs"] * 3, 3, {"coherent": True}, {0, 1, 2}), (["xfs"] * 3, 1, {"coherent": False}, {0})])
-def test_ranks_share_a_file_only_where_it_is_coherent(tmp_path, monkeypatch, mounts, nodes, options,
-                                                      expected):
+@pytest.mark.parametrize(
+    "mounts, nodes, options, expected",
+    [
+        (["nfs4"] * 3, 3, {}, {0}),
+        (["ext4", "nfs", "nfs"], 3, {}, {0}),
+        (["unknown"] * 3, 2, {}, {0}),
+        (["lustre"] * 3, 3, {}, {0, 1, 2}),
+        (["nfs"] * 3, 1, {}, {0, 1, 2}),
+        (["nfs"] * 3, 3, {"mode": "sharded"}, {0, 1, 2}),
+        (["beegfs"] * 3, 3, {"coherent": True}, {0, 1, 2}),
+        (["xfs"] * 3, 1, {"coherent": False}, {0}),
+    ],
+)
+def test_ranks_share_a_file_only_where_it_is_coherent(
+    tmp_path, monkeypatch, mounts, nodes, options, expected
+):
     run, writers, write, types = Run().train(2), set(), job.write_spans, iter(mounts)
     monkeypatch.setattr(ThreadComm, "node_count", nodes)
     monkeypatch.setattr(filesystem, "mount_type", lambda _: next(types, "ext4"))
-    monkeypatch.setattr(job, "write_spans", lambda path, task, *rest: (
-        writers.add(task.rank) or write(path, task, *rest)))
+    monkeypatch.setattr(
+        job,
+        "write_spans",
+        lambda path, task, *rest: writers.add(task.rank) or write(path, task, *rest),
+    )
     saved(tmp_path, run, size=3, **options)
     assert writers == expected
     assert loaded(tmp_path)[0].digest() == run.digest()
@@ -49,6 +64,7 @@ def test_a_single_writer_saves_the_rows_of_every_rank(tmp_path, blocking):
             checkpoints.add_stream("own", generator)
             checkpoints.save(1, model=Run().model, blocking=blocking)
         return generator.get_state().numpy().tobytes()
+
     states = together(3, program)
     with Reader(verify_file(str(tmp_path / "step-00000001.h5"))) as reader:
         assert all(reader.row("/rng/own", rank).endswith(states[rank]) for rank in range(3))
@@ -96,8 +112,13 @@ def test_after_the_first_save_one_in_keep_is_read_and_no_save_reads_itself(tmp_p
     reads = []
     monkeypatch.setattr(prune, "SMALL", 0)
     for function in ("read_back", "verify_file"):
-        monkeypatch.setattr(prune, function, lambda path: reads.append(
-            (int(path[-11:-3]), threading.current_thread() is threading.main_thread())))
+        monkeypatch.setattr(
+            prune,
+            function,
+            lambda path: reads.append(
+                (int(path[-11:-3]), threading.current_thread() is threading.main_thread())
+            ),
+        )
     with Checkpoints(tmp_path, keep=3) as checkpoints:
         for step in range(1, 8):
             checkpoints.save(step, **Run().parts())
@@ -111,6 +132,7 @@ def test_a_sharded_checkpoint_survives_an_interrupted_replacement(tmp_path, monk
     def interrupted(source, target):
         rename(source, target)
         raise OSError(5, "the node is lost")
+
     with monkeypatch.context() as patch, pytest.raises(SaveFailed):
         patch.setattr(files, "_exchanged", lambda *_: False)  # as on NFS
         patch.setattr(os, "rename", interrupted)

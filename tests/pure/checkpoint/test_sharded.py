@@ -22,35 +22,48 @@ def small_blocks(monkeypatch):
 
 def net(seed=0):
     torch.manual_seed(seed)
-    return torch.nn.Sequential(torch.nn.Linear(30, 40), torch.nn.BatchNorm1d(40),
-                               torch.nn.Linear(40, 3, dtype=torch.bfloat16))
+    return torch.nn.Sequential(
+        torch.nn.Linear(30, 40),
+        torch.nn.BatchNorm1d(40),
+        torch.nn.Linear(40, 3, dtype=torch.bfloat16),
+    )
 
 
 def saved(path, model, step=1, size=1, **options):
-    return together(size, lambda comm: Checkpoints(path, comm=comm, mode="sharded", **options).save(
-        step, model=model, extra={"x": torch.arange(300)}))[0]
+    return together(
+        size,
+        lambda comm: Checkpoints(path, comm=comm, mode="sharded", **options).save(
+            step, model=model, extra={"x": torch.arange(300)}
+        ),
+    )[0]
 
 
 def loaded(path, size=1):
     """Load on `size` ranks; return step and bytes of every rank's model."""
+
     def program(comm):
         model = net(9)
         step = Checkpoints(path, comm=comm).load(model=model)
         return step, raw(model)
+
     return together(size, program)
 
 
 def raw(model):
-    return [tensor.detach().reshape(-1).view(torch.uint8).tolist()
-            for tensor in model.state_dict().values()]
+    return [
+        tensor.detach().reshape(-1).view(torch.uint8).tolist()
+        for tensor in model.state_dict().values()
+    ]
 
 
 @pytest.mark.parametrize("before, after", [(1, 2), (2, 3), (3, 1), (4, 4), (6, 2)])
 def test_a_sharded_checkpoint_comes_back_on_any_number_of_ranks(tmp_path, before, after):
     model = net()
     path = saved(tmp_path, model, 5, before)
-    assert sorted(os.listdir(path)) == ["index.h5",
-                                        *(f"shard-{rank:04d}.h5" for rank in range(before))]
+    assert sorted(os.listdir(path)) == [
+        "index.h5",
+        *(f"shard-{rank:04d}.h5" for rank in range(before)),
+    ]
     assert loaded(tmp_path, after) == [(5, raw(model))] * after
 
 
@@ -59,13 +72,19 @@ def test_every_shard_shows_its_part_to_plain_h5py(tmp_path):
     path, found = saved(tmp_path, model, 1, 3), {}
     for rank in range(3):
         with h5py.File(os.path.join(path, f"shard-{rank:04d}.h5"), "r") as file:
-            file.visititems(lambda name, o: found.update(
-                {name: o[()]} if isinstance(o, h5py.Dataset) else {}))
-    runs = [found[name] for name in sorted(
-        (name for name in found if name.startswith("model/0.weight")),
-        key=lambda name: int(name.split("[")[1].split(":")[0]))]
-    numpy.testing.assert_array_equal(numpy.concatenate(runs),
-                                     model[0].weight.detach().numpy().reshape(-1))
+            file.visititems(
+                lambda name, o: found.update({name: o[()]} if isinstance(o, h5py.Dataset) else {})
+            )
+    runs = [
+        found[name]
+        for name in sorted(
+            (name for name in found if name.startswith("model/0.weight")),
+            key=lambda name: int(name.split("[")[1].split(":")[0]),
+        )
+    ]
+    numpy.testing.assert_array_equal(
+        numpy.concatenate(runs), model[0].weight.detach().numpy().reshape(-1)
+    )
     assert "documents/model" in found
 
 
@@ -83,15 +102,19 @@ def test_damage_in_any_file_is_found(tmp_path, size):
     whole = shutil.copytree(path, tmp_path / "whole")
     with h5py.File(os.path.join(path, "shard-0001.h5"), "r") as file:
         places = []
-        file.visititems(lambda _, o: places.append(o.id.get_offset())
-                        if isinstance(o, h5py.Dataset) else None)
-    acts = [lambda: damage_byte(os.path.join(path, "shard-0001.h5"), places[0]),
-            lambda: damage_byte(os.path.join(path, "shard-0001.h5"), places[-1]),
-            lambda: os.remove(os.path.join(path, "shard-0000.h5")),
-            lambda: os.truncate(os.path.join(path, "shard-0001.h5"), 3000),
-            lambda: os.remove(os.path.join(path, "index.h5")),
-            lambda: shutil.copy(os.path.join(path, "shard-0001.h5"),
-                                os.path.join(path, "shard-0000.h5"))]
+        file.visititems(
+            lambda _, o: places.append(o.id.get_offset()) if isinstance(o, h5py.Dataset) else None
+        )
+    acts = [
+        lambda: damage_byte(os.path.join(path, "shard-0001.h5"), places[0]),
+        lambda: damage_byte(os.path.join(path, "shard-0001.h5"), places[-1]),
+        lambda: os.remove(os.path.join(path, "shard-0000.h5")),
+        lambda: os.truncate(os.path.join(path, "shard-0001.h5"), 3000),
+        lambda: os.remove(os.path.join(path, "index.h5")),
+        lambda: shutil.copy(
+            os.path.join(path, "shard-0001.h5"), os.path.join(path, "shard-0000.h5")
+        ),
+    ]
     for act in acts:
         act()
         with pytest.raises(Damaged, match="none of the 1 checkpoints"):
@@ -114,8 +137,12 @@ def test_saving_a_step_again_replaces_it_in_either_mode(tmp_path, monkeypatch, e
     for mode in ("sharded", "sharded", "shared", "sharded", "shared", "shared"):
         for seed in (3, 4):
             model = net(seed)
-            together(2, lambda comm, mode=mode, model=model: Checkpoints(
-                tmp_path, comm=comm, mode=mode).save(7, model=model))
+            together(
+                2,
+                lambda comm, mode=mode, model=model: Checkpoints(
+                    tmp_path, comm=comm, mode=mode
+                ).save(7, model=model),
+            )
             assert loaded(tmp_path)[0] == (7, raw(model))
     assert sorted(os.listdir(tmp_path)) == ["history.jsonl", "latest", "step-00000007.h5"]
 
@@ -126,8 +153,9 @@ def test_directories_are_pruned_and_the_newest_two_that_verify_are_not(tmp_path)
         if step > 2:
             os.remove(os.path.join(path, "shard-0001.h5"))
     saved(tmp_path, net(5), 5, 2, keep=1)
-    assert sorted(layout.step_of(name) for name in os.listdir(tmp_path)
-                  if layout.step_of(name)) == [2, 5]
+    assert sorted(
+        layout.step_of(name) for name in os.listdir(tmp_path) if layout.step_of(name)
+    ) == [2, 5]
 
 
 @pytest.mark.parametrize("operation", ["write_at", "sync", "rename"])
@@ -137,6 +165,7 @@ def test_a_failure_leaves_nothing(tmp_path, monkeypatch, operation):
 
     def broken(*arguments):
         raise OSError(28, "No space left on device", "disk")
+
     monkeypatch.setattr(files, operation, broken)
     with pytest.raises(SaveFailed, match="no space left on device"):
         saved(tmp_path, net(), 2, 2)

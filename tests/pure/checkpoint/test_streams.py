@@ -25,8 +25,12 @@ def generators(seed):
     for bits in BITS:
         one = numpy.random.Generator(getattr(numpy.random, bits)(seed))
         one.integers(0, 9, dtype=numpy.uint8)
-        found[bits] = (one, lambda one=one: one.random(3).tolist() + [int(one.integers(
-            0, 1 << 20, dtype=numpy.uint32))])
+        found[bits] = (
+            one,
+            lambda one=one: (
+                one.random(3).tolist() + [int(one.integers(0, 1 << 20, dtype=numpy.uint32))]
+            ),
+        )
     pythons = random.Random(seed)
     pythons.gauss(0, 1)
     return {**found, "py": (pythons, lambda: [pythons.gauss(0, 1), pythons.random()])}
@@ -34,6 +38,7 @@ def generators(seed):
 
 def run(path, size, seed, act):
     """Run act(checkpoints, parts) on ranks with generators seeded apart; return what each drew."""
+
     def program(comm):
         checkpoints = Checkpoints(path, comm=comm)
         mine = generators(seed + comm.rank)
@@ -41,6 +46,7 @@ def run(path, size, seed, act):
             checkpoints.add_stream(name, generator)
         act(checkpoints, {"data": Sampler(100, 1, comm=comm)})
         return {name: draw() for name, (_, draw) in mine.items()}
+
     return together(size, program)
 
 
@@ -74,8 +80,9 @@ def test_a_converted_checkpoint_gives_new_ranks_the_same(tmp_path, capsys):
 
 
 def test_a_stream_that_was_not_saved_stays_as_it_is_with_a_warning(tmp_path, caplog):
-    together(1, lambda comm: Checkpoints(tmp_path, comm=comm).save(
-        1, data=Sampler(100, 1, comm=comm)))
+    together(
+        1, lambda comm: Checkpoints(tmp_path, comm=comm).save(1, data=Sampler(100, 1, comm=comm))
+    )
     assert loaded(tmp_path, 1) == run(tmp_path, 1, 70, lambda checkpoints, parts: None)
     assert "holds no state for generator 'py', which stays unchanged" in caplog.text
 
@@ -87,13 +94,20 @@ def test_a_stream_of_another_kind_is_refused(tmp_path):
         checkpoints = Checkpoints(tmp_path, comm=comm)
         checkpoints.add_stream("PCG64", numpy.random.Generator(numpy.random.SFC64(1)))
         checkpoints.load(data=Sampler(100, 1, comm=comm))
+
     with pytest.raises(Mismatch, match="the generator 'PCG64' was PCG64 and is SFC64"):
         together(1, program)
 
 
-@pytest.mark.parametrize("name, generator, words", [
-    ("numpy", random.Random(), "no other generator uses"), ("", random.Random(), "give a string"),
-    (3, random.Random(), "give a string"), ("x", 5, "generator=int: give a torch.Generator")])
+@pytest.mark.parametrize(
+    "name, generator, words",
+    [
+        ("numpy", random.Random(), "no other generator uses"),
+        ("", random.Random(), "give a string"),
+        (3, random.Random(), "give a string"),
+        ("x", 5, "generator=int: give a torch.Generator"),
+    ],
+)
 def test_what_cannot_be_a_stream_is_a_usage_error(tmp_path, name, generator, words):
     with pytest.raises(UsageError, match=words):
         Checkpoints(tmp_path).add_stream(name, generator)

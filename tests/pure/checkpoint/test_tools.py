@@ -33,8 +33,12 @@ def tensors():
 @pytest.fixture
 def saved(tmp_path, request):
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
-    return together(2, lambda comm: Checkpoints(tmp_path, mode=request.param, comm=comm).save(
-        5, model=model, extra=tensors()))[0]
+    return together(
+        2,
+        lambda comm: Checkpoints(tmp_path, mode=request.param, comm=comm).save(
+            5, model=model, extra=tensors()
+        ),
+    )[0]
 
 
 @pytest.mark.parametrize("saved", ["shared"], indirect=True)
@@ -69,8 +73,11 @@ def test_h5dump_prints_documents_and_attributes_as_text(saved):
 
 @pytest.mark.parametrize("saved", ["shared", "sharded"], indirect=True)
 def test_h5dump_reads_whole_files(saved):
-    files = [saved] if os.path.isfile(saved) else [
-        os.path.join(saved, name) for name in os.listdir(saved)]
+    files = (
+        [saved]
+        if os.path.isfile(saved)
+        else [os.path.join(saved, name) for name in os.listdir(saved)]
+    )
     assert len(files) in (1, 3)
     for path in files:
         assert tool("h5dump", path).startswith("HDF5")

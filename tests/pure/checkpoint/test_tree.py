@@ -19,12 +19,36 @@ def there_and_back(value):
     return decode(json.loads(text), held.__getitem__)
 
 
-@pytest.mark.parametrize("value", [
-    None, True, False, 0, -3, 2 ** 70, 0.1, -0.0, 5e-324, 1.7976931348623157e308, "", "ä\0\n\"",
-    [], (), {}, [1, (2, [3, ()])], {"a": {"b": (1, 2)}}, {1: "x", "1": "y", None: 0, 2.5: 1},
-    {(1, "a"): 2}, {"$tensor": "not one"}, {"$tuple": [1], "b": 2}, {"$x": {"$y": 1}}, b"\0\xff",
-    torch.float32, torch.bfloat16,
-])
+@pytest.mark.parametrize(
+    "value",
+    [
+        None,
+        True,
+        False,
+        0,
+        -3,
+        2**70,
+        0.1,
+        -0.0,
+        5e-324,
+        1.7976931348623157e308,
+        "",
+        'ä\0\n"',
+        [],
+        (),
+        {},
+        [1, (2, [3, ()])],
+        {"a": {"b": (1, 2)}},
+        {1: "x", "1": "y", None: 0, 2.5: 1},
+        {(1, "a"): 2},
+        {"$tensor": "not one"},
+        {"$tuple": [1], "b": 2},
+        {"$x": {"$y": 1}},
+        b"\0\xff",
+        torch.float32,
+        torch.bfloat16,
+    ],
+)
 def test_values_come_back_with_their_types(value):
     back = there_and_back(value)
     assert back == value
@@ -62,8 +86,15 @@ def test_one_tensor_under_two_names_is_held_once():
     assert list(tensors) == ["/model/a", "/model/c"]
 
 
-@pytest.mark.parametrize("value", [{"x": [0, {"y": object()}]}, {"x": [0, {"y": lambda: 0}]},
-                                   {"x": [0, {"y": {1, 2}}]}, {"x": [0, {"y": 1j}]}])
+@pytest.mark.parametrize(
+    "value",
+    [
+        {"x": [0, {"y": object()}]},
+        {"x": [0, {"y": lambda: 0}]},
+        {"x": [0, {"y": {1, 2}}]},
+        {"x": [0, {"y": 1j}]},
+    ],
+)
 def test_what_cannot_be_held_is_refused_with_its_place(value):
     with pytest.raises(UsageError, match="/extra/x/1/y is a "):
         encode(value, "/extra", Tensors())

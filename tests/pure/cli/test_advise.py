@@ -23,10 +23,10 @@ from mpitrain.comm import table  # noqa: E402
 from mpitrain.comm.threaded import run  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
 
-COUNT = 1 << 20   # numbers of the model below
-BETA = 1e-8       # seconds a byte: 0.8 Gbit/s; messages cost nothing to start
+COUNT = 1 << 20  # numbers of the model below
+BETA = 1e-8  # seconds a byte: 0.8 Gbit/s; messages cost nothing to start
 FORWARD, BACKWARD = 0.010, 0.020
-SPEED = 1e9       # bytes a second that are encoded
+SPEED = 1e9  # bytes a second that are encoded
 FAST = Speeds({"bf16": 1e6}, 1e6)
 DENSE = 4 * COUNT
 ONE = Profile("one", "", (Layer("one", DENSE, FORWARD, BACKWARD),))
@@ -47,26 +47,37 @@ COMPUTING = FORWARD + BACKWARD
 ENCODING = DENSE / SPEED
 
 
-@pytest.mark.parametrize("method, seconds", [
-    ("int8", COMPUTING + ENCODING + 1.5 * INT8 * BETA),
-    ("bf16", COMPUTING + ENCODING + 1.5 * DENSE / 2 * BETA),
-    ("top_k", COMPUTING + ENCODING + 3 * 0.02 * DENSE * BETA),
-    ("gtop_k", COMPUTING + ENCODING + 2 * 0.02 * DENSE * BETA),
-    ("random_k", COMPUTING + ENCODING + 1.5 * 0.01 * DENSE * BETA),
-    ("local_sgd(every=8)", COMPUTING + (ENCODING + 1.5 * DENSE * BETA) / 8),
-    ("diloco(every=100)", COMPUTING + (ENCODING + 1.5 * DENSE * BETA) / 100),
-    ("diloco(every=4, fragments=2, delay=1)",
-     COMPUTING + (ENCODING + 2 * (1.5 * DENSE / 2 * BETA - COMPUTING)) / 4),
-    ("local_sgd(every=4)+int8", COMPUTING + (ENCODING + 1.5 * INT8 * BETA) / 4),
-    ("stale", ENCODING + 1.5 * DENSE * BETA), ("ssp", ENCODING + 1.5 * DENSE * BETA),
-    ("ssp(bound=0)", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
-    ("backup", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
-    ("asp", COMPUTING + ENCODING), ("asp(age=1)", 1.5 * DENSE * BETA),
-    ("cocod(every=1)", ENCODING + 1.5 * DENSE * BETA), ("cocod(every=8)", COMPUTING + ENCODING / 8),
-    ("gossip", ENCODING + DENSE * BETA),
-    ("gossip(overlap=False)", COMPUTING + ENCODING + DENSE * BETA),
-    ("gossip(graph='ring', every=2, overlap=False)",
-     COMPUTING + (ENCODING + 2 * DENSE * BETA) / 2)])
+@pytest.mark.parametrize(
+    "method, seconds",
+    [
+        ("int8", COMPUTING + ENCODING + 1.5 * INT8 * BETA),
+        ("bf16", COMPUTING + ENCODING + 1.5 * DENSE / 2 * BETA),
+        ("top_k", COMPUTING + ENCODING + 3 * 0.02 * DENSE * BETA),
+        ("gtop_k", COMPUTING + ENCODING + 2 * 0.02 * DENSE * BETA),
+        ("random_k", COMPUTING + ENCODING + 1.5 * 0.01 * DENSE * BETA),
+        ("local_sgd(every=8)", COMPUTING + (ENCODING + 1.5 * DENSE * BETA) / 8),
+        ("diloco(every=100)", COMPUTING + (ENCODING + 1.5 * DENSE * BETA) / 100),
+        (
+            "diloco(every=4, fragments=2, delay=1)",
+            COMPUTING + (ENCODING + 2 * (1.5 * DENSE / 2 * BETA - COMPUTING)) / 4,
+        ),
+        ("local_sgd(every=4)+int8", COMPUTING + (ENCODING + 1.5 * INT8 * BETA) / 4),
+        ("stale", ENCODING + 1.5 * DENSE * BETA),
+        ("ssp", ENCODING + 1.5 * DENSE * BETA),
+        ("ssp(bound=0)", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
+        ("backup", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
+        ("asp", COMPUTING + ENCODING),
+        ("asp(age=1)", 1.5 * DENSE * BETA),
+        ("cocod(every=1)", ENCODING + 1.5 * DENSE * BETA),
+        ("cocod(every=8)", COMPUTING + ENCODING / 8),
+        ("gossip", ENCODING + DENSE * BETA),
+        ("gossip(overlap=False)", COMPUTING + ENCODING + DENSE * BETA),
+        (
+            "gossip(graph='ring', every=2, overlap=False)",
+            COMPUTING + (ENCODING + 2 * DENSE * BETA) / 2,
+        ),
+    ],
+)
 def test_a_step_takes_what_its_closed_form_says(method, seconds):
     assert step(method).seconds == pytest.approx(seconds, rel=1e-3)
 
@@ -74,15 +85,16 @@ def test_a_step_takes_what_its_closed_form_says(method, seconds):
 def test_what_has_arrived_waits_until_the_thread_that_trains_comes_by():
     """Two buckets; each piece p of computing takes 1 ms, each of two messages 4 ms.
 
-        ms         0         10   15   20 21 22   25     29 30 31   35 36
-        layers     |----------|----------|
-        bucket 1              p mmmm     p  mmmm         p
-        bucket 2                            p     mmmm      p  mmmm p
+    ms         0         10   15   20 21 22   25     29 30 31   35 36
+    layers     |----------|----------|
+    bucket 1              p mmmm     p  mmmm         p
+    bucket 2                            p     mmmm      p  mmmm p
     """
     made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.004),) * 2, 1)
     two = Profile("two", "", (Layer("1", 3000, 0.005, 0.010), Layer("2", 3000, 0.005, 0.010)))
-    beside, same = (step_model.pipelined_seconds(two, made, 1e6, ahead, ends=(1, 2))
-                    for ahead in (0.020, 0.0))
+    beside, same = (
+        step_model.pipelined_seconds(two, made, 1e6, ahead, ends=(1, 2)) for ahead in (0.020, 0.0)
+    )
     assert beside == pytest.approx(0.010 + 0.036)
     assert same == pytest.approx(0.010 + 0.037)  # the second layer begins 1 ms later
 
@@ -98,16 +110,36 @@ def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
         assert max(0.4, 0.2 + packing) <= beside <= max(0.4, 0.2 + packing) + 0.05
 
 
-@pytest.mark.parametrize("method", [
-    "bf16", "int8", "int4", "one_bit", "ef_sign", "top_k", "gtop_k", "random_k", "scale_com",
-    "power_sgd(warmup=0)", "local_sgd(every=2)", "local_sgd(every=2)+int8", "gossip",
-    "stale"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        "bf16",
+        "int8",
+        "int4",
+        "one_bit",
+        "ef_sign",
+        "top_k",
+        "gtop_k",
+        "random_k",
+        "scale_com",
+        "power_sgd(warmup=0)",
+        "local_sgd(every=2)",
+        "local_sgd(every=2)+int8",
+        "gossip",
+        "stale",
+    ],
+)
 def test_the_bytes_are_those_that_training_counts(method):
     def program(comm):
         torch.manual_seed(0)
         net = torch.nn.Linear(64, 256, bias=False)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.01), net, comm,
-                                      schedule="wait_free", **method_spec.options(method))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.01),
+            net,
+            comm,
+            schedule="wait_free",
+            **method_spec.options(method),
+        )
         for number in range(4):
             opt.zero_grad()
             net(torch.full((2, 64), 0.1 + comm.rank + number)).square().mean().backward()
@@ -151,8 +183,10 @@ def test_schedules_take_what_the_simulator_says():
 
 @pytest.mark.parametrize("profile", ["gpt2", "six"])
 def test_a_faster_network_never_asks_for_more_compression(profile):
-    taken = [best(usual(f"{rate} Gbit/s, 20 us", profile))
-             for rate in (0.1, 0.5, 1, 3, 10, 30, 200, 2000)]
+    taken = [
+        best(usual(f"{rate} Gbit/s, 20 us", profile))
+        for rate in (0.1, 0.5, 1, 3, 10, 30, 200, 2000)
+    ]
     assert [row.sent for row in taken] == sorted(row.sent for row in taken)
     assert taken[0].arguments != BASELINE == taken[-1].arguments
 
@@ -182,8 +216,12 @@ def test_every_method_is_known():
 
 
 def test_what_is_to_be_pasted_stands_for_the_method():
-    every = [*constants.COMPRESSORS, *constants.SYNCHRONIZERS, "top_k(share=0.05)",
-             "diloco(every=10)+power_sgd(4)"]
+    every = [
+        *constants.COMPRESSORS,
+        *constants.SYNCHRONIZERS,
+        "top_k(share=0.05)",
+        "diloco(every=10)+power_sgd(4)",
+    ]
     for method in every:
         given = eval(f"dict({as_arguments(method)})", {"mt": mt})
         wanted = method_spec.options(method)
@@ -193,16 +231,28 @@ def test_what_is_to_be_pasted_stands_for_the_method():
         assert not wanted
 
 
-@pytest.mark.parametrize("words, said", [
-    (["--links", "10 Gbit"], "as '10 Gbit/s, 50 us'"), (["--links", "0 Gbit/s, 50 us"], "--links"),
-    (["--links", "1.2.3 GB/s, 1 ms"], "1.2.3"),
-    (["--links", "1 GB/s, 1 us", "--machine", "ib100"], "give one of them"),
-    (["--machine", "10gb"], "did you mean '10gbe'"), (["--profile", "resnet5"], "resnet50"),
-    (["--ranks", "1"], "2 or more"), (["--ranks", "4..2"], "4..2"),
-    (["--per-node", "0"], "at least"), (["--cores", "0"], "--cores"),
-    (["--methods", "int9"], "int8"), (["--methods", "threshold"], "top_k"),
-    (["--methods", "dense"], "dense"), (["--methods", "dgc+local_sgd"], "ef_sign"),
-    (["--encode", "-1"], "GB/s"), (["--encode", "nan"], "GB/s"), (["--rank", "4"], "--ranks")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (["--links", "10 Gbit"], "as '10 Gbit/s, 50 us'"),
+        (["--links", "0 Gbit/s, 50 us"], "--links"),
+        (["--links", "1.2.3 GB/s, 1 ms"], "1.2.3"),
+        (["--links", "1 GB/s, 1 us", "--machine", "ib100"], "give one of them"),
+        (["--machine", "10gb"], "did you mean '10gbe'"),
+        (["--profile", "resnet5"], "resnet50"),
+        (["--ranks", "1"], "2 or more"),
+        (["--ranks", "4..2"], "4..2"),
+        (["--per-node", "0"], "at least"),
+        (["--cores", "0"], "--cores"),
+        (["--methods", "int9"], "int8"),
+        (["--methods", "threshold"], "top_k"),
+        (["--methods", "dense"], "dense"),
+        (["--methods", "dgc+local_sgd"], "ef_sign"),
+        (["--encode", "-1"], "GB/s"),
+        (["--encode", "nan"], "GB/s"),
+        (["--rank", "4"], "--ranks"),
+    ],
+)
 def test_mistakes_are_said_in_a_line(words, said, capsys):
     assert main(["advise", *words]) == 2
     error = capsys.readouterr().err
@@ -210,8 +260,14 @@ def test_mistakes_are_said_in_a_line(words, said, capsys):
 
 
 def test_units_of_bits_and_bytes_are_told_apart():
-    for text in ("8 Gbit/s, 50 us", "1 GB/s, 0.05 ms", "8Gbps,50us", "8000 Mb/s, 50000 ns",
-                 "8 gbit/s, 50 \u00b5s", "1 gB/S, 50 \u03bcs"):
+    for text in (
+        "8 Gbit/s, 50 us",
+        "1 GB/s, 0.05 ms",
+        "8Gbps,50us",
+        "8000 Mb/s, 50000 ns",
+        "8 gbit/s, 50 \u00b5s",
+        "1 gB/S, 50 \u03bcs",
+    ):
         assert network.parse_links(text).inter == pytest.approx((50e-6, 1e-9))
 
 
@@ -234,17 +290,27 @@ def traced_run(folder, buckets, lane="world buckets", collective="all_reduce"):
         trace.add("wait", at + 0.8, at + 0.9, what="bucket 0", lane="world buckets", place=1)
         trace.add("optimizer", at + 0.9, at + 1)
         for place, (full, count) in enumerate(buckets):
-            trace.pending(f"bucket {place}", at + 0.4 + full, at + 0.85, "world buckets: queue",
-                          place)
-            trace.add(f"bucket {place}", at + 0.85, at + 0.9, "world buckets: 0",
-                      lane=lane, place=place, algorithm="ring",
-                      call=f"{collective} mean float32 x {count}")
+            trace.pending(
+                f"bucket {place}", at + 0.4 + full, at + 0.85, "world buckets: queue", place
+            )
+            trace.add(
+                f"bucket {place}",
+                at + 0.85,
+                at + 0.9,
+                "world buckets: 0",
+                lane=lane,
+                place=place,
+                algorithm="ring",
+                call=f"{collective} mean float32 x {count}",
+            )
         trace._file.put(("X", "steps", "step", at, at + 1, {"step": number}))
     trace.stop()
 
 
-@pytest.mark.parametrize("buckets", [[(0.1, 1 << 20), (0.4, 1 << 21)], [(0.4, 3 << 20)],
-                                     [(0.4, 1 << 20), (0.4001, 1 << 21)]])
+@pytest.mark.parametrize(
+    "buckets",
+    [[(0.1, 1 << 20), (0.4, 1 << 21)], [(0.4, 3 << 20)], [(0.4, 1 << 20), (0.4001, 1 << 21)]],
+)
 def test_a_trace_becomes_a_profile(tmp_path, buckets):
     traced_run(tmp_path, buckets)
     found = trace_profile.from_trace(str(tmp_path))
@@ -284,9 +350,19 @@ def test_rounds_between_nodes_pay_for_both_networks():
 def test_a_table_of_tune_is_a_network(tmp_path, capsys):
     intra, gamma = network.DEFAULT.intra, network.DEFAULT.gamma
     path = tmp_path / "table.json"
-    table.write(path, {"measured": {"when": "a day", "where": "here", "how": "by hand"}, "best": {},
-                       "machine": {"intra": list(intra), "inter": [50e-6, 8e-9], "gamma": gamma,
-                                   "adapters": 1}})
+    table.write(
+        path,
+        {
+            "measured": {"when": "a day", "where": "here", "how": "by hand"},
+            "best": {},
+            "machine": {
+                "intra": list(intra),
+                "inter": [50e-6, 8e-9],
+                "gamma": gamma,
+                "adapters": 1,
+            },
+        },
+    )
     said = []
     for words in (["--machine", str(path)], ["--links", "1 Gbit/s, 50 us"]):
         assert main(["advise", "--profile", "six", "--ranks", "4", *words]) == 0

@@ -25,7 +25,8 @@ def test_the_interval_holds_the_median_in_95_of_100_cases_and_no_narrower_one_do
     low, high = statistics.interval(list(range(count)))
 
     def inside(lo, hi):  # of a fair coin: fewer than lo + 1 or more than hi heads miss the median
-        return sum(comb(count, heads) for heads in range(lo + 1, hi + 1)) / 2 ** count
+        return sum(comb(count, heads) for heads in range(lo + 1, hi + 1)) / 2**count
+
     assert low + high == count - 1
     assert inside(low, high) >= 0.95 > inside(low + 1, high - 1)
 
@@ -60,12 +61,20 @@ def test_a_wrong_size_is_refused(text):
         parse_sizes(text)
 
 
-@pytest.mark.parametrize("words, said", [
-    (["all_redcue"], "all_reduce"), (["all_reduce", "--algorithms", "rnig"], "ring"),
-    (["all_reduce", "--formt", "csv"], "--format"), (["all_reduce", "--peers", "glo"], "gloo"),
-    (["all_reduce", "--baseline", "nowhere.json"], "nowhere.json"),
-    (["all_reduce", "--device", "gpus"], "gpu"), (["p2p", "--device", "gpu"], "host memory"),
-    (["all_reduce", "--dtype", "float8"], "float"), (["all_reduce", "-n"], "number of ranks")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (["all_redcue"], "all_reduce"),
+        (["all_reduce", "--algorithms", "rnig"], "ring"),
+        (["all_reduce", "--formt", "csv"], "--format"),
+        (["all_reduce", "--peers", "glo"], "gloo"),
+        (["all_reduce", "--baseline", "nowhere.json"], "nowhere.json"),
+        (["all_reduce", "--device", "gpus"], "gpu"),
+        (["p2p", "--device", "gpu"], "host memory"),
+        (["all_reduce", "--dtype", "float8"], "float"),
+        (["all_reduce", "-n"], "number of ranks"),
+    ],
+)
 def test_a_mistake_is_named_before_ranks_are_started(words, said):
     with pytest.raises(UsageError, match=said):
         main(words)
@@ -84,9 +93,12 @@ def expected_by_numpy(collective, rank, size, count):
     """The results for `rank`, from all ranks' inputs laid out in one array."""
     rows = np.stack([pattern.values(r, size, 0, count) for r in range(size)]).astype(float)
     bounds = np.linspace(0, count, size + 1).astype(int)
-    return {"total": rows.sum(0), "of_rank": rows[0],
-            "gathered": np.concatenate([rows[r, bounds[r]:bounds[r + 1]] for r in range(size)]),
-            "exchanged": rows.reshape(size, size, -1)[:, rank].reshape(-1)}[collective], bounds
+    return {
+        "total": rows.sum(0),
+        "of_rank": rows[0],
+        "gathered": np.concatenate([rows[r, bounds[r] : bounds[r + 1]] for r in range(size)]),
+        "exchanged": rows.reshape(size, size, -1)[:, rank].reshape(-1),
+    }[collective], bounds
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 20])
@@ -95,10 +107,12 @@ def test_what_must_come_out_is_what_numpy_makes_of_all_inputs(size):
     for rank in range(size):
         for name in ("total", "of_rank", "gathered", "exchanged"):
             result, bounds = expected_by_numpy(name, rank, size, count)
-            expected = {"total": lambda: pattern.total(size),
-                        "of_rank": lambda: pattern.of_rank(0, size),
-                        "gathered": lambda b=bounds: pattern.gathered(list(b)),
-                        "exchanged": lambda r=rank: pattern.exchanged(r, size, 12)}[name]()
+            expected = {
+                "total": lambda: pattern.total(size),
+                "of_rank": lambda: pattern.of_rank(0, size),
+                "gathered": lambda b=bounds: pattern.gathered(list(b)),
+                "exchanged": lambda r=rank: pattern.exchanged(r, size, 12),
+            }[name]()
             assert pattern.wrong(result, expected) == (0, None), name
 
 
@@ -124,8 +138,9 @@ def measured():
 
 
 def sheet(before=None):
-    made = report.Sheet("all_reduce", "float32",
-                        {"when": "today", "where": "here", "how": "so"}, before or {})
+    made = report.Sheet(
+        "all_reduce", "float32", {"when": "today", "where": "here", "how": "so"}, before or {}
+    )
     comm = SimpleNamespace(size=4, node_count=1)
     task = SimpleNamespace(nbytes=1 << 20, count=1 << 18, collective="all_reduce")
     samples = {"auto": [1e-3] * 7, "mpi": [2e-3] * 7, "copy": [1e-4] * 7, "cross": [1e-6] * 7}

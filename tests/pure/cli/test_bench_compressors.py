@@ -20,8 +20,9 @@ def test_every_compressor_has_a_row(capsys, monkeypatch):
     assert all(float(speed) > 0 for row in rows.values() for speed in row)
 
 
-@pytest.mark.parametrize("methods, said", [("int9", "did you mean 'int8'"),
-                                           ("local_sgd", "has no compressor")])
+@pytest.mark.parametrize(
+    "methods, said", [("int9", "did you mean 'int8'"), ("local_sgd", "has no compressor")]
+)
 def test_what_is_no_compressor_is_refused(methods, said):
     with pytest.raises(UsageError, match=said):
         main(["codes", "--methods", methods])

@@ -14,8 +14,16 @@ from mpitrain.cli.bench.ways import Way  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
 
-PROFILE = Profile("few", "", (Layer("a", 4000, 0.002, 0.004), Layer("b", 0, 0.001, 0.002),
-                              Layer("c", 800, 0.003, 0.010), Layer("d", 40, 0.001, 0.001)))
+PROFILE = Profile(
+    "few",
+    "",
+    (
+        Layer("a", 4000, 0.002, 0.004),
+        Layer("b", 0, 0.001, 0.002),
+        Layer("c", 800, 0.003, 0.010),
+        Layer("d", 40, 0.001, 0.001),
+    ),
+)
 
 
 @pytest.fixture
@@ -84,12 +92,22 @@ def test_the_measured_profile_has_the_gradients_in_their_order():
     assert found.forward == pytest.approx(PROFILE.forward)
 
 
-@pytest.mark.parametrize("words", [
-    ["--model", "resnet5"], ["--model", "replay:resnet5"], ["--schedule", "dera"],
-    ["--peers", "dpd"], ["--peers", "ddp:x"],
-    ["--peers", "mpi:best"], ["--bucket-bytes", "x"], ["--rounds", "0"],
-    ["--device", "tpu"], ["--device", "gpu", "--overhead"],
-    ["--device", "gpu", "--model", "replay:resnet50"]])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--model", "resnet5"],
+        ["--model", "replay:resnet5"],
+        ["--schedule", "dera"],
+        ["--peers", "dpd"],
+        ["--peers", "ddp:x"],
+        ["--peers", "mpi:best"],
+        ["--bucket-bytes", "x"],
+        ["--rounds", "0"],
+        ["--device", "tpu"],
+        ["--device", "gpu", "--overhead"],
+        ["--device", "gpu", "--model", "replay:resnet50"],
+    ],
+)
 def test_a_mistake_is_found_before_any_rank_starts(words):
     with pytest.raises(UsageError):
         step.check(["step", *words])
@@ -113,7 +131,7 @@ def test_pauses_that_change_ranks_are_made_up_for_by_who_may_be_ahead():
     some = stragglers.parse_pauses("0.25:40")
     late = [stragglers.expected_seconds(some, 4, 0.01, 50, ahead) for ahead in (0, 1, 3, 50)]
     assert late == sorted(late, reverse=True)
-    assert late[0] == pytest.approx(0.01 + 0.04 * (1 - 0.75 ** 4), rel=0.1)
+    assert late[0] == pytest.approx(0.01 + 0.04 * (1 - 0.75**4), rel=0.1)
     assert late[-1] > 0.01 + 0.04 * 0.25
 
 
@@ -137,10 +155,19 @@ def test_a_way_to_another_model_is_found():
 
 def test_the_table_takes_differences_within_rounds():
     drifting = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0]
-    samples = {"alone": drifting, "no_exchange": [t + 0.5 for t in drifting],
-               "wait_free": [t + 0.75 for t in drifting]}
-    text = step.table(samples, {"wait_free": 1.5}, {"wait_free": 1.25}, torch.nn.Linear(2, 1),
-                      "few", {"when": "", "how": "", "where": ""})
+    samples = {
+        "alone": drifting,
+        "no_exchange": [t + 0.5 for t in drifting],
+        "wait_free": [t + 0.75 for t in drifting],
+    }
+    text = step.table(
+        samples,
+        {"wait_free": 1.5},
+        {"wait_free": 1.25},
+        torch.nn.Linear(2, 1),
+        "few",
+        {"when": "", "how": "", "where": ""},
+    )
     row = text.splitlines()[-1].split()
     assert row[0] == "wait_free" and row[-2:] == ["1500.00", "1250.00"]
     assert row[7:10] == ["250.00", "250.00", "250.00"]
@@ -149,8 +176,10 @@ def test_the_table_takes_differences_within_rounds():
 def ours(name, schedule, sizes):
     """A Way of ours whose buckets hold one parameter each, of so many bytes."""
     buckets = [SimpleNamespace(slots=[None], span=SimpleNamespace(nbytes=size)) for size in sizes]
-    optimizer = SimpleNamespace(layout={"schedule": schedule}, gradients=SimpleNamespace(
-        arena=SimpleNamespace(buckets=buckets)))
+    optimizer = SimpleNamespace(
+        layout={"schedule": schedule},
+        gradients=SimpleNamespace(arena=SimpleNamespace(buckets=buckets)),
+    )
     return SimpleNamespace(name=name, schedule=schedule, optimizer=optimizer)
 
 
@@ -159,8 +188,10 @@ def test_the_ideal_is_that_of_the_papers():
     model = Profile("m", "", (Layer("a", 400, 0.1, 0.2),))
 
     def ideal(schedule):
-        return forecast.ideal(ours("x", schedule, [400]), model, lambda _, size: size / 4000, 0.01,
-                              alone)
+        return forecast.ideal(
+            ours("x", schedule, [400]), model, lambda _, size: size / 4000, 0.01, alone
+        )
+
     assert ideal("at_end") == pytest.approx(0.1 + 0.2 + 0.5 + 0.01)
     assert ideal("wait_free") == pytest.approx(0.1 + 0.5 + 0.1 + 0.01)
     assert ideal("dear") == pytest.approx(0.125 + 0.25 + 0.01)
@@ -180,9 +211,17 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
     monkeypatch.setitem(sys.modules, "horovod", ModuleType("horovod"))
     monkeypatch.setitem(sys.modules, "horovod.torch", fake)
     made = bench_ways.made(
-        SimpleNamespace(model="mlp", schedules=[], methods=[], peers=["horovod"], device="cpu",
-                        pauses=None, slow=1.0),
-        SimpleNamespace(rank=0, size=1))
+        SimpleNamespace(
+            model="mlp",
+            schedules=[],
+            methods=[],
+            peers=["horovod"],
+            device="cpu",
+            pauses=None,
+            slow=1.0,
+        ),
+        SimpleNamespace(rank=0, size=1),
+    )
     assert [way.name for way in made] == ["alone", "no_exchange", "horovod"]
     names = sorted(name for name, _ in made[-1].model.named_parameters())
     assert calls == ["init", ("broadcast", names), ("wrap", names)]
@@ -191,9 +230,17 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
 def test_horovod_is_left_out_with_a_word_if_it_cannot(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "horovod", None)
     made = bench_ways.made(
-        SimpleNamespace(model="mlp", schedules=[], methods=[], peers=["horovod"], device="cpu",
-                        pauses=None, slow=1.0),
-        SimpleNamespace(rank=0, size=1))
+        SimpleNamespace(
+            model="mlp",
+            schedules=[],
+            methods=[],
+            peers=["horovod"],
+            device="cpu",
+            pauses=None,
+            slow=1.0,
+        ),
+        SimpleNamespace(rank=0, size=1),
+    )
     assert [way.name for way in made] == ["alone", "no_exchange"]
     assert "horovod: left out" in capsys.readouterr().out
 
@@ -224,6 +271,7 @@ def test_ranks_at_their_own_pace_are_timed_by_the_batches_of_all():
 
     def step():
         way.optimizer.steps += 2
+
     way.step = step
     assert way.turn(7)() == 4 / 2
 

@@ -25,8 +25,9 @@ def made(tmp_path_factory):
     path = tmp_path_factory.mktemp("made")
     for step in (1, 2, 3):
         state = parts(seed=step)
-        together(2, lambda comm, step=step, state=state: Checkpoints(path, comm=comm).save(
-            step, **state))
+        together(
+            2, lambda comm, step=step, state=state: Checkpoints(path, comm=comm).save(step, **state)
+        )
     with h5py.File(path / "step-00000002.h5", "r") as file:
         at = file["model/0.weight"].id.get_offset()
     with open(path / "step-00000002.h5", "r+b") as file:
@@ -72,7 +73,10 @@ def test_verify_finds_with_full_what_the_seal_cannot_show(run, capsys):
     code, printed = called(capsys, "verify", "--full", run)
     assert code == 1
     assert [line.split(": ")[1] for line in printed.out.splitlines()] == [
-        "every byte agrees", "DAMAGED", "every byte agrees"]
+        "every byte agrees",
+        "DAMAGED",
+        "every byte agrees",
+    ]
 
 
 def test_diff_names_each_tensor_that_differs_and_by_how_much(run, tmp_path, capsys):
@@ -96,8 +100,10 @@ def test_prune_says_what_would_go_and_then_removes_it(run, capsys):
     state = parts()
     together(2, lambda comm: Checkpoints(run, keep=None, comm=comm).save(4, **state))
     code, printed = called(capsys, "prune", run, "--keep", 1, "--dry-run")
-    assert printed.out.splitlines() == ["would remove step-00000001.h5",
-                                        "would remove step-00000002.h5"]
+    assert printed.out.splitlines() == [
+        "would remove step-00000001.h5",
+        "would remove step-00000002.h5",
+    ]
     assert len([name for name in os.listdir(run) if name.startswith("step")]) == 4
     called(capsys, "pin", run, 2)
     assert called(capsys, "prune", run, "--keep", 1)[1].out == "removed step-00000001.h5\n"
@@ -117,7 +123,7 @@ def test_export_to_safetensors_follows_its_format(run, tmp_path, capsys):
     assert called(capsys, "export", run, "--safetensors", tmp_path / "x.safetensors")[0] == 0
     data = (tmp_path / "x.safetensors").read_bytes()
     length = int.from_bytes(data[:8], "little")
-    header, body = json.loads(data[8:8 + length]), data[8 + length:]
+    header, body = json.loads(data[8 : 8 + length]), data[8 + length :]
     assert length % 8 == 0
     assert header.pop("__metadata__") == {"format": "pt", "step": "3"}
     expected = parts(seed=3)["model"].state_dict()
@@ -136,8 +142,9 @@ def test_export_to_safetensors_follows_its_format(run, tmp_path, capsys):
 @pytest.mark.parametrize("mode", ["shared", "sharded"])
 @pytest.mark.parametrize("world", [1, 3])
 def test_convert_writes_what_that_many_ranks_would_resume_from(run, tmp_path, capsys, mode, world):
-    code, printed = called(capsys, "convert", run, tmp_path / "out", "--world", world,
-                           "--mode", mode)
+    code, printed = called(
+        capsys, "convert", run, tmp_path / "out", "--world", world, "--mode", mode
+    )
     path = printed.out.strip()
     index = verify_file(path)
     assert code == 0 and index.world_size == world
@@ -153,8 +160,12 @@ def test_convert_writes_what_that_many_ranks_would_resume_from(run, tmp_path, ca
                 new.read(new.stored(name), b)
                 assert a == b
     run3 = parts(seed=9)
-    assert together(world, lambda comm: Checkpoints(tmp_path / "out", comm=comm).load(
-        model=run3["model"])) == [3] * world
+    assert (
+        together(
+            world, lambda comm: Checkpoints(tmp_path / "out", comm=comm).load(model=run3["model"])
+        )
+        == [3] * world
+    )
     assert torch.equal(run3["model"][0].weight, parts(seed=3)["model"][0].weight)
 
 
@@ -162,22 +173,29 @@ def test_a_rank_that_was_not_there_gets_the_same_generators_by_either_way(run, t
     called(capsys, "convert", run, tmp_path / "out", "--world", 3)
     drawn = []
     for path in (run, tmp_path / "out"):
+
         class Third:
             rank, size = 2, 3
+
         index = open_index(os.path.join(path, "step-00000003.h5"))
         from mpitrain.checkpoint.load import _restore_generators
+
         with Reader(index) as reader:
             _restore_generators(Third, reader)
         drawn.append((float(torch.rand(())), numpy.random.rand()))
     assert drawn[0] == drawn[1]
 
 
-@pytest.mark.parametrize("argv, words", [
-    (["show", "/nowhere"], "there is no '/nowhere'"),
-    (["shwo"], "unknown command 'ckpt shwo'; did you mean 'show'"),
-    (["export", "{empty}", "--torch", "/no/such/m.pt"], "there is no folder '/no/such'"),
-    (["show", "{empty}"], "holds no checkpoint"), (["pin", "{empty}", "3"], "no checkpoint of st"),
-])
+@pytest.mark.parametrize(
+    "argv, words",
+    [
+        (["show", "/nowhere"], "there is no '/nowhere'"),
+        (["shwo"], "unknown command 'ckpt shwo'; did you mean 'show'"),
+        (["export", "{empty}", "--torch", "/no/such/m.pt"], "there is no folder '/no/such'"),
+        (["show", "{empty}"], "holds no checkpoint"),
+        (["pin", "{empty}", "3"], "no checkpoint of st"),
+    ],
+)
 def test_mistakes_are_usage_errors(tmp_path, argv, words):
     (tmp_path / "empty").mkdir()
     with pytest.raises(UsageError, match=words):
@@ -205,6 +223,7 @@ def test_an_export_is_whole_or_not_there(run, tmp_path, capsys, monkeypatch):
         with open(out, "wb") as file:
             file.write(b"half")
         raise OSError(28, "No space left on device")
+
     monkeypatch.setattr(torch, "save", broken)
     code, printed = called(capsys, "export", run, "--torch", tmp_path / "m.pt")
     assert code == 1 and "No space left" in printed.err
@@ -219,7 +238,8 @@ def test_every_command_explains_itself(capsys):
             inspect.main([command, "-h"])
         assert end.value.code == 0
         assert inspect.COMMANDS[command].__doc__.splitlines()[0][:40] in " ".join(
-            capsys.readouterr().out.split())
+            capsys.readouterr().out.split()
+        )
 
 
 def test_damage_is_one_line_and_exit_code_1(tmp_path, capsys):

@@ -51,13 +51,18 @@ def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatc
         assert seconds == 7
         if synchronizer != "bsp" and calls[2] > 1:  # before the first step nobody goes on alone
             until(lambda: sum(calls[:2]) >= min(2 * 7 * calls[2], 3 * 20 - calls[2]))
-    monkeypatch.setattr(sys.modules[train_ranks.__module__], "time", SimpleNamespace(
-        perf_counter=lambda: calls[2], sleep=sleep))
+
+    monkeypatch.setattr(
+        sys.modules[train_ranks.__module__],
+        "time",
+        SimpleNamespace(perf_counter=lambda: calls[2], sleep=sleep),
+    )
 
     class Counted(Digits):
         def loss(self, model, seed, step, rank):
             calls[rank] += 1
             return super().loss(model, seed, step, rank)
+
     task = Counted(8, 3)
     run = train_ranks(task, {"synchronizer": synchronizer}, 3, 20, 0, task.rate, slow=8)
     assert len(run.losses) == len(run.sent) == 20
@@ -66,13 +71,15 @@ def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatc
 
 def test_the_time_of_a_step_is_that_of_its_closed_form():
     one = Profile("one", "", (Layer("one", 1 << 22, 0.01, 0.02),))
-    methods = {name: method_spec.options(name)
-               for name in ("dense", "local_sgd(every=8)", "threshold")}
+    methods = {
+        name: method_spec.options(name) for name in ("dense", "local_sgd(every=8)", "threshold")
+    }
     found = step_time.predict(["800 Mbit/s, 1 ns"], one, methods, 4, 1)["800 Mbit/s, 1 ns"]
     wire = 1.5 * (1 << 22) * 1e-8
     meeting = (1 << 22) / constants.SYNCHRONIZERS["local_sgd"].speed / 1e9
-    assert found == pytest.approx([0.03 + wire, 0.03 + (wire + meeting) / 8, float("nan")],
-                                  rel=1e-2, nan_ok=True)
+    assert found == pytest.approx(
+        [0.03 + wire, 0.03 + (wire + meeting) / 8, float("nan")], rel=1e-2, nan_ok=True
+    )
 
 
 def test_the_model_that_is_trained_is_timed():
@@ -84,34 +91,69 @@ def test_the_model_that_is_trained_is_timed():
 
 def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
     pytest.importorskip("matplotlib")
-    words = ["compare", "--task", "digits", "--methods", "dense,int8", "-n", "1..4", "--steps", "2",
-             "--seeds", "1", "--links", "1 Gbit/s, 50 us", "--plot", str(tmp_path / "a.svg")]
+    words = [
+        "compare",
+        "--task",
+        "digits",
+        "--methods",
+        "dense,int8",
+        "-n",
+        "1..4",
+        "--steps",
+        "2",
+        "--seeds",
+        "1",
+        "--links",
+        "1 Gbit/s, 50 us",
+        "--plot",
+        str(tmp_path / "a.svg"),
+    ]
     assert main(words) == 0
     said = capsys.readouterr().out
-    for title in ("cross entropy, difference from the first", "accuracy", "MB sent per rank",
-                  "seconds, 1 Gbit/s, 50 us"):
-        lines = said[said.index("\n" + title):].splitlines()[1:4]
+    for title in (
+        "cross entropy, difference from the first",
+        "accuracy",
+        "MB sent per rank",
+        "seconds, 1 Gbit/s, 50 us",
+    ):
+        lines = said[said.index("\n" + title) :].splitlines()[1:4]
         assert [line.split()[0] for line in lines[1:]] == ["dense", "int8"]
         assert lines[0].removeprefix(title).split() == ["1", "2", "4"]
     assert (tmp_path / "a.svg").stat().st_size
 
 
-@pytest.mark.parametrize("method", ["dense", "int8", "dgc", "one_bit", "local_sgd(every=4)",
-                                    "gossip"])
+@pytest.mark.parametrize(
+    "method", ["dense", "int8", "dgc", "one_bit", "local_sgd(every=4)", "gossip"]
+)
 def test_what_is_done_for_speed_changes_no_bit(method):
     task, options = Digits(8, 3), method_spec.options(method)
     run = train_ranks(task, options, 3, 12, 5, task.rate)
     models = [task.model(5) for _ in range(3)]
-    plain = threaded.run(3, lambda comm: train_rank(comm, models[comm.rank], task, options, 12, 5,
-                                                task.rate))
+    plain = threaded.run(
+        3, lambda comm: train_rank(comm, models[comm.rank], task, options, 12, 5, task.rate)
+    )
     assert run.losses == [sum(step) / 3 for step in zip(*(each[0] for each in plain), strict=True)]
     assert (run.final_loss, run.accuracy) == task.evaluate(models[0])
     assert run.sent == plain[0][1]
 
 
 def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
-    words = ["compare", "--methods", "dense,int8", "-n", "2", "--steps", "3", "--seeds", "1",
-             "--width", "16", "--context", "16", "--runs"]
+    words = [
+        "compare",
+        "--methods",
+        "dense,int8",
+        "-n",
+        "2",
+        "--steps",
+        "3",
+        "--seeds",
+        "1",
+        "--width",
+        "16",
+        "--context",
+        "16",
+        "--runs",
+    ]
     assert main([*words, str(tmp_path / "one")]) == 0
     monkeypatch.setattr(pool, "MIN_WORK", 0)
     monkeypatch.setattr(pool.launch, "cores", lambda: 2)
@@ -128,9 +170,21 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
             raise KeyboardInterrupt
         made.append(train_ranks(Digits(8, 2), {}, 2, run["steps"], run["seed"], 0.01))
         return made[-1]
+
     monkeypatch.setattr(command, "train", train)
-    words = ["compare", "--task", "digits", "--methods", "dense", "-n", "2", "--steps", "2",
-             "--runs", str(tmp_path / "runs")]
+    words = [
+        "compare",
+        "--task",
+        "digits",
+        "--methods",
+        "dense",
+        "-n",
+        "2",
+        "--steps",
+        "2",
+        "--runs",
+        str(tmp_path / "runs"),
+    ]
     assert main(words) == 130
     assert "the same command resumes" in capsys.readouterr().err
     assert len((tmp_path / "runs").read_text().splitlines()) == 2
@@ -139,8 +193,26 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
 def test_many_methods_are_drawn_as_a_table(tmp_path):
     pytest.importorskip("matplotlib")
     methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.COLORS))
-    assert main(["compare", "--task", "digits", "--methods", f"dense,{methods}", "-n", "1..2",
-                 "--steps", "1", "--seeds", "1", "--plot", str(tmp_path / "a.svg")]) == 0
+    assert (
+        main(
+            [
+                "compare",
+                "--task",
+                "digits",
+                "--methods",
+                f"dense,{methods}",
+                "-n",
+                "1..2",
+                "--steps",
+                "1",
+                "--seeds",
+                "1",
+                "--plot",
+                str(tmp_path / "a.svg"),
+            ]
+        )
+        == 0
+    )
     assert "Blue: better than dense" in (tmp_path / "a.svg").read_text()
 
 
@@ -150,14 +222,24 @@ def test_names_beside_lines_do_not_overlap():
     assert min(gaps) > plots.LABEL_GAP - 1e-9 and found[-1] <= 1.0
 
 
-@pytest.mark.parametrize("words, said", [
-    (["--task", "digit"], "digits"), (["-n", "0"], "--ranks"), (["-n", "32..2"], "32..2"),
-    (["--links", "fast"], "as '10 Gbit/s, 50 us'"), (["--profile", "resnet50"], "--links"),
-    (["--as-good"], "--links"), (["--slow", "0.5"], "--slow=0.5"),
-    (["--steps", "0"], "at least one"), (["--methods", "int9"], "int8"),
-    (["--context", "0"], "--context=0"), (["--rate", "-1"], "--rate=-1"),
-    (["--slow", "1000"], "below 1000"),
-    (["--methods", "dense", "--seconds", "a=1", "-n", "2..4"], "one number of ranks")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (["--task", "digit"], "digits"),
+        (["-n", "0"], "--ranks"),
+        (["-n", "32..2"], "32..2"),
+        (["--links", "fast"], "as '10 Gbit/s, 50 us'"),
+        (["--profile", "resnet50"], "--links"),
+        (["--as-good"], "--links"),
+        (["--slow", "0.5"], "--slow=0.5"),
+        (["--steps", "0"], "at least one"),
+        (["--methods", "int9"], "int8"),
+        (["--context", "0"], "--context=0"),
+        (["--rate", "-1"], "--rate=-1"),
+        (["--slow", "1000"], "below 1000"),
+        (["--methods", "dense", "--seconds", "a=1", "-n", "2..4"], "one number of ranks"),
+    ],
+)
 def test_mistakes_are_said_in_a_line(words, said, capsys):
     assert main(["compare", *words]) == 2
     error = capsys.readouterr().err

@@ -26,11 +26,15 @@ def test_every_row_says_what_it_does_what_it_costs_and_whence_it_is(row):
     assert not source.startswith("as ")
 
 
-@pytest.mark.parametrize("words, shown", [
-    (["draw", "all_reduce", "ring", "-n", "3"], "round 3"),
-    (["draw", "reduce_scatter", "hierarchical", "-n", "3", "--nodes", "0,0,1"], "same number"),
-    (["prove", "broadcast", "-n", "5"], "broadcast tree, 5 ranks: proved"),
-    (["simulate", "all_gather", "-n", "4", "--sizes", "1M"], "*")])
+@pytest.mark.parametrize(
+    "words, shown",
+    [
+        (["draw", "all_reduce", "ring", "-n", "3"], "round 3"),
+        (["draw", "reduce_scatter", "hierarchical", "-n", "3", "--nodes", "0,0,1"], "same number"),
+        (["prove", "broadcast", "-n", "5"], "broadcast tree, 5 ranks: proved"),
+        (["simulate", "all_gather", "-n", "4", "--sizes", "1M"], "*"),
+    ],
+)
 def test_the_commands_show_it(words, shown, capsys):
     assert cli.main(words) == 0
     assert shown in capsys.readouterr().out
@@ -38,15 +42,23 @@ def test_the_commands_show_it(words, shown, capsys):
 
 def test_what_is_refuted_is_said_and_makes_the_command_fail(capsys, monkeypatch):
     ring = TABLE["all_reduce"]["ring"]
-    wrong = Algorithm("ring", "all_reduce", TABLE["reduce_scatter"]["ring"].program, ring.cut,
-                      ring.price)
+    wrong = Algorithm(
+        "ring", "all_reduce", TABLE["reduce_scatter"]["ring"].program, ring.cut, ring.price
+    )
     monkeypatch.setitem(TABLE["all_reduce"], "ring", wrong)
     assert prove.main(["all_reduce", "ring", "-n", "3"]) == 1
     assert "REFUTED" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("words", [["draw", "all_redcue"], ["prove", "all", "-n", "x"],
-                                   ["simulate", "reduce", "--nodes", "0,1"], ["draw", "-n", "0"]])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["draw", "all_redcue"],
+        ["prove", "all", "-n", "x"],
+        ["simulate", "reduce", "--nodes", "0,1"],
+        ["draw", "-n", "0"],
+    ],
+)
 def test_a_mistake_ends_with_code_2(words, capsys):
     assert cli.main(words) == 2
     assert "mpitrain:" in capsys.readouterr().err

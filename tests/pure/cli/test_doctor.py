@@ -8,15 +8,23 @@ from mpitrain.cli.doctor import main as doctor
 from mpitrain.cli.launcher import jobs
 from mpitrain.errors import UsageError
 
-SOUND = doctor.Facts(torch="2.13.0+cpu", mpi="MPICH 5.0.2", libraries=["/env/lib/libmpi.so.12"],
-                     mpiexec="/env/bin/mpiexec", h5py="3.16.0")
+SOUND = doctor.Facts(
+    torch="2.13.0+cpu",
+    mpi="MPICH 5.0.2",
+    libraries=["/env/lib/libmpi.so.12"],
+    mpiexec="/env/bin/mpiexec",
+    h5py="3.16.0",
+)
 
 FAULTS = {
     "python": ({"python": (3, 9)}, "FAIL", "3.10"),
     "mpi library": ({"mpi_error": "MPI_Init did not return within 60 s"}, "FAIL", "mpi4py"),
     "thread level": ({"level": 1}, "WARN", "MPI_THREAD_MULTIPLE"),
-    "one mpi": ({"libraries": ["/env/lib/libmpi.so.12", "/usr/lib/libmpi.so.40"]}, "FAIL",
-                "one MPI"),
+    "one mpi": (
+        {"libraries": ["/env/lib/libmpi.so.12", "/usr/lib/libmpi.so.40"]},
+        "FAIL",
+        "one MPI",
+    ),
     "launcher": ({"mpiexec_error": "no mpiexec of MPICH 5.0.2"}, "FAIL", "--mpi"),
     "alone": ({"world": 4}, "FAIL", "clean"),
     "native": ({"native": "libmpitrain.so does not exist"}, "WARN", "make native"),
@@ -65,12 +73,19 @@ def test_where_mpi_does_not_start_torch_is_looked_for_all_the_same(monkeypatch):
     assert {findings[name] for name in ("thread level", "alone")} == {"FAIL"}
 
 
-@pytest.mark.parametrize("command, words, told", [
-    (doctor.main, ["--bogus"], r"unknown option '--bogus'; choose one of"),
-    (doctor.main, ["--jsn"], r"unknown option '--jsn'; did you mean '--json'\?"),
-    (jobs.main, ["statuss", "run"], r"unknown verb 'statuss'; did you mean 'status'\?"),
-    (jobs.main, ["why", "run", "--rnk=1"], r"unknown option '--rnk=1'; did you mean '--rank'\?"),
-])
+@pytest.mark.parametrize(
+    "command, words, told",
+    [
+        (doctor.main, ["--bogus"], r"unknown option '--bogus'; choose one of"),
+        (doctor.main, ["--jsn"], r"unknown option '--jsn'; did you mean '--json'\?"),
+        (jobs.main, ["statuss", "run"], r"unknown verb 'statuss'; did you mean 'status'\?"),
+        (
+            jobs.main,
+            ["why", "run", "--rnk=1"],
+            r"unknown option '--rnk=1'; did you mean '--rank'\?",
+        ),
+    ],
+)
 def test_an_unknown_word_is_answered_with_the_nearest(command, words, told):
     with pytest.raises(UsageError, match=told):
         command(words)

@@ -21,12 +21,24 @@ VERSIONS = {"torch": "2.13.0", "numpy": "2.4.6"}
 
 def sound(size=4):
     """Return the Facts of ranks on two nodes that have nothing wrong."""
-    return [facts.Facts(rank=rank, size=size, told=size, host=f"node{rank // 2}",
-                        mask=(0, 1) if rank % 2 == 0 else (2, 3), threads=2, versions=VERSIONS,
-                        code="abc", mpi="MPICH 5", gpus=(f"GPU-{rank % 2}",),
-                        ports={"mlx5_0:1": 100 * links.GIGABIT, "eth0": links.GIGABIT},
-                        peer=f"node{1 - rank // 2}", link=0.0 if rank % 2 else 11e9)
-            for rank in range(size)]
+    return [
+        facts.Facts(
+            rank=rank,
+            size=size,
+            told=size,
+            host=f"node{rank // 2}",
+            mask=(0, 1) if rank % 2 == 0 else (2, 3),
+            threads=2,
+            versions=VERSIONS,
+            code="abc",
+            mpi="MPICH 5",
+            gpus=(f"GPU-{rank % 2}",),
+            ports={"mlx5_0:1": 100 * links.GIGABIT, "eth0": links.GIGABIT},
+            peer=f"node{1 - rank // 2}",
+            link=0.0 if rank % 2 else 11e9,
+        )
+        for rank in range(size)
+    ]
 
 
 def with_rank_3(**fault):
@@ -43,29 +55,63 @@ FAULTS = {
     "world": (with_all(size=1), "FAIL", "counts 4 ranks, MPI sees 1", "--mpi=pmi2"),
     "mpi library": (with_rank_3(mpi="Open MPI 5"), "FAIL", "Open MPI 5 on rank 3", "LD_LIBRARY"),
     "thread level": (with_rank_3(level=1), "WARN", "funneled", "MULTIPLE"),
-    "masks": ([*sound()[:2], dataclasses.replace(sound()[2], threads=1),
-               dataclasses.replace(sound()[3], mask=(2,))], "FAIL",
-              "rank 3 on node1 has 2 threads on 1",
-              "SRUN_CPUS_PER_TASK"),
-    "cores": (with_all(mask=(0, 1)), "WARN", "node0: 2 ranks x 2 threads = 4 on 2",
-              "OMP_NUM_THREADS=1"),
+    "masks": (
+        [
+            *sound()[:2],
+            dataclasses.replace(sound()[2], threads=1),
+            dataclasses.replace(sound()[3], mask=(2,)),
+        ],
+        "FAIL",
+        "rank 3 on node1 has 2 threads on 1",
+        "SRUN_CPUS_PER_TASK",
+    ),
+    "cores": (
+        with_all(mask=(0, 1)),
+        "WARN",
+        "node0: 2 ranks x 2 threads = 4 on 2",
+        "OMP_NUM_THREADS=1",
+    ),
     "hyper-threads": (with_rank_3(siblings=((2, 3),)), "WARN", "rank 3", "nomultithread"),
     "gpus": (with_rank_3(gpus=("GPU-0",)), "FAIL", "ranks 2 and 3 on node1", "--gpu-bind=none"),
-    "versions": (with_rank_3(versions={**VERSIONS, "torch": "2.8.0"}), "FAIL",
-                 "torch: 2.8.0 on rank 3, 2.13.0 on the others", "one environment"),
+    "versions": (
+        with_rank_3(versions={**VERSIONS, "torch": "2.8.0"}),
+        "FAIL",
+        "torch: 2.8.0 on rank 3, 2.13.0 on the others",
+        "one environment",
+    ),
     "code": (with_rank_3(code="xyz"), "FAIL", "xyz on rank 3", "install mpitrain once"),
     "clock": (with_rank_3(clock=-2.0, error=0.001), "WARN", "rank 3 on node1 is -2.0000", "ntp"),
-    "ports": (with_rank_3(ports={"mlx5_0:1": 25 * links.GIGABIT}), "WARN",
-              "mlx5_0:1 runs at 25 Gb/s on node1, elsewhere at 100 Gb/s", "exclude that node"),
-    "links": (with_all(link=2e9), "WARN", "node0 to node1: 16 Gb/s, of the 100 Gb/s of mlx5_0:1",
-              "using TCP"),
-    "directory": (with_rank_3(writes="Read-only file system (30)"), "FAIL",
-                  "rank 3 on node1, .: Read-only", "--directory"),
-    "transport": (with_rank_3(rdma_ports=("mlx5_0:1",), traffic=rdma.Traffic(1 << 22, 0, 3000)),
-                  "WARN", "TCP: node1 sent 4096 KiB; mlx5_0:1 counted 0", "LEVEL=serialized"),
+    "ports": (
+        with_rank_3(ports={"mlx5_0:1": 25 * links.GIGABIT}),
+        "WARN",
+        "mlx5_0:1 runs at 25 Gb/s on node1, elsewhere at 100 Gb/s",
+        "exclude that node",
+    ),
+    "links": (
+        with_all(link=2e9),
+        "WARN",
+        "node0 to node1: 16 Gb/s, of the 100 Gb/s of mlx5_0:1",
+        "using TCP",
+    ),
+    "directory": (
+        with_rank_3(writes="Read-only file system (30)"),
+        "FAIL",
+        "rank 3 on node1, .: Read-only",
+        "--directory",
+    ),
+    "transport": (
+        with_rank_3(rdma_ports=("mlx5_0:1",), traffic=rdma.Traffic(1 << 22, 0, 3000)),
+        "WARN",
+        "TCP: node1 sent 4096 KiB; mlx5_0:1 counted 0",
+        "LEVEL=serialized",
+    ),
     "locked memory": (with_rank_3(memlock="64 KiB"), "WARN", "rank 3 on node1: 64", "ulimit -l"),
-    "shared writes": (with_all(mount="lustre", one_file="bytes are lost"), "FAIL",
-                      "lustre, 2 nodes: concurrent writes to one file fail", "coherent=False"),
+    "shared writes": (
+        with_all(mount="lustre", one_file="bytes are lost"),
+        "FAIL",
+        "lustre, 2 nodes: concurrent writes to one file fail",
+        "coherent=False",
+    ),
     "locks": (with_rank_3(locks="No locks available (37)"), "WARN", "rank 3", "FILE_LOCKING"),
     "space": (with_rank_3(free=1 << 20), "WARN", "1 MiB free", "checkpoint needs"),
 }
@@ -92,11 +138,18 @@ def test_a_check_finds_its_fault_and_no_other_check_does(check):
     assert {name for name, f in findings.items() if f.verdict != "PASS"} == {check}
 
 
-@pytest.mark.parametrize("check, ranks, found", [
-    ("masks", with_rank_3(mask=(1, 2, 3), threads=1), "ranks 2 and 3 on node1 share the cores 1"),
-    ("directory", with_rank_3(shared=False), "not the same directory on rank 0 and rank 3"),
-    ("versions", with_rank_3(versions={"numpy": "2.4.6"}), "torch: none on rank 3"),
-])
+@pytest.mark.parametrize(
+    "check, ranks, found",
+    [
+        (
+            "masks",
+            with_rank_3(mask=(1, 2, 3), threads=1),
+            "ranks 2 and 3 on node1 share the cores 1",
+        ),
+        ("directory", with_rank_3(shared=False), "not the same directory on rank 0 and rank 3"),
+        ("versions", with_rank_3(versions={"numpy": "2.4.6"}), "torch: none on rank 3"),
+    ],
+)
 def test_a_check_finds_its_other_faults(check, ranks, found):
     finding = verdicts(ranks)[check]
     assert finding.verdict != "PASS" and found in finding.found
@@ -132,11 +185,16 @@ def test_hardware_threads_are_grouped_by_their_core(tmp_path):
 
 def test_ports_that_are_up_are_read_with_their_speed(tmp_path):
     for name, text in {
-            "infiniband/mlx5_0/ports/1/state": "4: ACTIVE", "net/eth0/speed": "25000",
-            "infiniband/mlx5_0/ports/1/rate": "200 Gb/sec (4X HDR)", "net/eth0/operstate": "up",
-            "infiniband/mlx5_1/ports/1/state": "1: DOWN", "net/eth1/speed": "-1",
-            "infiniband/mlx5_1/ports/1/rate": "10 Gb/sec (4X SDR)", "net/eth1/operstate": "down",
-            "net/lo/operstate": "unknown"}.items():
+        "infiniband/mlx5_0/ports/1/state": "4: ACTIVE",
+        "net/eth0/speed": "25000",
+        "infiniband/mlx5_0/ports/1/rate": "200 Gb/sec (4X HDR)",
+        "net/eth0/operstate": "up",
+        "infiniband/mlx5_1/ports/1/state": "1: DOWN",
+        "net/eth1/speed": "-1",
+        "infiniband/mlx5_1/ports/1/rate": "10 Gb/sec (4X SDR)",
+        "net/eth1/operstate": "down",
+        "net/lo/operstate": "unknown",
+    }.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     assert links.ports(tmp_path) == {"mlx5_0:1": 25e9, "eth0": 3.125e9}
@@ -147,8 +205,14 @@ def test_both_ends_of_a_slow_link_leave_after_the_same_try(slow, monkeypatch):
     """One end's time is over before the other's: neither may wait for what never comes."""
     ends = Pipe.pair()
     monkeypatch.setattr(link, "TRIES", 3)
-    threads = [threading.Thread(target=link.exchange, daemon=True, args=(
-        ends[i], 1 - i, i == 0, -1.0 if i == slow else 60.0)) for i in range(2)]
+    threads = [
+        threading.Thread(
+            target=link.exchange,
+            daemon=True,
+            args=(ends[i], 1 - i, i == 0, -1.0 if i == slow else 60.0),
+        )
+        for i in range(2)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -183,11 +247,20 @@ class Pipe:
 @pytest.mark.long
 def test_a_process_that_its_launcher_counts_among_four_is_told_so():
     """As with another MPI's mpiexec, or srun with the wrong --mpi: each rank is alone."""
-    told = subprocess.run([sys.executable, "-m", "mpitrain", "doctor", "--mpi"], check=False,
-                          env={**os.environ, "OMPI_COMM_WORLD_RANK": "0",
-                               "OMPI_COMM_WORLD_SIZE": "4", "PYTHONPATH": str(ROOT)},
-                          capture_output=True, text=True, timeout=PATIENCE,
-                          stdin=subprocess.DEVNULL)
+    told = subprocess.run(
+        [sys.executable, "-m", "mpitrain", "doctor", "--mpi"],
+        check=False,
+        env={
+            **os.environ,
+            "OMPI_COMM_WORLD_RANK": "0",
+            "OMPI_COMM_WORLD_SIZE": "4",
+            "PYTHONPATH": str(ROOT),
+        },
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        stdin=subprocess.DEVNULL,
+    )
     assert told.returncode == 1, told.stderr
     assert "FAIL  world          the launcher counts 4 ranks, MPI sees 1" in told.stdout
 

@@ -18,18 +18,27 @@ from mpitrain.cli.perfmodel.profiles import Layer  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.compressors import Int8  # noqa: E402
 
-BETA = 1e-8    # seconds a byte
-CORES = 2      # of the machine on which nodes are emulated
+BETA = 1e-8  # seconds a byte
+CORES = 2  # of the machine on which nodes are emulated
 DELAYED = 1.45  # times the work of a real network: what delays each packet computes, too
 UPDATE = 0.19e-9  # seconds a byte of a step that layers do not tell: 272 ms, not 253, for ResNet-50
 MATRICES = 6144 + 12288  # numbers in those of
-SMALL = profiles.Profile("small", "", tuple(Layer("", 4 * count, 1e-3, 1e-3)
-                                            for count in (6144, 0, 12288, 16)))
+SMALL = profiles.Profile(
+    "small", "", tuple(Layer("", 4 * count, 1e-3, 1e-3) for count in (6144, 0, 12288, 16))
+)
 
 
-@pytest.mark.parametrize("cores, load, found", [
-    (2, 1, (1, 1)), (1, 0, (1, 1)), (1, 0.25, (0.75, 1)), (1, 1, (0.5, 0.5)),
-    (1.5, 1, (0.75, 0.75)), (0.5, 1, (0.25, 0.5))])
+@pytest.mark.parametrize(
+    "cores, load, found",
+    [
+        (2, 1, (1, 1)),
+        (1, 0, (1, 1)),
+        (1, 0.25, (0.75, 1)),
+        (1, 1, (0.5, 0.5)),
+        (1.5, 1, (0.75, 0.75)),
+        (0.5, 1, (0.25, 0.5)),
+    ],
+)
 def test_a_thread_and_its_messages_share_cores_fairly(cores, load, found):
     assert share_cores(cores, load) == pytest.approx(found)
 
@@ -80,31 +89,52 @@ def predicted(profile, size, each, rate, method="wait_free", update=None):
     layers = profiles.read(profile)
     update = update or UPDATE * layers.nbytes * max(1, size / CORES)
     layers = layers._replace(layers=(Layer("update", 0, update, 0.0), *layers.layers))
-    ranks = network.make_cluster(network.parse_links(f"{rate} Gbit/s, 100 us"), size, each,
-                          network.Host(CORES * each / size, DELAYED * constants.CPU_PER_BYTE,
-                                       DELAYED * constants.POLLING_LOAD, constants.COPY_RATE))
+    ranks = network.make_cluster(
+        network.parse_links(f"{rate} Gbit/s, 100 us"),
+        size,
+        each,
+        network.Host(
+            CORES * each / size,
+            DELAYED * constants.CPU_PER_BYTE,
+            DELAYED * constants.POLLING_LOAD,
+            constants.COPY_RATE,
+        ),
+    )
     if method == "wait_free":
         return step_model.dense_step(layers, method, ranks, AHEAD).seconds
-    return step_model.method_step(layers, method_spec.options(method), ranks,
-                           calibration.Speeds().rate(method, size),
-                      AHEAD).seconds
+    return step_model.method_step(
+        layers, method_spec.options(method), ranks, calibration.Speeds().rate(method, size), AHEAD
+    ).seconds
 
 
-@pytest.mark.parametrize("profile, size, each, rate, measured", [
-    ("resnet50", 2, 1, 10, 0.301), ("resnet50", 2, 1, 1, 0.964), ("resnet50", 4, 1, 10, 0.648),
-    ("resnet50", 4, 1, 1, 1.422), ("resnet50", 4, 2, 1, 0.989), ("bert_base", 2, 1, 10, 0.967),
-    ("bert_base", 2, 1, 1, 3.962)])
+@pytest.mark.parametrize(
+    "profile, size, each, rate, measured",
+    [
+        ("resnet50", 2, 1, 10, 0.301),
+        ("resnet50", 2, 1, 1, 0.964),
+        ("resnet50", 4, 1, 10, 0.648),
+        ("resnet50", 4, 1, 1, 1.422),
+        ("resnet50", 4, 2, 1, 0.989),
+        ("bert_base", 2, 1, 10, 0.967),
+        ("bert_base", 2, 1, 1, 3.962),
+    ],
+)
 def test_plain_steps_take_what_was_measured(profile, size, each, rate, measured):
     """Measured with tests/cluster/steps.py: replays on emulated nodes, `wait_free`."""
     assert predicted(profile, size, each, rate) == pytest.approx(measured, rel=0.1)
 
 
-@pytest.mark.parametrize("profile, size, rate, method, measured", [
-    ("resnet50", 2, 1, "bf16", 0.552), ("resnet50", 2, 1, "int8", 0.344),
-    ("text", 4, 0.1, "local_sgd(every=8)", 0.0451),
-    ("text", 4, 0.1, "local_sgd(every=16)", 0.0306),
-    ("text", 4, 0.1, "local_sgd(every=16)+int8", 0.0204),
-    ("text", 4, 0.1, "diloco(every=32)", 0.0222)])
+@pytest.mark.parametrize(
+    "profile, size, rate, method, measured",
+    [
+        ("resnet50", 2, 1, "bf16", 0.552),
+        ("resnet50", 2, 1, "int8", 0.344),
+        ("text", 4, 0.1, "local_sgd(every=8)", 0.0451),
+        ("text", 4, 0.1, "local_sgd(every=16)", 0.0306),
+        ("text", 4, 0.1, "local_sgd(every=16)+int8", 0.0204),
+        ("text", 4, 0.1, "diloco(every=32)", 0.0222),
+    ],
+)
 def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, method, measured):
     """Measured with tests/cluster/steps.py --methods; `text` alone 15.3 ms, not 12."""
     update = 0.0033 if profile == "text" else None
@@ -125,8 +155,11 @@ def test_speeds_of_this_machine_are_those_of_the_codes_it_runs():
 def test_a_dry_run_counts_what_a_rank_packs_in_a_step_and_nothing_else(monkeypatch, size):
     """The clock counts numbers that are encoded: all gradients, then the rank's share of means."""
     counts, encode = [], Int8.encode
-    monkeypatch.setattr(Int8, "encode", lambda code, values, *rest: (
-        counts.append(values.numel()), encode(code, values, *rest)))
+    monkeypatch.setattr(
+        Int8,
+        "encode",
+        lambda code, values, *rest: (counts.append(values.numel()), encode(code, values, *rest)),
+    )
     monkeypatch.setattr(calibration.time, "thread_time", lambda: sum(counts))
     rank = calibration.DryRun(SMALL, size)
     assert rank.backward() == 0
@@ -147,7 +180,14 @@ def test_a_compressor_that_was_not_measured_is_judged_by_bf16():
 def test_where_cores_are_few_messages_slow_down_what_is_packed_beside_them():
     free = Link(0.0, BETA)
     layers = profiles.read("resnet50")
-    found = [step_model.method_step(layers, method_spec.options("int8"), network.make_cluster(
-        Machine(free, free, 0.0), 2, 1, network.Host(cores, 0.5 * BETA)), 1e9, AHEAD).seconds
-        for cores in (4, 1, 0.5)]
+    found = [
+        step_model.method_step(
+            layers,
+            method_spec.options("int8"),
+            network.make_cluster(Machine(free, free, 0.0), 2, 1, network.Host(cores, 0.5 * BETA)),
+            1e9,
+            AHEAD,
+        ).seconds
+        for cores in (4, 1, 0.5)
+    ]
     assert found == sorted(found) and found[0] < found[1] < found[2]

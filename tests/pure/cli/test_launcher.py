@@ -38,17 +38,23 @@ def failure(rank, time, kind="ValueError", message="bad", code=1):
     return Failure(rank, "n1", time, kind, message, "", code)
 
 
-@pytest.mark.parametrize("text, signalled, code", [
-    (OPEN_MPI_KILL, 9, 0), (MPICH_KILL, 9, 0), (OPEN_MPI_EXIT, 0, 3),
-    ("srun: error: n1: task 2: Killed", 9, 0),
-    ("srun: error: n1: task 2: Segmentation fault (core dumped)", 11, 0),
-    ("srun: error: n1: task 2: Out Of Memory", 9, 0),
-    ("srun: error: n1: tasks 2-3: Illegal instruction (core dumped)", 4, 0),
-    ("srun: error: n1: task 2: Floating point exception", 8, 0),
-    ("srun: error: n1: task 2: Trace/breakpoint trap", 5, 0),
-    ("srun: error: n1: task 2: Out Of Memory\nsrun: error: n0: task 0: Killed", 9, 0),
-    ("srun: error: n1: task 2: Exited with exit code 3", 0, 3),
-    ("srun: error: n1: tasks 2-3: Exited with exit code 3", 0, 3)])
+@pytest.mark.parametrize(
+    "text, signalled, code",
+    [
+        (OPEN_MPI_KILL, 9, 0),
+        (MPICH_KILL, 9, 0),
+        (OPEN_MPI_EXIT, 0, 3),
+        ("srun: error: n1: task 2: Killed", 9, 0),
+        ("srun: error: n1: task 2: Segmentation fault (core dumped)", 11, 0),
+        ("srun: error: n1: task 2: Out Of Memory", 9, 0),
+        ("srun: error: n1: tasks 2-3: Illegal instruction (core dumped)", 4, 0),
+        ("srun: error: n1: task 2: Floating point exception", 8, 0),
+        ("srun: error: n1: task 2: Trace/breakpoint trap", 5, 0),
+        ("srun: error: n1: task 2: Out Of Memory\nsrun: error: n0: task 0: Killed", 9, 0),
+        ("srun: error: n1: task 2: Exited with exit code 3", 0, 3),
+        ("srun: error: n1: tasks 2-3: Exited with exit code 3", 0, 3),
+    ],
+)
 def test_an_mpiexecs_words_name_rank_signal_and_code(text, signalled, code):
     told = cause.said(text, PROCESSES)
     assert (told.rank, told.signal, told.code) == (2, signalled, code)
@@ -65,11 +71,16 @@ def test_a_lost_node_is_named_with_its_ranks():
     assert cause.ranks_of("n2", there) == [4, 5] and cause.ranks_of("n3", there) == []
 
 
-@pytest.mark.parametrize("times, told", [
-    ((50.0, 50.5, 49.0, 46.0), ""), ((), ""),
-    ((50.0, 50.5, 20.0, 19.0), "n1 (rank 2, 3) fell silent 30 s before the others"),
-    ((50.0, 10.0, 20.0, 50.5), ""),   # single ranks did, but no whole host
-    ((10.0, 10.0, 10.0, 10.0), "")])
+@pytest.mark.parametrize(
+    "times, told",
+    [
+        ((50.0, 50.5, 49.0, 46.0), ""),
+        ((), ""),
+        ((50.0, 50.5, 20.0, 19.0), "n1 (rank 2, 3) fell silent 30 s before the others"),
+        ((50.0, 10.0, 20.0, 50.5), ""),  # single ranks did, but no whole host
+        ((10.0, 10.0, 10.0, 10.0), ""),
+    ],
+)
 def test_a_host_that_fell_silent_before_the_others_is_named(times, told):
     pages = {rank: {"host": f"n{rank // 2}", "time": at} for rank, at in enumerate(times)}
     assert why.silent(pages) == told
@@ -86,8 +97,13 @@ def test_debians_second_mpi_is_found_beside_the_preferred_one(tmp_path, monkeypa
 
 
 def test_the_earliest_exception_is_the_cause():
-    first = cause.first_cause({1: failure(1, 5.0), 3: failure(3, 4.0, message="no data", code=7)},
-                              {1: Death(5.1), 3: Death(4.1), 0: Death(5.2)}, set(), PROCESSES, None)
+    first = cause.first_cause(
+        {1: failure(1, 5.0), 3: failure(3, 4.0, message="no data", code=7)},
+        {1: Death(5.1), 3: Death(4.1), 0: Death(5.2)},
+        set(),
+        PROCESSES,
+        None,
+    )
     assert (first.rank, first.code) == (3, 7)
     assert first.line(4) == "rank 3 of 4 on n1 failed: ValueError: no data"
 
@@ -98,19 +114,25 @@ def test_an_error_that_all_raise_because_of_one_names_that_one_only():
     assert first.line(4) == "rank 1 of 4 on n1 failed: ValueError: train_text: the disk is full"
 
 
-@pytest.mark.parametrize("said", [
-    "lr of parameter group 0 is 0.1 on rank 0 and 0.2 on rank 2: make them the same",
-    "rank 0 is in comm.barrier() at a.py:7, rank 2 in all_reduce sum float32 x 3 at a.py:3; every"])
+@pytest.mark.parametrize(
+    "said",
+    [
+        "lr of parameter group 0 is 0.1 on rank 0 and 0.2 on rank 2: make them the same",
+        "rank 0 is in comm.barrier() at a.py:7, rank 2 in all_reduce sum float32 x 3 at a.py:3; every",
+    ],
+)
 def test_where_ranks_have_compared_something_the_odd_one_is_named(said):
-    first = cause.first_cause({1: failure(1, 5.0, "Disagreement", message=said)}, {}, set(),
-                              PROCESSES, None)
+    first = cause.first_cause(
+        {1: failure(1, 5.0, "Disagreement", message=said)}, {}, set(), PROCESSES, None
+    )
     assert first.line(4) == f"rank 2 of 4 on n1 failed: Disagreement: {said}"
 
 
 def test_a_death_before_the_exceptions_it_causes_is_the_cause():
     told = cause.said(MPICH_KILL, PROCESSES)
-    first = cause.first_cause({0: failure(0, 5.0, "PeerFailed")}, {2: Death(4.9), 0: Death(5.1)},
-                              set(), PROCESSES, told)
+    first = cause.first_cause(
+        {0: failure(0, 5.0, "PeerFailed")}, {2: Death(4.9), 0: Death(5.1)}, set(), PROCESSES, told
+    )
     assert (first.rank, first.code) == (2, 128 + signal.SIGKILL)
     assert "SIGKILL (9)" in first.line(4)
 
@@ -128,9 +150,13 @@ def test_a_signal_told_of_another_rank_is_not_laid_on_the_first_to_die():
     assert "exited silently" in first.line(4)
 
 
-@pytest.mark.parametrize("death, words, code", [
-    (Death(1.0, signal=9), "was ended by SIGKILL (9)", 137),
-    (Death(1.0, code=3), "called os._exit(3)", 3)])
+@pytest.mark.parametrize(
+    "death, words, code",
+    [
+        (Death(1.0, signal=9), "was ended by SIGKILL (9)", 137),
+        (Death(1.0, code=3), "called os._exit(3)", 3),
+    ],
+)
 def test_what_the_launcher_saw_itself_goes_before_what_mpiexec_says(death, words, code):
     told = cause.said(MPICH_KILL, PROCESSES)
     first = cause.first_cause({}, {1: death, 2: Death(1.1, signal=9)}, set(), PROCESSES, told)
@@ -141,8 +167,13 @@ def test_what_the_launcher_saw_itself_goes_before_what_mpiexec_says(death, words
 def collect(mark, pieces, prefix=True, terminal=False):
     """Return what an Output writes and what it takes for mpiexec's own lines."""
     written, own = io.BytesIO(), []
-    made = Output(mark, Screen(terminal), written,
-                  lambda rank, line: own.append(line) if rank is None else None, prefix)
+    made = Output(
+        mark,
+        Screen(terminal),
+        written,
+        lambda rank, line: own.append(line) if rank is None else None,
+        prefix,
+    )
     for piece in pieces:
         made.feed(piece)
     made.close()
@@ -151,9 +182,9 @@ def collect(mark, pieces, prefix=True, terminal=False):
 
 STREAMS = {  # the same words of two ranks and of mpiexec, as each mpiexec marks them
     output.HYDRA: b"[mpitrain:0] one [mpitrain:1] uno\n[mpitrain:0] two\nwarning: [x]\n"
-                  b"[mpitrain:1] [list]\n[mpitrain:0] end",
+    b"[mpitrain:1] [list]\n[mpitrain:0] end",
     output.OPEN_MPI: b"[1,1]<stdout>: uno\n[job@1,0]<stdout>: one two\nwarning: [x]\n"
-                     b"[1,1]<stderr>: [list]\n[1,0]<stdout>: end",
+    b"[1,1]<stderr>: [list]\n[1,0]<stdout>: end",
     output.SRUN: b" 1: uno\n 0: one two\nwarning: [x]\n 1: [list]\n 0: end",
 }
 
@@ -184,8 +215,9 @@ def test_on_a_terminal_every_state_of_such_a_line_is_shown():
     assert text.index("step 1") < text.index("step 2") < text.index("[1] word\n")
 
 
-@pytest.mark.parametrize("mark, tag", [(output.HYDRA, b"[mpitrain:1] "),
-                                       (output.OPEN_MPI, b"[1,1]<stderr>: ")])
+@pytest.mark.parametrize(
+    "mark, tag", [(output.HYDRA, b"[mpitrain:1] "), (output.OPEN_MPI, b"[1,1]<stderr>: ")]
+)
 def test_the_brackets_of_a_progress_bar_are_not_held_back_as_a_mark(mark, tag):
     written = io.BytesIO()
     Output(mark, Screen(True), written, print).feed(tag + b"\r5/10 [00:01<00:01, 5it/s]")
@@ -207,7 +239,8 @@ def test_rank_0s_terminal_output_gets_its_prefix_however_it_is_cut():
         passed.feed(stream[cut:])
         passed.close()
         assert re.sub(rb"\x1b\[\d+m", b"", written.getvalue()) == (
-            b"\x1b[?25l[0] one\r\x1b[2K[0] two\n\n[0] three\x1b[?25h\n")
+            b"\x1b[?25l[0] one\r\x1b[2K[0] two\n\n[0] three\x1b[?25h\n"
+        )
         assert logged == ["two", "", "three"]
 
 
@@ -239,8 +272,13 @@ def test_what_a_full_disk_refuses_is_written_when_there_is_room():
     assert disk.data == b"one\ntwo\n"
 
 
-@pytest.mark.parametrize("said", ["step 20000/20000  loss 1.234  123k tokens/s  exposed 1 ms",
-                                  "\x1b[32mstep 20000/20000\x1b[0m  loss 1.234  123k tokens/s"])
+@pytest.mark.parametrize(
+    "said",
+    [
+        "step 20000/20000  loss 1.234  123k tokens/s  exposed 1 ms",
+        "\x1b[32mstep 20000/20000\x1b[0m  loss 1.234  123k tokens/s",
+    ],
+)
 def test_a_live_line_never_fills_the_terminal(monkeypatch, said):
     monkeypatch.setenv("COLUMNS", "40")
     text, _ = collect(output.HYDRA, [f"[mpitrain:0] {said}\r".encode()], terminal=True)
@@ -270,7 +308,9 @@ def test_a_job_that_a_rank_has_submitted_meets_at_a_place_of_its_own():
     ranks = {"MASTER_ADDR": "node7", "MASTER_PORT": "20001", "HOME": "/home/me"}
     assert launch.rank_environment({}, ranks) == ranks
     assert launch.rank_environment({}, {**ranks, "MPITRAIN_LAUNCH": "id"}) == {
-        "HOME": "/home/me", "MPITRAIN_LAUNCH": "id"}
+        "HOME": "/home/me",
+        "MPITRAIN_LAUNCH": "id",
+    }
 
 
 @pytest.mark.parametrize("ranks, cores, threads", [(1, 8, "8"), (3, 8, "2"), (16, 8, "1")])
@@ -288,41 +328,131 @@ def test_srun_is_told_the_plugin_of_the_mpi(vendor, plugin):
 
 
 def test_what_the_user_has_set_wins_and_a_ranks_own_variables_are_left_out():
-    theirs = {"OMPI_MCA_btl": "tcp,self", "PMI_RANK": "3", "PMIX_NAMESPACE": "x", "RANK": "3",
-              "PMIX_MCA_psec": "native", "HOME": "/h"}
+    theirs = {
+        "OMPI_MCA_btl": "tcp,self",
+        "PMI_RANK": "3",
+        "PMIX_NAMESPACE": "x",
+        "RANK": "3",
+        "PMIX_MCA_psec": "native",
+        "HOME": "/h",
+    }
     assert launch.rank_environment({"OMPI_MCA_btl": "self", "NEW": "1"}, theirs) == {
-        "OMPI_MCA_btl": "tcp,self", "NEW": "1", "PMIX_MCA_psec": "native", "HOME": "/h"}
+        "OMPI_MCA_btl": "tcp,self",
+        "NEW": "1",
+        "PMIX_MCA_psec": "native",
+        "HOME": "/h",
+    }
 
 
-@pytest.mark.parametrize("variables, expected", [
-    ({}, (0, 1, 0, 1, "none")),
-    ({"OMPI_COMM_WORLD_RANK": "3", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "1",
-      "OMPI_COMM_WORLD_LOCAL_SIZE": "2", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"},
-     (3, 4, 1, 2, "Open MPI")),
-    ({"PMI_RANK": "2", "PMI_SIZE": "3", "MPI_LOCALRANKID": "0", "MPI_LOCALNRANKS": "1"},
-     (2, 3, 0, 1, "Hydra")),
-    ({"PMI_RANK": "5", "PMI_SIZE": "8", "SLURM_PROCID": "5", "SLURM_STEP_NUM_TASKS": "8",
-      "SLURM_LOCALID": "1", "SLURM_STEP_TASKS_PER_NODE": "4(x2)"}, (5, 8, 1, 4, "Hydra")),
-    ({"SLURM_PROCID": "5", "SLURM_STEP_NUM_TASKS": "8", "SLURM_LOCALID": "1",
-      "SLURM_STEP_TASKS_PER_NODE": "4(x2)"}, (5, 8, 1, 4, "srun")),
-    ({"SLURM_PROCID": "0", "SLURM_NTASKS": "8", "SLURM_LOCALID": "0"}, (0, 1, 0, 1, "none")),
-    ({"PALS_RANKID": "6", "PMI_RANK": "6", "PMI_SIZE": "8", "PALS_LOCAL_RANKID": "2",
-      "PALS_LOCAL_SIZE": "4"}, (6, 8, 2, 4, "PALS")),
-    # Aurora's PALS, with PMIx, tells no size: `mpitrain launch` does
-    ({"PALS_RANKID": "6", "PALS_LOCAL_RANKID": "2", "PALS_LOCAL_SIZE": "4", "PALS_NODEID": "1",
-      "PMIX_RANK": "6", "MPITRAIN_SIZE": "8"}, (6, 8, 2, 4, "PALS")),
-    # srun with Cray's MPI: mpi/cray_shasta knows no PALS_LOCAL_SIZE
-    ({"PALS_RANKID": "5", "PALS_NODEID": "1", "PMI_LOCAL_RANK": "1", "PMI_LOCAL_SIZE": "4",
-      "SLURM_PROCID": "5", "SLURM_STEP_NUM_TASKS": "8", "SLURM_LOCALID": "1"},
-     (5, 8, 1, 4, "srun")),
-    ({"PALS_RANKID": "5", "PALS_LOCAL_RANKID": "1", "PMI_SIZE": "8", "PMI_LOCAL_SIZE": "4"},
-     (5, 8, 1, 4, "PALS")),
-    ({"SLURM_PROCID": "8", "SLURM_STEP_NUM_TASKS": "11", "SLURM_LOCALID": "0",
-      "SLURM_STEP_TASKS_PER_NODE": "4(x2),3", "SLURM_NODEID": "2"}, (8, 11, 0, 3, "srun")),
-    ({"FLUX_TASK_RANK": "1", "FLUX_JOB_SIZE": "8", "FLUX_JOB_NNODES": "2",
-      "FLUX_TASK_LOCAL_ID": "1"}, (1, 8, 1, 4, "Flux")),
-    ({"JSM_NAMESPACE_RANK": "1", "JSM_NAMESPACE_SIZE": "2", "JSM_NAMESPACE_LOCAL_RANK": "1",
-      "JSM_NAMESPACE_LOCAL_SIZE": "2"}, (1, 2, 1, 2, "jsrun"))])
+@pytest.mark.parametrize(
+    "variables, expected",
+    [
+        ({}, (0, 1, 0, 1, "none")),
+        (
+            {
+                "OMPI_COMM_WORLD_RANK": "3",
+                "OMPI_COMM_WORLD_SIZE": "4",
+                "OMPI_COMM_WORLD_LOCAL_RANK": "1",
+                "OMPI_COMM_WORLD_LOCAL_SIZE": "2",
+                "SLURM_PROCID": "0",
+                "SLURM_STEP_NUM_TASKS": "2",
+            },
+            (3, 4, 1, 2, "Open MPI"),
+        ),
+        (
+            {"PMI_RANK": "2", "PMI_SIZE": "3", "MPI_LOCALRANKID": "0", "MPI_LOCALNRANKS": "1"},
+            (2, 3, 0, 1, "Hydra"),
+        ),
+        (
+            {
+                "PMI_RANK": "5",
+                "PMI_SIZE": "8",
+                "SLURM_PROCID": "5",
+                "SLURM_STEP_NUM_TASKS": "8",
+                "SLURM_LOCALID": "1",
+                "SLURM_STEP_TASKS_PER_NODE": "4(x2)",
+            },
+            (5, 8, 1, 4, "Hydra"),
+        ),
+        (
+            {
+                "SLURM_PROCID": "5",
+                "SLURM_STEP_NUM_TASKS": "8",
+                "SLURM_LOCALID": "1",
+                "SLURM_STEP_TASKS_PER_NODE": "4(x2)",
+            },
+            (5, 8, 1, 4, "srun"),
+        ),
+        ({"SLURM_PROCID": "0", "SLURM_NTASKS": "8", "SLURM_LOCALID": "0"}, (0, 1, 0, 1, "none")),
+        (
+            {
+                "PALS_RANKID": "6",
+                "PMI_RANK": "6",
+                "PMI_SIZE": "8",
+                "PALS_LOCAL_RANKID": "2",
+                "PALS_LOCAL_SIZE": "4",
+            },
+            (6, 8, 2, 4, "PALS"),
+        ),
+        # Aurora's PALS, with PMIx, tells no size: `mpitrain launch` does
+        (
+            {
+                "PALS_RANKID": "6",
+                "PALS_LOCAL_RANKID": "2",
+                "PALS_LOCAL_SIZE": "4",
+                "PALS_NODEID": "1",
+                "PMIX_RANK": "6",
+                "MPITRAIN_SIZE": "8",
+            },
+            (6, 8, 2, 4, "PALS"),
+        ),
+        # srun with Cray's MPI: mpi/cray_shasta knows no PALS_LOCAL_SIZE
+        (
+            {
+                "PALS_RANKID": "5",
+                "PALS_NODEID": "1",
+                "PMI_LOCAL_RANK": "1",
+                "PMI_LOCAL_SIZE": "4",
+                "SLURM_PROCID": "5",
+                "SLURM_STEP_NUM_TASKS": "8",
+                "SLURM_LOCALID": "1",
+            },
+            (5, 8, 1, 4, "srun"),
+        ),
+        (
+            {"PALS_RANKID": "5", "PALS_LOCAL_RANKID": "1", "PMI_SIZE": "8", "PMI_LOCAL_SIZE": "4"},
+            (5, 8, 1, 4, "PALS"),
+        ),
+        (
+            {
+                "SLURM_PROCID": "8",
+                "SLURM_STEP_NUM_TASKS": "11",
+                "SLURM_LOCALID": "0",
+                "SLURM_STEP_TASKS_PER_NODE": "4(x2),3",
+                "SLURM_NODEID": "2",
+            },
+            (8, 11, 0, 3, "srun"),
+        ),
+        (
+            {
+                "FLUX_TASK_RANK": "1",
+                "FLUX_JOB_SIZE": "8",
+                "FLUX_JOB_NNODES": "2",
+                "FLUX_TASK_LOCAL_ID": "1",
+            },
+            (1, 8, 1, 4, "Flux"),
+        ),
+        (
+            {
+                "JSM_NAMESPACE_RANK": "1",
+                "JSM_NAMESPACE_SIZE": "2",
+                "JSM_NAMESPACE_LOCAL_RANK": "1",
+                "JSM_NAMESPACE_LOCAL_SIZE": "2",
+            },
+            (1, 2, 1, 2, "jsrun"),
+        ),
+    ],
+)
 def test_every_launchers_variables_say_who_we_are(variables, expected):
     me = launch.identity(variables)
     assert (me.rank, me.size, me.local_rank, me.local_size, me.source) == expected
@@ -332,15 +462,27 @@ def test_torchs_variables_are_exported_and_a_set_master_is_kept():
     variables = {"MASTER_ADDR": "head", "OMP_NUM_THREADS": "5"}
     launch.export(launch.Identity(3, 4, 1, 2, "srun"), variables)
     assert {**variables, "MASTER_PORT": ""} == {
-        "RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2",
-        "MASTER_ADDR": "head", "MASTER_PORT": "", "OMP_NUM_THREADS": "5"}
+        "RANK": "3",
+        "WORLD_SIZE": "4",
+        "LOCAL_RANK": "1",
+        "LOCAL_WORLD_SIZE": "2",
+        "MASTER_ADDR": "head",
+        "MASTER_PORT": "",
+        "OMP_NUM_THREADS": "5",
+    }
 
 
-@pytest.mark.parametrize("told, first", [
-    ({"SLURM_STEP_NODELIST": "n[07-12,20],x3", "SLURM_LAUNCH_NODE_IPADDR": "10.0.0.1"}, "n07"),
-    ({"SLURM_STEP_NODELIST": "login,n1"}, "login"), ({"SLURM_STEP_NODELIST": "n[2,5]-ib"}, "n2-ib"),
-    ({"SLURM_STEP_NODELIST": "r[1-2]i0n[08,10],x3"}, "r1i0n08"),
-    ({"LSB_HOSTS": "h3 h3 h4"}, "h3"), ({}, None)])
+@pytest.mark.parametrize(
+    "told, first",
+    [
+        ({"SLURM_STEP_NODELIST": "n[07-12,20],x3", "SLURM_LAUNCH_NODE_IPADDR": "10.0.0.1"}, "n07"),
+        ({"SLURM_STEP_NODELIST": "login,n1"}, "login"),
+        ({"SLURM_STEP_NODELIST": "n[2,5]-ib"}, "n2-ib"),
+        ({"SLURM_STEP_NODELIST": "r[1-2]i0n[08,10],x3"}, "r1i0n08"),
+        ({"LSB_HOSTS": "h3 h3 h4"}, "h3"),
+        ({}, None),
+    ],
+)
 def test_ranks_of_several_nodes_meet_at_rank_0s_and_not_where_srun_ran(told, first):
     variables = dict(told)
     launch.export(launch.Identity(3, 4, 1, 2, "srun"), variables)
@@ -349,15 +491,33 @@ def test_ranks_of_several_nodes_meet_at_rank_0s_and_not_where_srun_ran(told, fir
     assert variables["MASTER_ADDR"] == "host-of-rank-0"
 
 
-BATCH = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0",
-         "SLURM_NNODES": "1", "SLURM_NTASKS": "1"}
-CYCLIC = {**BATCH, "SLURM_PROCID": "1", "SLURM_NODEID": "1", "SLURM_NNODES": "2",
-          "SLURM_NTASKS": "4", "SLURM_STEP_NUM_TASKS": "4"}
+BATCH = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_PROCID": "0",
+    "SLURM_LOCALID": "0",
+    "SLURM_NODEID": "0",
+    "SLURM_NNODES": "1",
+    "SLURM_NTASKS": "1",
+}
+CYCLIC = {
+    **BATCH,
+    "SLURM_PROCID": "1",
+    "SLURM_NODEID": "1",
+    "SLURM_NNODES": "2",
+    "SLURM_NTASKS": "4",
+    "SLURM_STEP_NUM_TASKS": "4",
+}
 
 
-@pytest.mark.parametrize("inherited, me, expected", [
-    (BATCH, (2, 3, 2, 3), [2, 2, 0, 1, 3, 3]), (BATCH, (5, 6, 1, 2), [5, 1, 2, 3, 6, 2]),
-    (CYCLIC, (1, 4, 0, 2), [1, 0, 1, 2, 4, 2]), ({}, (2, 3, 2, 3), [])])
+@pytest.mark.parametrize(
+    "inherited, me, expected",
+    [
+        (BATCH, (2, 3, 2, 3), [2, 2, 0, 1, 3, 3]),
+        (BATCH, (5, 6, 1, 2), [5, 1, 2, 3, 6, 2]),
+        (CYCLIC, (1, 4, 0, 2), [1, 0, 1, 2, 4, 2]),
+        ({}, (2, 3, 2, 3), []),
+    ],
+)
 def test_in_a_slurm_job_each_rank_has_the_variables_of_a_task(inherited, me, expected):
     variables = dict(inherited)
     launch.export(launch.Identity(*me, "Hydra"), variables)

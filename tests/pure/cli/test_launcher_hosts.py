@@ -25,8 +25,14 @@ def test_a_wrong_entry_is_named(entry):
         hosts.parse(f"x:2,{entry}")
 
 
-@pytest.mark.parametrize("text, said", [(None, "No such file"), ("# none\n", "names no host"),
-                                        ("a:1\nb slots 2\n", "line 2: 'b slots 2'")])
+@pytest.mark.parametrize(
+    "text, said",
+    [
+        (None, "No such file"),
+        ("# none\n", "names no host"),
+        ("a:1\nb slots 2\n", "line 2: 'b slots 2'"),
+    ],
+)
 def test_a_wrong_hostfile_is_named(tmp_path, text, said):
     if text:
         (tmp_path / "hosts").write_text(text)

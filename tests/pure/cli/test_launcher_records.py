@@ -13,7 +13,7 @@ from mpitrain.cli.launcher.command import Command
 from mpitrain.runtime import records
 
 RANKS = 50
-_counting = []   # [(folder, {event: how often})], the innermost last; a hook cannot be removed
+_counting = []  # [(folder, {event: how often})], the innermost last; a hook cannot be removed
 
 
 @contextlib.contextmanager
@@ -110,9 +110,12 @@ def test_a_directory_that_is_gone_hides_nothing_that_was_read(tmp_path):
 def test_a_launch_reads_each_ranks_record_once(tmp_path):
     program = (sys.executable, "-c", "import time; time.sleep(1)")
     start(tmp_path, range(RANKS))
-    with counted(tmp_path / "rank.") as seen, \
-            job.Job(Command(program, {}, None), RANKS, tmp_path, dict(os.environ),
-                    watch=False) as running:
+    with (
+        counted(tmp_path / "rank.") as seen,
+        job.Job(
+            Command(program, {}, None), RANKS, tmp_path, dict(os.environ), watch=False
+        ) as running,
+    ):
         assert running.run() == 0
     assert seen["open"] == RANKS
 
@@ -123,8 +126,9 @@ def test_the_more_ranks_the_slower_the_pace_and_never_slower_than_a_bound():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_last_lines_are_those_of_the_whole_file_wherever_blocks_end(tmp_path, monkeypatch,
-                                                                       seed):
+def test_the_last_lines_are_those_of_the_whole_file_wherever_blocks_end(
+    tmp_path, monkeypatch, seed
+):
     draw = random.Random(seed)
     lines = ["é" * draw.randrange(12) for _ in range(40)]
     path = Path(tmp_path, "log")
@@ -138,7 +142,7 @@ def test_the_last_lines_are_those_of_the_whole_file_wherever_blocks_end(tmp_path
 
 def test_of_a_log_of_sixty_gigabytes_only_the_end_is_read(tmp_path):
     with open(tmp_path / "log", "wb") as file:
-        file.truncate(1 << 36)   # a hole: it takes no space
+        file.truncate(1 << 36)  # a hole: it takes no space
         file.seek(0, os.SEEK_END)
         file.write(b"\none\ntwo\nthree")
     assert logs.last_lines(tmp_path / "log", 2) == ["two", "three"]

@@ -7,8 +7,12 @@ import pytest
 from mpitrain.cli.launcher import command, main
 from mpitrain.errors import UsageError
 
-JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "1", "SLURM_CPUS_PER_TASK": "3",
-       "SLURMD_NODENAME": "n1"}
+JOB = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_JOB_NUM_NODES": "1",
+    "SLURM_CPUS_PER_TASK": "3",
+    "SLURMD_NODENAME": "n1",
+}
 FAMILIES = {"MPICH": "HYDRA", "Intel MPI": "Intel(R) MPI"}  # as their mpiexec names itself
 
 
@@ -31,8 +35,11 @@ def started(tmp_path, monkeypatch, capsys):
         assert main.main(["-n", "4", "--print", str(tmp_path / "train.py")]) == 0
         words = shlex.split(capsys.readouterr().out)
         variables = [word for word in words if word.partition("=")[0].isupper()]
-        return (dict(word.split("=", 1) for word in variables),
-                words[1 + len(variables):words.index("-m")])
+        return (
+            dict(word.split("=", 1) for word in variables),
+            words[1 + len(variables) : words.index("-m")],
+        )
+
     return started
 
 

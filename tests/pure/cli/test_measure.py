@@ -1,5 +1,4 @@
-"""`mpitrain simulate measure` finds the times of each layer of a program that knows nothing of it.
-"""
+"""`mpitrain simulate measure` finds the times of each layer of a program that knows nothing of it."""
 
 import sys
 import types
@@ -70,11 +69,16 @@ def test_the_profile_has_each_layer_with_its_times(measured, capsys):
     assert main(capsys.readouterr().out.splitlines()[-1].split()[1:]) == 0
 
 
-@pytest.mark.parametrize("words, said", [
-    (["mine.csv", "train.py", "2"], "'train.py' ended after 2 optimizer steps; at least 4 are"),
-    (["train.py", "100"], "ends in .csv"), (["nowhere/mine.csv", "train.py", "9"], "nowhere"),
-    (["mine.csv", "trian.py", "9"], "'trian.py': no such script"),
-    (["mine.csv", "--steps", "4", "train.py", "9"], "put options before the file")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (["mine.csv", "train.py", "2"], "'train.py' ended after 2 optimizer steps; at least 4 are"),
+        (["train.py", "100"], "ends in .csv"),
+        (["nowhere/mine.csv", "train.py", "9"], "nowhere"),
+        (["mine.csv", "trian.py", "9"], "'trian.py': no such script"),
+        (["mine.csv", "--steps", "4", "train.py", "9"], "put options before the file"),
+    ],
+)
 def test_without_steps_or_a_file_it_says_what_is_missing(measured, capsys, words, said):
     assert measured(*words) == 2
     assert said in capsys.readouterr().err

@@ -23,6 +23,7 @@ def texts(tmp_path, monkeypatch):
     def read(draw):
         draw(str(tmp_path / "a.svg"))
         return " ".join(re.findall(r"<text[^>]*>([^<]*)<", (tmp_path / "a.svg").read_text()))
+
     return read
 
 
@@ -41,28 +42,47 @@ def test_a_picture_goes_elsewhere_from_a_folder_that_cannot_be_written(tmp_path,
 
 
 def test_a_benchmark_names_machine_ranks_and_the_shaded_band(texts):
-    rows = [SimpleNamespace(name=name, nbytes=nbytes, seconds=1e-6, low=1e-6, high=2e-6, bound=1e-7)
-            for name in ("auto", "mpi") for nbytes in (8, 1 << 20)]
-    sheet = SimpleNamespace(rows=rows, benchmark="all_reduce", dtype="float32", measured={
-        "where": "2 ranks on 1 node (n1)", "when": "2026-01-31"})
+    rows = [
+        SimpleNamespace(name=name, nbytes=nbytes, seconds=1e-6, low=1e-6, high=2e-6, bound=1e-7)
+        for name in ("auto", "mpi")
+        for nbytes in (8, 1 << 20)
+    ]
+    sheet = SimpleNamespace(
+        rows=rows,
+        benchmark="all_reduce",
+        dtype="float32",
+        measured={"where": "2 ranks on 1 node (n1)", "when": "2026-01-31"},
+    )
     found = texts(lambda path: plot.draw(sheet, path))
-    for said in ("all_reduce of float32", "8 1M", "2 ranks on 1 node (n1)", "2026-01-31",
-                 "half of the calls lie", "mpitrain, auto", "the MPI library itself"):
+    for said in (
+        "all_reduce of float32",
+        "8 1M",
+        "2 ranks on 1 node (n1)",
+        "2026-01-31",
+        "half of the calls lie",
+        "mpitrain, auto",
+        "the MPI library itself",
+    ):
         assert said in found
 
 
 def rank(number, leaves):
     bucket = {"lane": "world buckets", "place": 7}
-    spans = [Span("steps", "step", 0.0, 1.0, {"step": 1}), Span("program", "forward", 0.0, 0.5, {}),
-             Span("world buckets: 0", "bucket 0", leaves, 0.9, bucket)]
+    spans = [
+        Span("steps", "step", 0.0, 1.0, {"step": 1}),
+        Span("program", "forward", 0.0, 0.5, {}),
+        Span("world buckets: 0", "bucket 0", leaves, 0.9, bucket),
+    ]
     return Rank(number, 2, "n1", [], spans)
 
 
 def test_a_step_names_its_rows_and_nothing_travels_before_the_last_rank_has_come(texts):
     ranks = [rank(0, 0.5), rank(1, 0.8)]
     complete = picture.all_have_come(ranks)
-    assert picture.pieces(ranks[0].spans[2], complete) == [(0.5, 0.8, picture.AWAITS),
-                                                           (0.8, 0.9, picture.TRAVELS)]
+    assert picture.pieces(ranks[0].spans[2], complete) == [
+        (0.5, 0.8, picture.AWAITS),
+        (0.8, 0.9, picture.TRAVELS),
+    ]
     found = texts(lambda path: picture.draw(ranks, 1, path))
     for said in ("Step 1 on 2 ranks (n1)", "rank 1: gradients", "milliseconds", "for other ranks"):
         assert said in found

@@ -55,23 +55,35 @@ KINDS = {
 def tried(tmp_path, kind, seconds=PATIENCE):
     """Return the probe's answer on an MPI of this kind."""
     program = tmp_path / "trial.py"
-    program.write_text(textwrap.dedent(FAKE) + f"def receive(self, buffer, data):\n"
-                       f"    {KINDS[kind]}\n"
-                       "Comm.receive = receive\n"
-                       "report(Comm(), Memory)\n")
-    return pointers.answer([sys.executable, "-c", f"import sys; sys.path.insert(0, {str(ROOT)!r}); "
-                            f"exec(open({str(program)!r}).read())"], seconds)
+    program.write_text(
+        textwrap.dedent(FAKE) + f"def receive(self, buffer, data):\n"
+        f"    {KINDS[kind]}\n"
+        "Comm.receive = receive\n"
+        "report(Comm(), Memory)\n"
+    )
+    return pointers.answer(
+        [
+            sys.executable,
+            "-c",
+            f"import sys; sys.path.insert(0, {str(ROOT)!r}); exec(open({str(program)!r}).read())",
+        ],
+        seconds,
+    )
 
 
 def test_an_mpi_that_is_right_is_said_to_be(tmp_path):
     assert tried(tmp_path, "right") == (True, "device pointers: right")
 
 
-@pytest.mark.parametrize("kind, said", [
-    ("wrong in long messages", "wrong: 1048576 bytes from rank 1 to rank 0, time 1"),
-    ("wrong once", "wrong: 8 bytes from rank 1 to rank 0, time 3"),
-    ("crashes", "crashes: exit code -11"),
-    ("ends at once", "no answer")])
+@pytest.mark.parametrize(
+    "kind, said",
+    [
+        ("wrong in long messages", "wrong: 1048576 bytes from rank 1 to rank 0, time 1"),
+        ("wrong once", "wrong: 8 bytes from rank 1 to rank 0, time 3"),
+        ("crashes", "crashes: exit code -11"),
+        ("ends at once", "no answer"),
+    ],
+)
 def test_an_mpi_that_is_not_right_is_never_said_to_be(tmp_path, kind, said):
     right, words = tried(tmp_path, kind)
     assert not right and said in words
@@ -83,42 +95,56 @@ def test_an_mpi_that_hangs_is_given_up(tmp_path):
     assert time.monotonic() - begun < PATIENCE
 
 
-@pytest.mark.parametrize("gpus, nodes, right, found, tried", [
-    (0, 1, {1, 2}, [], 0), (1, 0, {0}, ["intra"], 1), (1, 0, set(), [], 1),
-    (4, 3, {1, 2}, ["intra", "inter"], 2), (4, 3, {2}, ["inter"], 2)])
-def test_each_kind_of_link_is_tried_where_there_is_one(monkeypatch, gpus, nodes, right, found,
-                                                       tried):
+@pytest.mark.parametrize(
+    "gpus, nodes, right, found, tried",
+    [
+        (0, 1, {1, 2}, [], 0),
+        (1, 0, {0}, ["intra"], 1),
+        (1, 0, set(), [], 1),
+        (4, 3, {1, 2}, ["intra", "inter"], 2),
+        (4, 3, {2}, ["inter"], 2),
+    ],
+)
+def test_each_kind_of_link_is_tried_where_there_is_one(
+    monkeypatch, gpus, nodes, right, found, tried
+):
     """right: numbers of nodes of the trials that succeed; 0: the job does not say."""
     told = []
 
     def answer(command):
         on = int(command[command.index("--nodes") + 1]) if "--nodes" in command else 0
         return on in right, f"on {on}"
+
     monkeypatch.setattr(pointers, "gpu_files", lambda: gpus)
     monkeypatch.setattr(pointers, "answer", answer)
     assert pointers.links(nodes, told.append) == found and len(told) == tried
 
 
-@pytest.mark.parametrize("gpus, nodes, said, works", [
-    (0, 1, True, False), (1, 0, True, True), (4, 3, False, False)])
+@pytest.mark.parametrize(
+    "gpus, nodes, said, works", [(0, 1, True, False), (1, 0, True, True), (4, 3, False, False)]
+)
 def test_mapping_device_memory_is_tried_on_one_node_where_there_is_a_gpu(
-        monkeypatch, gpus, nodes, said, works):
+    monkeypatch, gpus, nodes, said, works
+):
     def answer(command, what):
         assert command[-1] == mapping.__name__ and what == "mapped device memory"
         assert ("--nodes" in command) == (nodes > 0)
         assert command[command.index("-n") + 1] == str(max(2, gpus))
         return said, "so"
+
     monkeypatch.setattr(pointers, "gpu_files", lambda: gpus)
     monkeypatch.setattr(pointers, "answer", answer)
     assert mapping.works(nodes, lambda text: None) == works
 
 
-@pytest.mark.parametrize("gpus, said, works", [
-    (0, True, False), (1, True, True), (1, False, False)])
+@pytest.mark.parametrize(
+    "gpus, said, works", [(0, True, False), (1, True, True), (1, False, False)]
+)
 def test_streams_that_wait_are_tried_where_there_is_a_gpu(monkeypatch, gpus, said, works):
     def answer(command, what):
         assert command[-1] == gates.__name__ and what == gates.WHAT
         return said, "so"
+
     monkeypatch.setattr(pointers, "gpu_files", lambda: gpus)
     monkeypatch.setattr(pointers, "answer", answer)
     assert gates.works(lambda text: None) == works

@@ -10,10 +10,18 @@ FAST, SPEED = 100e9, 10e9
 
 def cluster(count, slow_compute=(), slow_link=(), slow_pair=(), factor=0.5):
     """Return nodes whose links are as slow as the slower end."""
+
     def speed(a, b):
         return SPEED * (factor if {a, b} & set(slow_link) or {a, b} == set(slow_pair) else 1)
-    return [Node(f"n{a}", FAST * (factor if a in slow_compute else 0.97),
-                 {f"n{b}": speed(a, b) for b in range(count) if b != a}) for a in range(count)]
+
+    return [
+        Node(
+            f"n{a}",
+            FAST * (factor if a in slow_compute else 0.97),
+            {f"n{b}": speed(a, b) for b in range(count) if b != a},
+        )
+        for a in range(count)
+    ]
 
 
 @pytest.mark.parametrize("count", [3, 4, 8, 33])
@@ -64,5 +72,9 @@ def test_the_list_holds_one_name_a_line_as_batch_scripts_read_it(tmp_path):
     assert (tmp_path / "exclude").read_text() == "n1\nn2\n"
     lines = report(nodes, bad, slow)
     assert [line.split()[:2] for line in lines[:4]] == [
-        ["good", "n0"], ["BAD", "n1"], ["BAD", "n2"], ["good", "n3"]]
+        ["good", "n0"],
+        ["BAD", "n1"],
+        ["BAD", "n2"],
+        ["good", "n3"],
+    ]
     assert lines[-1] == "preflight: 2 of 4 nodes are bad"

@@ -27,8 +27,16 @@ def recorded(directory, rank=0, size=1, seconds=12, wait=0.010, shift=0.0):
         trace.add("forward", t + 0.05, t + 0.35)
         trace.add("backward", t + 0.35, t + 0.85)
         trace.add("wait", t + 0.85, t + 0.85 + wait, what="bucket 0", lane="world buckets", place=1)
-        trace.add("bucket 0", t + 0.75, t + 0.85 + wait, "world buckets: 0", lane="world buckets",
-                  place=number, call="all_reduce mean float32 x 1000", algorithm="ring")
+        trace.add(
+            "bucket 0",
+            t + 0.75,
+            t + 0.85 + wait,
+            "world buckets: 0",
+            lane="world buckets",
+            place=number,
+            call="all_reduce mean float32 x 1000",
+            algorithm="ring",
+        )
         trace.add("optimizer", t + 0.85 + wait, t + 0.95)
         trace._file.put(("X", "steps", "step", t - 0.05, t + 0.95, {"step": number}))
     trace.stop()
@@ -41,7 +49,7 @@ def test_a_torn_file_is_read_up_to_the_tear(tmp_path):
     assert not whole.torn and len(whole.spans) == 12 * 7
     for cut in range(len(text) - 3, len(text) - 400, -7):
         torn = read.rank_of(text[:cut], "rank-0.json")
-        assert torn.torn and whole.spans[:len(torn.spans)] == torn.spans
+        assert torn.torn and whole.spans[: len(torn.spans)] == torn.spans
         assert len(torn.spans) >= 12 * 7 - 4
 
 
@@ -77,8 +85,10 @@ def test_five_seconds_and_100_ppm_are_taken_out_within_100_us_and_within_the_err
     generator = random.Random(0)
     for _ in range(500):
         ahead, drift = generator.choice([5.0, -5.0]), generator.choice([1e-4, -1e-4])
-        line = clocks.Line(measured(generator, 10.0, ahead, drift, 90e-6),
-                           measured(generator, 3610.0, ahead, drift, 90e-6))
+        line = clocks.Line(
+            measured(generator, 10.0, ahead, drift, 90e-6),
+            measured(generator, 3610.0, ahead, drift, 90e-6),
+        )
         assert abs(line.drift + drift) < 1e-7
         for true in (10.0, 700.0, 3610.0):
             shown = ahead + true * (1 + drift)
@@ -89,8 +99,9 @@ def test_five_seconds_and_100_ppm_are_taken_out_within_100_us_and_within_the_err
 def test_a_run_that_died_has_an_error_that_grows():
     generator = random.Random(1)
     for drift in (1e-4, -1e-4):
-        line = clocks.line({"clock at the start":
-                            measured(generator, 10.0, 5.0, drift, 50e-6)._asdict()})
+        line = clocks.line(
+            {"clock at the start": measured(generator, 10.0, 5.0, drift, 50e-6)._asdict()}
+        )
         for true in (10.0, 100.0, 3000.0):
             shown = 5.0 + true * (1 + drift)
             assert abs(line.moment(shown) - true) <= line.error(shown)
@@ -102,14 +113,23 @@ def test_merged_files_are_on_one_clock(tmp_path, capsys):
     recorded(tmp_path, 0, 2)
     recorded(tmp_path, 1, 2, shift=100.0)
     text = (tmp_path / "rank-1.json").read_text()
-    fact = {"ph": "i", "pid": 1, "tid": 0, "name": "clock at the start", "ts": 1.0, "s": "p",
-            "args": {"at": 100.0, "seconds": -100.0, "error": 1e-5}}
+    fact = {
+        "ph": "i",
+        "pid": 1,
+        "tid": 0,
+        "name": "clock at the start",
+        "ts": 1.0,
+        "s": "p",
+        "args": {"at": 100.0, "seconds": -100.0, "error": 1e-5},
+    }
     (tmp_path / "rank-1.json").write_text(text[:-3] + ",\n" + json.dumps(fact) + "\n]\n")
     assert merge.main(["merge", str(tmp_path)]) == 0
     assert "-100000.000 ms" in capsys.readouterr().out
     events = json.loads((tmp_path / "merged.json").read_text())["traceEvents"]
-    first = [[event["ts"] for event in events if event["name"] == "forward"
-              and event["pid"] == rank] for rank in (0, 1)]
+    first = [
+        [event["ts"] for event in events if event["name"] == "forward" and event["pid"] == rank]
+        for rank in (0, 1)
+    ]
     assert first[0] == pytest.approx(first[1], abs=1e-3) and len(first[0]) == 12
 
 
@@ -121,21 +141,37 @@ def test_the_parts_of_a_step_add_up_to_it(tmp_path):
 
 
 def test_a_wait_inside_forward_or_data_is_counted_once():
-    rank = read.Rank(0, 1, "h", [], [read.Span("steps", "step", 0.0, 10.0, {"step": 1}),
-                                     *(read.Span("program", name, begin, end, {}) for
-                                       name, begin, end in [
-                                           ("data", 0.0, 2.0), ("wait", 1.0, 3.0),
-                                           ("forward", 2.5, 6.0), ("wait", 4.0, 5.0),
-                                           ("checkpoint", 7.0, 9.0), ("wait", 7.5, 8.5)])])
-    split, = steps.splits(rank)
+    rank = read.Rank(
+        0,
+        1,
+        "h",
+        [],
+        [
+            read.Span("steps", "step", 0.0, 10.0, {"step": 1}),
+            *(
+                read.Span("program", name, begin, end, {})
+                for name, begin, end in [
+                    ("data", 0.0, 2.0),
+                    ("wait", 1.0, 3.0),
+                    ("forward", 2.5, 6.0),
+                    ("wait", 4.0, 5.0),
+                    ("checkpoint", 7.0, 9.0),
+                    ("wait", 7.5, 8.5),
+                ]
+            ),
+        ],
+    )
+    (split,) = steps.splits(rank)
     assert split == (1, 10.0, 2.0, 2.0, 2.0, 2.0, 2.0, 0.0)
 
 
 def test_sets_of_moments_agree_with_counting_them_one_by_one():
     generator = random.Random(2)
     for _ in range(300):
-        a, b = ([(lo, lo + generator.randint(1, 6)) for lo in generator.choices(range(40), k=5)]
-                for _ in range(2))
+        a, b = (
+            [(lo, lo + generator.randint(1, 6)) for lo in generator.choices(range(40), k=5)]
+            for _ in range(2)
+        )
         marks = [{t for lo, hi in spans for t in range(lo, hi)} for spans in (a, b)]
         a, b = steps.union(a), steps.union(b)
         assert steps.length(steps.common(a, b)) == len(marks[0] & marks[1])
@@ -144,7 +180,7 @@ def test_sets_of_moments_agree_with_counting_them_one_by_one():
 
 def test_traffic_counts_the_bytes_of_the_buffers(tmp_path):
     recorded(tmp_path)
-    one, = traffic(read.ranks(tmp_path)[0], hosts=2)
+    (one,) = traffic(read.ranks(tmp_path)[0], hosts=2)
     assert one[:6] == ("world buckets", "all_reduce", "2 hosts", "ring", 12, 12 * 4000)
     assert one.seconds == pytest.approx(12 * 0.110)
 
@@ -153,17 +189,30 @@ def lines_of(path, rows):
     path.write_text("".join(json.dumps(row) + "\n" for row in rows) + '{"kind": "st')
 
 
-START = {"kind": "start", "ranks": 2, "nodes": 1, "parameters": 852000, "command": "GO ON",
-         "options": {}}
-STEP = {"kind": "step", "step": 10, "loss": 2.5, "seconds_per_step": 0.5, "exposed_per_step": 0.1,
-        "tokens_per_second": 4000.0}
+START = {
+    "kind": "start",
+    "ranks": 2,
+    "nodes": 1,
+    "parameters": 852000,
+    "command": "GO ON",
+    "options": {},
+}
+STEP = {
+    "kind": "step",
+    "step": 10,
+    "loss": 2.5,
+    "seconds_per_step": 0.5,
+    "exposed_per_step": 0.1,
+    "tokens_per_second": 4000.0,
+}
 
 
 def test_the_report_names_the_slowest_rank_and_how_it_ended(tmp_path, capsys):
     recorded(tmp_path / "trace", 0, 2, wait=0.09)
     recorded(tmp_path / "trace", 1, 2, wait=0.001)
-    lines_of(tmp_path / "metrics.jsonl", [
-        START, STEP, {"kind": "summary", "steps": 10, "seconds": 75.0}])
+    lines_of(
+        tmp_path / "metrics.jsonl", [START, STEP, {"kind": "summary", "steps": 10, "seconds": 75.0}]
+    )
     assert report.main([str(tmp_path)]) == 0
     said = capsys.readouterr().out
     assert "rank 1, last in 100 % of the steps, by 89.0 ms" in said
@@ -173,18 +222,29 @@ def test_the_report_names_the_slowest_rank_and_how_it_ended(tmp_path, capsys):
 
 def test_the_report_says_which_layout_was_fastest(tmp_path, capsys):
     trace.start(tmp_path, 0, 1)
-    trace.note("layout", schedule="at_end", buckets=1, nbytes=14_000_000, settled=True,
-               tried=[("at_end", 1, 0.25), ("wait_free", 3, 0.5)])
+    trace.note(
+        "layout",
+        schedule="at_end",
+        buckets=1,
+        nbytes=14_000_000,
+        settled=True,
+        tried=[("at_end", 1, 0.25), ("wait_free", 3, 0.5)],
+    )
     trace.stop()
     report.main([str(tmp_path)])
-    assert ("gradients were reduced with schedule at_end in 1 bucket (14.00 MB in total), "
-            "autotuned in the first steps (at_end in 1: 250.00 ms; wait_free in 3: 500.00 ms)"
-            ) in capsys.readouterr().out
+    assert (
+        "gradients were reduced with schedule at_end in 1 bucket (14.00 MB in total), "
+        "autotuned in the first steps (at_end in 1: 250.00 ms; wait_free in 3: 500.00 ms)"
+    ) in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("row, said", [
-    ({"kind": "stopped", "step": 7}, "stopped on request and saved, after step 7"),
-    (STEP, "unknown; the last record is of kind 'step', step 10")])
+@pytest.mark.parametrize(
+    "row, said",
+    [
+        ({"kind": "stopped", "step": 7}, "stopped on request and saved, after step 7"),
+        (STEP, "unknown; the last record is of kind 'step', step 10"),
+    ],
+)
 def test_a_run_that_is_not_done_is_told_how_to_go_on(tmp_path, capsys, row, said):
     lines_of(tmp_path / "metrics.jsonl", [START, STEP, row])
     report.main([str(tmp_path)])
@@ -209,23 +269,32 @@ def test_the_launchers_verdict_counts_where_it_left_one(tmp_path, capsys):
 
 def test_the_curve_of_a_program_that_records_its_loss_is_drawn(tmp_path, capsys):
     run = str(tmp_path / "run")
-    for step in (*range(1, 31), *range(21, 61)):   # it was killed, and went on from step 20
+    for step in (*range(1, 31), *range(21, 61)):  # it was killed, and went on from step 20
         record(run, step, loss=torch.tensor(60.0 - step, requires_grad=True), found=7)
     report.main([run])
     first, _, title, *rows, _, flat, line = capsys.readouterr().out.splitlines()
     assert first == "step 60, loss 0.000"
     assert title == "loss, over steps 1 to 60"
-    marks = sorted((row.index("*", column), -number) for number, row in enumerate(rows)
-                   for column in range(len(row)) if row[column] == "*")
+    marks = sorted(
+        (row.index("*", column), -number)
+        for number, row in enumerate(rows)
+        for column in range(len(row))
+        if row[column] == "*"
+    )
     assert len(marks) == 60 and marks == sorted(marks, key=lambda mark: (mark[0], mark[1]))
     assert [height for _, height in marks] == sorted((h for _, h in marks), reverse=True)
     assert rows[0].startswith("59 |*") and rows[-1].startswith(" 0 |")
     assert flat == "found, over steps 1 to 60" and line == "7 |" + 60 * "*"
 
 
-@pytest.mark.parametrize("row, said", [
-    ({"samples_per_second": 50.0}, "loss 2.500, median 50 samples/s"),
-    ({"exposed_per_step": 0.1, "traffic": 5}, "loss 2.500\n"), ({"loss": "low"}, "loss low")])
+@pytest.mark.parametrize(
+    "row, said",
+    [
+        ({"samples_per_second": 50.0}, "loss 2.500, median 50 samples/s"),
+        ({"exposed_per_step": 0.1, "traffic": 5}, "loss 2.500\n"),
+        ({"loss": "low"}, "loss low"),
+    ],
+)
 def test_whatever_a_program_has_recorded_is_told(tmp_path, capsys, row, said):
     others = [{"kind": "step", "step": 1, "loss": 3.0}, {"epoch": 1}, [1, 2]]  # no kind: not ours
     lines_of(tmp_path / "metrics.jsonl", [*others, {"kind": "step", "step": 2, "loss": 2.5, **row}])

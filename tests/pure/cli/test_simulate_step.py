@@ -13,7 +13,7 @@ from mpitrain.comm import table
 from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE
 
-FLAGS = 2e-5   # seconds: what the few bytes of flags may add to a step here
+FLAGS = 2e-5  # seconds: what the few bytes of flags may add to a step here
 
 
 def even(layers=10, nbytes=1 << 20):
@@ -23,8 +23,9 @@ def even(layers=10, nbytes=1 << 20):
 
 def per_byte(seconds):
     """A price without start-up: `seconds` for an all-reduce of the model above, half for half."""
-    return lambda collective, size: (size / (10 << 20)) * (
-        seconds if collective == "all_reduce" else seconds / 2)
+    return lambda collective, size: (
+        (size / (10 << 20)) * (seconds if collective == "all_reduce" else seconds / 2)
+    )
 
 
 def seconds(schedule, price, ends=None, profile=None):
@@ -46,8 +47,9 @@ def test_the_ideal_forms_hold_up_to_the_first_and_last_bucket(t_ar):
 
 
 def test_dear_gains_a_quarter_where_communication_is_twice_backward():
-    many = even(200, (10 << 20) // 200)._replace(layers=tuple(
-        Layer(str(n), (10 << 20) // 200, 0.1 / 200, 0.2 / 200) for n in range(200)))
+    many = even(200, (10 << 20) // 200)._replace(
+        layers=tuple(Layer(str(n), (10 << 20) // 200, 0.1 / 200, 0.2 / 200) for n in range(200))
+    )
     ends = tuple(range(1, 201))
     price = per_byte(0.4)
     gain = seconds("wait_free", price, ends, many) / seconds("dear", price, ends, many)
@@ -63,6 +65,7 @@ def test_free_communication_costs_nothing_in_any_schedule():
 def test_the_planned_cut_is_at_least_as_good_as_others(name):
     def price(collective, size):
         return 0.005 + 2e-8 * size
+
     best = seconds(name, price)
     for every in range(1, 11):
         ends = tuple(sorted({*range(every, 10, every), 10}))
@@ -84,24 +87,30 @@ def test_where_communication_takes_a_core_hiding_it_gains_nothing(t_ar):
 def test_thousands_of_gradients_are_cut_as_well_as_hundreds():
     def price(_, size):
         return 1e-3 + size * 2e-9
+
     few = Profile("few", "", tuple(Layer(str(n), 1 << 20, 1e-3, 2e-3) for n in range(500)))
-    many = Profile("many", "", tuple(Layer(str(n), 1 << 17, 1e-3 / 8, 2e-3 / 8)
-                                     for n in range(4000)))
+    many = Profile(
+        "many", "", tuple(Layer(str(n), 1 << 17, 1e-3 / 8, 2e-3 / 8) for n in range(4000))
+    )
     assert seconds("wait_free", price, profile=many) == pytest.approx(
-        seconds("wait_free", price, profile=few), rel=0.01)
+        seconds("wait_free", price, profile=few), rel=0.01
+    )
 
 
 def test_layers_without_gradients_only_take_time():
     plain, layers = even(), []
     for layer in plain.layers:
-        layers += [layer._replace(forward=0.004, backward=0.015),
-                   Layer("activation", 0, 0.006, 0.005)]
+        layers += [
+            layer._replace(forward=0.004, backward=0.015),
+            Layer("activation", 0, 0.006, 0.005),
+        ]
     mixed = plain._replace(layers=tuple(layers))
     assert mixed.gradients()[0] == pytest.approx(plain.gradients()[0])
     assert mixed.gradients()[2] == pytest.approx(plain.gradients()[2])
     for name in TABLE:
         assert seconds(name, per_byte(0.2711), EACH, mixed) == pytest.approx(
-            seconds(name, per_byte(0.2711), EACH))
+            seconds(name, per_byte(0.2711), EACH)
+        )
 
 
 def test_prices_between_the_points_follow_a_line():
@@ -128,28 +137,48 @@ def test_a_model_is_judged_by_the_link_that_fits_the_others_best(judged):
     def misfit(method, start_up=1.0, rate=1.0):
         link = published.LINKS[judged][0] * start_up, published.LINKS[judged][1] * rate
         return sum(
-            math.log(published.seconds(profiles.read(model), ranks, method,
-                                       published.price_of(link, ranks))
-                     * rates[published.METHODS.index(method)] / ranks / published.BATCH[model]) ** 2
-            for model, by_ranks in published.MEASURED.items() if model != judged
-            for ranks, rates in by_ranks.items())
+            math.log(
+                published.seconds(
+                    profiles.read(model), ranks, method, published.price_of(link, ranks)
+                )
+                * rates[published.METHODS.index(method)]
+                / ranks
+                / published.BATCH[model]
+            )
+            ** 2
+            for model, by_ranks in published.MEASURED.items()
+            if model != judged
+            for ranks, rates in by_ranks.items()
+        )
+
     assert misfit("BSP") < min(misfit("BSP", rate=0.98), misfit("BSP", rate=1.02))
     assert misfit("WFBP") < min(misfit("WFBP", 0.95), misfit("WFBP", 1.05))
 
 
-@pytest.mark.parametrize("name, count, nbytes", [
-    ("resnet50", 161, 4 * 25_557_032), ("bert_base", 206, 4 * 110_111_042),
-    ("bert_large", 398, 4 * 336_232_258), ("gpt2", 76, 4 * 163_037_184)])
+@pytest.mark.parametrize(
+    "name, count, nbytes",
+    [
+        ("resnet50", 161, 4 * 25_557_032),
+        ("bert_base", 206, 4 * 110_111_042),
+        ("bert_large", 398, 4 * 336_232_258),
+        ("gpt2", 76, 4 * 163_037_184),
+    ],
+)
 def test_the_profiles_have_the_gradients_of_their_models(name, count, nbytes):
     profile = profiles.read(name)
     assert (len(profile.gradients()[0]), profile.nbytes) == (count, nbytes)
     assert profile.about and name in profiles.names()
 
 
-@pytest.mark.parametrize("text, said", [
-    ("name,nbytes\na,1\n", "columns"), ("name,nbytes,forward,backward\na,x,1,1\n", "row 1"),
-    ("name,nbytes,forward,backward\na,1,-1,1\n", "below 0"),
-    ("name,nbytes,forward,backward\na,0,1,1\n", "no layer")])
+@pytest.mark.parametrize(
+    "text, said",
+    [
+        ("name,nbytes\na,1\n", "columns"),
+        ("name,nbytes,forward,backward\na,x,1,1\n", "row 1"),
+        ("name,nbytes,forward,backward\na,1,-1,1\n", "below 0"),
+        ("name,nbytes,forward,backward\na,0,1,1\n", "no layer"),
+    ],
+)
 def test_a_profile_that_is_none_is_refused(tmp_path, text, said):
     path = tmp_path / "p.csv"
     path.write_text(text)
@@ -177,9 +206,18 @@ def test_files_need_no_ending(tmp_path, monkeypatch):
     assert links.machine("cluster").inter == Link(2e-5, 1e-9)
 
 
-@pytest.mark.parametrize("words", ["--schedule dera", "--machine 10gb", "--ranks 4..2",
-                                   "--algorithm rings", "--per-node 0", "--bucket-bytes x",
-                                   "--algorithm rings --draw --profile six"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--schedule dera",
+        "--machine 10gb",
+        "--ranks 4..2",
+        "--algorithm rings",
+        "--per-node 0",
+        "--bucket-bytes x",
+        "--algorithm rings --draw --profile six",
+    ],
+)
 def test_mistakes_are_said_in_a_line(words, capsys):
     assert main(["simulate", "step", *words.split()]) == 2
     assert words.split()[1] in capsys.readouterr().err

@@ -30,13 +30,15 @@ def test_every_rendering_is_the_one_that_is_kept():
     kept = {name: (JOBS / name).read_text() for name in SCRIPTS if (JOBS / name).exists()}
     assert kept == SCRIPTS, "run: python jobs/render.py"
     assert {path.name for path in (JOBS / "rendered").iterdir()} == {
-        Path(name).name for name in SCRIPTS if name.startswith("rendered")}
+        Path(name).name for name in SCRIPTS if name.startswith("rendered")
+    }
 
 
 def test_every_template_is_rendered():
     used = {template for template, _ in plan.TEMPLATES.values()} | set(plan.KINDS.values()) - {""}
-    assert used == {str(path.relative_to(JOBS)) for path in JOBS.rglob("*.j2")
-                    if path.parent.name != "parts"}
+    assert used == {
+        str(path.relative_to(JOBS)) for path in JOBS.rglob("*.j2") if path.parent.name != "parts"
+    }
 
 
 @pytest.mark.few(4)
@@ -62,7 +64,7 @@ def test_the_scheduler_reads_every_line_that_is_for_it(name):
 def test_a_script_that_trains_strictly_ends_by_the_outcome(name):
     text = SCRIPTS[name]
     assert "set -euo pipefail" in text and "ulimit -c 0" in text or "local" in name
-    assert text.count("mpitrain launch -n \"$ranks\"") == 1, "one launch line"
+    assert text.count('mpitrain launch -n "$ranks"') == 1, "one launch line"
     for case in ("done) exit 0", "requeue | lost)", "stop) exit 76"):
         assert case in text
 
@@ -70,8 +72,11 @@ def test_a_script_that_trains_strictly_ends_by_the_outcome(name):
 def test_every_site_says_where_its_numbers_come_from():
     for path in (JOBS / "sites").glob("*.toml"):
         site = plan.made(plan.Site, read(path), path.name)
-        assert site.source and (site.tested or "never run" in "".join(
-            text for name, text in SCRIPTS.items() if f"train-{path.stem}." in name))
+        assert site.source and (
+            site.tested
+            or "never run"
+            in "".join(text for name, text in SCRIPTS.items() if f"train-{path.stem}." in name)
+        )
 
 
 @pytest.fixture
@@ -88,15 +93,18 @@ def test_print_writes_the_script_and_nothing_else(capsys, project):
     assert cli.main([*ASK, "--site", "lumi", "--print"]) == 0
     out, err = capsys.readouterr()
     assert out.startswith("#!/usr/bin/env bash\n") and err == ""
-    assert out.partition("#SBATCH")[2] == SCRIPTS["rendered/train-lumi.sbatch"].partition(
-        "#SBATCH")[2]
+    assert (
+        out.partition("#SBATCH")[2] == SCRIPTS["rendered/train-lumi.sbatch"].partition("#SBATCH")[2]
+    )
 
 
 def test_what_is_not_in_the_folder_is_taken_from_the_installation(capsys, project):
     shutil.rmtree(project / ".venv")
     (project / "jobs").unlink()
-    assert cli.main(["submit", "jobs/train_text.toml", "--site", "jobs/sites/lumi.toml",
-                     "--print"]) == 0
+    assert (
+        cli.main(["submit", "jobs/train_text.toml", "--site", "jobs/sites/lumi.toml", "--print"])
+        == 0
+    )
     printed = capsys.readouterr().out.splitlines()
     assert f"python={sys.executable}" in printed
     assert f'program=({JOBS}/train_text.py --steps 20000 --out "$run_dir")' in printed
@@ -104,8 +112,9 @@ def test_what_is_not_in_the_folder_is_taken_from_the_installation(capsys, projec
 
 @pytest.mark.parametrize("site", ["lumi", "generic-pbs", "generic-lsf"])
 def test_a_variable_of_the_configuration_is_set_last(capsys, project, site):
-    (project / "mine.toml").write_text('name = "mine"\nprogram = ["train.py"]\n'
-                                       'env = {OMP_NUM_THREADS = "3"}\n')
+    (project / "mine.toml").write_text(
+        'name = "mine"\nprogram = ["train.py"]\nenv = {OMP_NUM_THREADS = "3"}\n'
+    )
     assert cli.main(["submit", "mine.toml", "--site", site, "--print"]) == 0
     assert re.findall("OMP_NUM_THREADS=(.*)", capsys.readouterr().out)[-1] == "3"
 
@@ -124,17 +133,31 @@ def test_a_reason_becomes_a_comment_above_its_line_or_nothing():
     assert reasons(text, explain=False) == "  a=1\nb\n\nc\n"
 
 
-@pytest.mark.parametrize("words, expected", [
-    (["a b", "$x", ""], "'a b' '$x' ''"), ([5], "5"), (["{run_dir}"], '"$run_dir"'),
-    (["--out={run_dir}/a b"], """--out="$run_dir"'/a b'"""),
-    (["--seed={task}$x"], """--seed="$SLURM_ARRAY_TASK_ID"'$x'""")])
+@pytest.mark.parametrize(
+    "words, expected",
+    [
+        (["a b", "$x", ""], "'a b' '$x' ''"),
+        ([5], "5"),
+        (["{run_dir}"], '"$run_dir"'),
+        (["--out={run_dir}/a b"], """--out="$run_dir"'/a b'"""),
+        (["--seed={task}$x"], """--seed="$SLURM_ARRAY_TASK_ID"'$x'"""),
+    ],
+)
 def test_words_reach_the_program_as_they_were_written(words, expected):
     assert plan.words(words) == expected
 
 
-@pytest.mark.parametrize("text, expected", [
-    ("90", "01:30:00"), ("4:00", "04:00:00"), ("4:00:00", "04:00:00"), ("1-02:03:04", "26:03:04"),
-    ("1-2", "26:00:00"), ("0:30:00", "00:30:00")])
+@pytest.mark.parametrize(
+    "text, expected",
+    [
+        ("90", "01:30:00"),
+        ("4:00", "04:00:00"),
+        ("4:00:00", "04:00:00"),
+        ("1-02:03:04", "26:03:04"),
+        ("1-2", "26:00:00"),
+        ("0:30:00", "00:30:00"),
+    ],
+)
 def test_times_are_understood(text, expected):
     assert plan.clock(text) == expected
 
@@ -149,18 +172,22 @@ def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
     assert "--time=4:30 is 4 h 30 min here; to Slurm's own commands it is 4 min 30 s" in err
 
 
-@pytest.mark.parametrize("words, said", [
-    (["--site", "lumy"], "did you mean 'lumi'"),
-    (["--site", "jobs/sites/lumy.toml"], "no such file; did you mean 'jobs/sites/lumi.toml'"),
-    (["--site", "lumi", "--time", "soon"], "--time='soon'"),
-    (["--site", "lumi", "--time", "0:00"], "--time='0:00'"),   # Slurm: without a limit
-    (["--site", "lumi", "--time", "1:75:00"], "--time='1:75:00'"),
-    (["--site", "lumi", "--nodes", "0"], "--nodes=0"),
-    (["--site", "polaris", "--kind", "bench"], "only under Slurm"),
-    (["--site", "lumi", "--kind", "trian"], "did you mean 'train'"),
-    (["--site", "lumi", "--chain", "0"], "--chain=0"),
-    (["--site", "lumi", "--array", "1..3"], "--array='1..3': give tasks, as 0-9"),
-    (["--site", "polaris", "--array", "1-3"], "only of training jobs under Slurm")])
+@pytest.mark.parametrize(
+    "words, said",
+    [
+        (["--site", "lumy"], "did you mean 'lumi'"),
+        (["--site", "jobs/sites/lumy.toml"], "no such file; did you mean 'jobs/sites/lumi.toml'"),
+        (["--site", "lumi", "--time", "soon"], "--time='soon'"),
+        (["--site", "lumi", "--time", "0:00"], "--time='0:00'"),  # Slurm: without a limit
+        (["--site", "lumi", "--time", "1:75:00"], "--time='1:75:00'"),
+        (["--site", "lumi", "--nodes", "0"], "--nodes=0"),
+        (["--site", "polaris", "--kind", "bench"], "only under Slurm"),
+        (["--site", "lumi", "--kind", "trian"], "did you mean 'train'"),
+        (["--site", "lumi", "--chain", "0"], "--chain=0"),
+        (["--site", "lumi", "--array", "1..3"], "--array='1..3': give tasks, as 0-9"),
+        (["--site", "polaris", "--array", "1-3"], "only of training jobs under Slurm"),
+    ],
+)
 def test_a_mistake_is_named_with_the_nearest_right_word(words, said):
     with pytest.raises(UsageError, match=re.escape(said)):
         main([*ASK[1:], *words])
@@ -172,11 +199,17 @@ def test_an_array_is_a_line_for_slurm(tasks, capsys):
     assert f"\n#SBATCH --array={tasks}\n" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("text, said", [
-    ('name = "a"\nprogram = ["x", "{task}"]', "give --array"),
-    ('name = "a"\nprogramm = []', "did you mean 'program'"), ('name = "a"', "has no 'program'"),
-    ('name = "a"\nprogram = "x"', "not of type list"), ("name = ", "run.toml: "),
-    ('name = "a b"\nprogram = []', "letters and digits")])
+@pytest.mark.parametrize(
+    "text, said",
+    [
+        ('name = "a"\nprogram = ["x", "{task}"]', "give --array"),
+        ('name = "a"\nprogramm = []', "did you mean 'program'"),
+        ('name = "a"', "has no 'program'"),
+        ('name = "a"\nprogram = "x"', "not of type list"),
+        ("name = ", "run.toml: "),
+        ('name = "a b"\nprogram = []', "letters and digits"),
+    ],
+)
 def test_a_wrong_configuration_is_one_line(tmp_path, text, said):
     path = tmp_path / "run.toml"
     path.write_text(text)
@@ -190,8 +223,10 @@ def test_templates_of_ones_own_may_be_saved_anywhere_and_a_wrong_one_is_named(pr
         path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-16"))
     ask = [*ASK[1:], "--site", "lumi", "--print", "--jobs", str(project / "own")]
     assert main(ask) == 0
-    assert capsys.readouterr().out.partition("#SBATCH")[2] == SCRIPTS[
-        "rendered/train-lumi.sbatch"].partition("#SBATCH")[2]
+    assert (
+        capsys.readouterr().out.partition("#SBATCH")[2]
+        == SCRIPTS["rendered/train-lumi.sbatch"].partition("#SBATCH")[2]
+    )
     (project / "own" / "parts" / "begin.sh.j2").write_text("\n{% if %}")
     with pytest.raises(UsageError, match=r"own/parts/begin.sh.j2, line 2: Expected an expression"):
         main(ask)
@@ -221,10 +256,12 @@ def fake_slurm(tmp_path, monkeypatch):
 
 def test_a_chain_is_submitted_each_link_after_the_one_before(fake_slurm, capsys):
     assert main([*ASK[1:], "--site", "lumi", "--chain", "3", "--jobs", str(JOBS)]) == 0
-    script, = fake_slurm.glob("train_text-*.sbatch")
+    (script,) = fake_slurm.glob("train_text-*.sbatch")
     assert (fake_slurm / "calls").read_text().splitlines() == [
-        f"--parsable {script.name}", f"--parsable --dependency=afterany:101 {script.name}",
-        f"--parsable --dependency=afterany:102 {script.name}"]
+        f"--parsable {script.name}",
+        f"--parsable --dependency=afterany:101 {script.name}",
+        f"--parsable --dependency=afterany:102 {script.name}",
+    ]
     assert "--no-requeue" in script.read_text()
     assert capsys.readouterr().out.splitlines()[-1] == f"submitted 103: {script.name}"
 
@@ -242,7 +279,10 @@ def test_runs_that_are_submitted_at_once_have_scripts_of_their_own(fake_slurm, m
         Path("run.toml").write_text(f'name = "gpt-{size}"\nprogram = ["train.py", "{size}"]')
         assert main(["run.toml", "--site", "generic-ethernet"]) == 0
     assert sorted(map(str, Path().glob("*.sbatch"))) == [
-        "gpt-1.3b-now-2.sbatch", "gpt-1.3b-now.sbatch", "gpt-1.5b-now.sbatch"]
+        "gpt-1.3b-now-2.sbatch",
+        "gpt-1.3b-now.sbatch",
+        "gpt-1.5b-now.sbatch",
+    ]
     assert "program=(train.py 1.5b)" in Path("gpt-1.5b-now.sbatch").read_text()
 
 
@@ -260,19 +300,30 @@ def printed(capsys, keys, *options, site="lumi"):
 
 
 @pytest.mark.parametrize("site", ["lumi", "polaris", "generic-lsf", "local"])
-@pytest.mark.parametrize("expand, expected", [
-    ("expand = true", ["/s s/hf", "/s s/out", "--in=/h/data"]),
-    ("", ["${S}/hf", "$S/out", "--in=~/data"])])
-def test_bash_expands_variables_on_request_and_nothing_else(capsys, project, site, expand,
-                                                            expected):
-    out, err = printed(capsys, expand + """
+@pytest.mark.parametrize(
+    "expand, expected",
+    [
+        ("expand = true", ["/s s/hf", "/s s/out", "--in=/h/data"]),
+        ("", ["${S}/hf", "$S/out", "--in=~/data"]),
+    ],
+)
+def test_bash_expands_variables_on_request_and_nothing_else(
+    capsys, project, site, expand, expected
+):
+    out, err = printed(
+        capsys,
+        expand
+        + """
         program = ["$S/out", "--in=~/data", "a~ $(echo b) `echo c` * it's"]
         run_dir = "$S/my run"
-        env = {HF = "${S}/hf"}""", site=site)
+        env = {HF = "${S}/hf"}""",
+        site=site,
+    )
     lines = re.findall(r"(?m)^(?:run_dir|program|export HF)=.*\n", out)
     script = "".join(lines) + 'printf "%s\\n" "$run_dir" "$HF" "${program[@]}"'
-    words = subprocess.check_output(["bash", "-c", script], env={"S": "/s s", "HOME": "/h"},
-                                    stdin=subprocess.DEVNULL, text=True).splitlines()
+    words = subprocess.check_output(
+        ["bash", "-c", script], env={"S": "/s s", "HOME": "/h"}, stdin=subprocess.DEVNULL, text=True
+    ).splitlines()
     assert words == ["/s s/my run", *expected, "a~ $(echo b) `echo c` * it's"]
     assert ("stay literal" in err) == (not expand)
 

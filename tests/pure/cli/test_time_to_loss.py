@@ -18,15 +18,26 @@ def test_a_method_trains_longer_until_it_is_as_good():
     def train(steps):
         tried.append(steps)
         return runs(3.0 - steps / 300)
-    found = {"dense": time_to_loss.train_until(2.0, 200, runs(2.0), train),
-             "other": time_to_loss.train_until(2.0, 200, runs(2.3), train),
-             "never": time_to_loss.train_until(1.0, 200, runs(2.3), train)}
+
+    found = {
+        "dense": time_to_loss.train_until(2.0, 200, runs(2.0), train),
+        "other": time_to_loss.train_until(2.0, 200, runs(2.3), train),
+        "never": time_to_loss.train_until(1.0, 200, runs(2.3), train),
+    }
     assert [one.steps for one in found.values()] == [200, 300, None]
     assert tried == [250, 300, 250, 300, 350, 400]
     links = time_to_loss.parse_seconds(["slow=1.0,0.1,0.1", "fast=0.2,0.1,0.1"], 3)
     text = time_to_loss.table(found, links)
-    assert text.splitlines()[3].split() == ["other", "300", "30.0", "s", "6.7x", "30.0", "s",
-                                            "1.3x"]
+    assert text.splitlines()[3].split() == [
+        "other",
+        "300",
+        "30.0",
+        "s",
+        "6.7x",
+        "30.0",
+        "s",
+        "1.3x",
+    ]
 
 
 @pytest.mark.parametrize("text", ["slow=1,2", "slow=1,2,x", "1,2", "slow=1,2,0"])

@@ -32,8 +32,12 @@ def test_fit_finds_alpha_and_beta_again():
 def test_fit_weighs_relative_errors_so_that_short_messages_count():
     true = Link(5e-6, 2e-10)
     noise = np.random.default_rng(0).uniform(0.9, 1.1, len(machine.SIZES))
-    found = machine.fit({nbytes: true.seconds(nbytes) * part
-                         for nbytes, part in zip(machine.SIZES, noise, strict=True)})
+    found = machine.fit(
+        {
+            nbytes: true.seconds(nbytes) * part
+            for nbytes, part in zip(machine.SIZES, noise, strict=True)
+        }
+    )
     assert found == pytest.approx(true, rel=0.2)
 
 
@@ -73,8 +77,9 @@ def test_a_table_is_written_read_and_obeyed(tmp_path):
     assert list(path.parent.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("content", ["", "{}", "[1]", json.dumps(written(
-    {"all_reduce": [[4, 1, None, "rnig"]]}))])
+@pytest.mark.parametrize(
+    "content", ["", "{}", "[1]", json.dumps(written({"all_reduce": [[4, 1, None, "rnig"]]}))]
+)
 def test_an_unfit_file_is_named_with_the_remedy(tmp_path, content):
     path = tmp_path / "table.json"
     path.write_text(content)
@@ -82,10 +87,17 @@ def test_an_unfit_file_is_named_with_the_remedy(tmp_path, content):
         table.read(path)
 
 
-@pytest.mark.parametrize("aware, nodes, takes", [
-    ([], (0, 0), False), (["intra"], (0, 0), True), (["intra"], (0, 1), False),
-    (["inter"], (0, 1), True), (["inter"], (0, 0, 1), False),
-    (["intra", "inter"], (0, 0, 1), True)])
+@pytest.mark.parametrize(
+    "aware, nodes, takes",
+    [
+        ([], (0, 0), False),
+        (["intra"], (0, 0), True),
+        (["intra"], (0, 1), False),
+        (["inter"], (0, 1), True),
+        (["inter"], (0, 0, 1), False),
+        (["intra", "inter"], (0, 0, 1), True),
+    ],
+)
 def test_pointers_are_given_to_mpi_only_where_each_link_was_tried(tmp_path, aware, nodes, takes):
     table.write(tmp_path / "table.json", {**written({}), "aware": aware})
     assert table.read(tmp_path / "table.json").takes_pointers(nodes) == takes
@@ -104,6 +116,7 @@ def test_a_table_is_looked_for_where_the_user_says_then_in_the_run_then_at_home(
 
     def find(**more):
         return table.find(config.environment({**variables, **more}), "Open MPI")
+
     assert find() is None
     own = table.usual_place(config.environment(variables), "Open MPI")
     assert own.parent == home / "mpitrain" and own.name.startswith("openmpi-")
@@ -140,31 +153,51 @@ def parse(text):
 
 
 def test_rules_name_the_counterparts_of_what_was_measured():
-    best = {"all_reduce": [[2, 1, 1000, "recursive_doubling"], [2, 1, 5000, "library"],
-                           [2, 1, None, "ring"], [4, 1, None, "rabenseifner"]],
-            "broadcast": [[2, 1, None, "tree"]]}
+    best = {
+        "all_reduce": [
+            [2, 1, 1000, "recursive_doubling"],
+            [2, 1, 5000, "library"],
+            [2, 1, None, "ring"],
+            [4, 1, None, "rabenseifner"],
+        ],
+        "broadcast": [[2, 1, None, "tree"]],
+    }
     rules = parse(openmpi.rules(measured(written(best), TABLE)))
-    assert rules == {2: {2: [(0, 3, 0, 0), (1001, 0, 0, 0), (5001, 4, 0, 0)], 4: [(0, 6, 0, 0)]},
-                     7: {2: [(0, 6, 0, 0)]}}
+    assert rules == {
+        2: {2: [(0, 3, 0, 0), (1001, 0, 0, 0), (5001, 4, 0, 0)], 4: [(0, 6, 0, 0)]},
+        7: {2: [(0, 6, 0, 0)]},
+    }
 
 
 def test_rules_take_the_model_s_choice_where_open_mpi_has_no_counterpart():
-    rules = parse(openmpi.rules(measured(written(
-        {"all_reduce": [[16, 1, 512, "direct"], [16, 1, None, "hierarchical"]]}), TABLE)))
+    rules = parse(
+        openmpi.rules(
+            measured(
+                written({"all_reduce": [[16, 1, 512, "direct"], [16, 1, None, "hierarchical"]]}),
+                TABLE,
+            )
+        )
+    )
     (first, doubling, *_), (start, rabenseifner, *_) = rules[2][16]
     assert (first, doubling, rabenseifner) == (0, 3, 6)
     rows = TABLE["all_reduce"]
-    costs = [{name: rows[name].cost(16, nbytes, MACHINE) for name in ("recursive_doubling",
-                                                                     "rabenseifner")}
-             for nbytes in (start // 4, start)]  # the border lies between two steps of 4
+    costs = [
+        {
+            name: rows[name].cost(16, nbytes, MACHINE)
+            for name in ("recursive_doubling", "rabenseifner")
+        }
+        for nbytes in (start // 4, start)
+    ]  # the border lies between two steps of 4
     assert costs[0]["recursive_doubling"] <= costs[0]["rabenseifner"]
     assert costs[1]["recursive_doubling"] >= costs[1]["rabenseifner"]
 
 
 def test_exporting_needs_a_table_and_no_ranks(tmp_path, capsys):
     table.write(tmp_path / "t.json", written({"all_reduce": [[2, 1, None, "ring"]]}))
-    assert main(["--table", str(tmp_path / "t.json"),
-                 "--export-openmpi", str(tmp_path / "rules")]) == 0
+    assert (
+        main(["--table", str(tmp_path / "t.json"), "--export-openmpi", str(tmp_path / "rules")])
+        == 0
+    )
     assert parse((tmp_path / "rules").read_text()) == {2: {2: [(0, 4, 0, 0)]}}
     assert "coll_tuned_dynamic_rules_filename" in capsys.readouterr().out
     with pytest.raises(UsageError, match="nothing to do"):

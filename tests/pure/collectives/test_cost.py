@@ -67,8 +67,11 @@ def test_the_clock_shows_the_textbook_cost(key):
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("sizes", [range(1, 18), pytest.param(
-    range(18, 34), marks=pytest.mark.long)], ids=["few ranks", "many"])
+@pytest.mark.parametrize(
+    "sizes",
+    [range(1, 18), pytest.param(range(18, 34), marks=pytest.mark.long)],
+    ids=["few ranks", "many"],
+)
 @pytest.mark.parametrize("row", [r for r in ROWS if r.name != "double_tree"], ids=name)
 def test_the_clock_shows_the_closed_form_for_any_number_of_ranks(row, sizes):
     for size in sizes:
@@ -102,8 +105,12 @@ def test_hierarchical_all_reduce_costs_the_textbook_form_with_shared_adapters():
     ranks, count, nbytes = 4, 8, 960.0
     shown = simulate(TABLE["all_reduce"]["hierarchical"], 32, nbytes, MACHINE, blocks(ranks, count))
     part = nbytes / ranks / count
-    expected = (2 * 3 * (A + B * nbytes / 4) + 3 * G * nbytes / 4
-                + 2 * 7 * (7.0 + 4 * 1.5 * part) + 7 * G * part)
+    expected = (
+        2 * 3 * (A + B * nbytes / 4)
+        + 3 * G * nbytes / 4
+        + 2 * 7 * (7.0 + 4 * 1.5 * part)
+        + 7 * G * part
+    )
     assert isclose(shown.seconds, expected, rel_tol=1e-12)
 
 
@@ -124,16 +131,23 @@ def test_the_closed_form_with_nodes_is_no_less_than_the_clock(row):
         assert shown <= row.cost(ranks * count, 960.0, MACHINE, nodes) * (1 + slack)
 
 
-@pytest.mark.parametrize("sizes", [range(2, 18), pytest.param(
-    range(18, 34), marks=pytest.mark.long)], ids=["few ranks", "many"])
+@pytest.mark.parametrize(
+    "sizes",
+    [range(2, 18), pytest.param(range(18, 34), marks=pytest.mark.long)],
+    ids=["few ranks", "many"],
+)
 def test_message_counts_are_those_of_the_formulas(sizes):
     for size in sizes:
         power = 1 << (size.bit_length() - 1)
         guests, rounds = size - power, power.bit_length() - 1
-        counts = {"ring": 2 * size * (size - 1), "direct": 2 * size * (size - 1),
-                  "recursive_doubling": power * rounds + 2 * guests,
-                  "rabenseifner": 2 * power * rounds + 2 * guests, "tree": 2 * (size - 1),
-                  "double_tree": 2 * 16 * 2 * (size - 1)}
+        counts = {
+            "ring": 2 * size * (size - 1),
+            "direct": 2 * size * (size - 1),
+            "recursive_doubling": power * rounds + 2 * guests,
+            "rabenseifner": 2 * power * rounds + 2 * guests,
+            "tree": 2 * (size - 1),
+            "double_tree": 2 * 16 * 2 * (size - 1),
+        }
         for row, messages in counts.items():
             assert prove(TABLE["all_reduce"][row], size).messages == messages
     assert prove(TABLE["all_reduce"]["recursive_doubling"], 6).messages == 12
@@ -173,11 +187,14 @@ def test_a_port_takes_one_message_at_a_time():
 ETHERNET = Machine(intra=Link(15e-6, 8.72e-10), inter=Link(15e-6, 8.72e-10), gamma=0.0)
 
 
-@pytest.mark.parametrize(("size", "low", "high", "factor"), [
-    (32, "recursive_doubling", "rabenseifner", 5 / (5 - 2 * 31 / 32)),
-    (32, "recursive_doubling", "ring", 57 / (5 - 2 * 31 / 32)),
-    (8, "recursive_doubling", "rabenseifner", 3 / (3 - 2 * 7 / 8)),
-])
+@pytest.mark.parametrize(
+    ("size", "low", "high", "factor"),
+    [
+        (32, "recursive_doubling", "rabenseifner", 5 / (5 - 2 * 31 / 32)),
+        (32, "recursive_doubling", "ring", 57 / (5 - 2 * 31 / 32)),
+        (8, "recursive_doubling", "rabenseifner", 3 / (3 - 2 * 7 / 8)),
+    ],
+)
 def test_crossovers_are_where_the_formulas_cross(size, low, high, factor):
     crossing = factor * 15e-6 / 8.72e-10
     rows = TABLE["all_reduce"]
@@ -189,8 +206,10 @@ def test_crossovers_are_where_the_formulas_cross(size, low, high, factor):
 def test_choose_changes_over_where_doubling_and_halving_cross():
     for size, factor in [(8, 3 / (3 - 2 * 7 / 8)), (32, 5 / (5 - 2 * 31 / 32))]:
         crossing = factor * 15e-6 / 8.72e-10
-        below, above = (choose("all_reduce", size, int(part * crossing), machine=ETHERNET)
-                        for part in (0.99, 1.01))
+        below, above = (
+            choose("all_reduce", size, int(part * crossing), machine=ETHERNET)
+            for part in (0.99, 1.01)
+        )
         assert (below, above) == ("recursive_doubling", "rabenseifner")
 
 
@@ -223,7 +242,8 @@ def test_choose_never_costs_more_than_any_row():
                     least = min(r.cost(size, nbytes, DEFAULT, nodes) for r in fit)
                     cost = chosen.cost(size, nbytes, DEFAULT, nodes)
                     assert isclose(cost, least, rel_tol=1e-9) or (
-                        chosen.name == "direct" and size <= FEW and cost <= NEARLY * least)
+                        chosen.name == "direct" and size <= FEW and cost <= NEARLY * least
+                    )
 
 
 def test_choose_keeps_to_reproducible_rows_where_asked():
@@ -239,10 +259,17 @@ def test_choose_names_an_unknown_collective():
 
 
 def document(**changes):
-    found = {"measured": {"when": "2026-01-31", "where": "a laptop", "how": "by hand"},
-             "machine": {"intra": [1e-6, 1e-10], "inter": [2e-6, 1e-9], "gamma": 0, "adapters": 2},
-             "best": {"all_reduce": [[4, 2, None, "library"], [4, 2, 1000, "tree"],
-                                     [4, 1, None, "hierarchical"]]}}
+    found = {
+        "measured": {"when": "2026-01-31", "where": "a laptop", "how": "by hand"},
+        "machine": {"intra": [1e-6, 1e-10], "inter": [2e-6, 1e-9], "gamma": 0, "adapters": 2},
+        "best": {
+            "all_reduce": [
+                [4, 2, None, "library"],
+                [4, 2, 1000, "tree"],
+                [4, 1, None, "hierarchical"],
+            ]
+        },
+    }
     return {**found, **changes}
 
 

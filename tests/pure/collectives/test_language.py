@@ -14,9 +14,11 @@ ROWS = [row for rows in TABLE.values() for row in rows.values()]
 
 
 def test_importing_collectives_imports_only_the_standard_library():
-    code = ("import sys, mpitrain.collectives.choose, mpitrain.collectives.draw, "
-            "mpitrain.collectives.measured, mpitrain.collectives.simulate; "
-            "print(*sorted({'torch', 'numpy', 'mpi4py', 'h5py'} & set(sys.modules)))")
+    code = (
+        "import sys, mpitrain.collectives.choose, mpitrain.collectives.draw, "
+        "mpitrain.collectives.measured, mpitrain.collectives.simulate; "
+        "print(*sorted({'torch', 'numpy', 'mpi4py', 'h5py'} & set(sys.modules)))"
+    )
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert shown.stdout.strip() == ""
 
@@ -61,8 +63,10 @@ def test_a_rank_or_root_outside_is_named():
 
 def test_inner_ranks_of_one_tree_are_leaves_of_the_other():
     for size in range(2, 70):
-        inner = [{above for above in double_tree.parents(size, second) if above is not None}
-                 for second in (False, True)]
+        inner = [
+            {above for above in double_tree.parents(size, second) if above is not None}
+            for second in (False, True)
+        ]
         roots = {double_tree.parents(size, second).index(None) for second in (False, True)}
         assert inner[0] & inner[1] <= roots
 
@@ -88,7 +92,9 @@ def test_a_drawing_shows_who_contributed_until_all_did():
         "round 1          *",
     ]
     assert draw(TABLE["all_gather"]["direct"], 2).splitlines()[2:] == [
-        "start    0 .     . 1", "round 0  0 1     0 1"]
+        "start    0 .     . 1",
+        "round 0  0 1     0 1",
+    ]
 
 
 def test_the_rounds_of_a_thousand_ranks_are_linear_in_what_one_rank_does():

@@ -37,8 +37,11 @@ def nodes_for(row, size):
 def replaced(programs, rank, index, steps):
     """Return a copy of `programs` in which one round has other steps."""
     copy = list(programs)
-    copy[rank] = [*programs[rank][:index], *([tuple(steps)] if steps else []),
-                  *programs[rank][index + 1:]]
+    copy[rank] = [
+        *programs[rank][:index],
+        *([tuple(steps)] if steps else []),
+        *programs[rank][index + 1 :],
+    ]
     return copy
 
 
@@ -49,11 +52,11 @@ def one_sided(programs, chunks):
         for index, steps in enumerate(rounds):
             if index + 1 < len(rounds) and rounds[index] != rounds[index + 1]:
                 swapped = list(programs)
-                swapped[rank] = [*rounds[:index], rounds[index + 1], steps, *rounds[index + 2:]]
+                swapped[rank] = [*rounds[:index], rounds[index + 1], steps, *rounds[index + 2 :]]
                 yield "swapped rounds", swapped
             for place, step in enumerate(steps):
                 for kind, other in changed(step, rank, size, chunks):
-                    new = [*steps[:place], *([other] if other else []), *steps[place + 1:]]
+                    new = [*steps[:place], *([other] if other else []), *steps[place + 1 :]]
                     yield kind, replaced(programs, rank, index, new)
 
 
@@ -100,7 +103,7 @@ def replaced_step(programs, rank, index, old, new):
     """Return a copy with one step changed; an emptied round stays, so that numbers hold."""
     copy = list(programs)
     steps = tuple(new if step == old else step for step in programs[rank][index])
-    copy[rank] = [*programs[rank][:index], tuple(filter(None, steps)), *programs[rank][index + 1:]]
+    copy[rank] = [*programs[rank][:index], tuple(filter(None, steps)), *programs[rank][index + 1 :]]
     return copy
 
 
@@ -120,16 +123,27 @@ def execute(collective, programs, chunks, owned, root, seed):
     divide = [last_folds(p, o) if summing else [] for p, o in zip(programs, owned, strict=True)]
     flying, at, posted = {}, [0] * size, [False] * size
     while any(at[rank] < len(programs[rank]) for rank in range(size)):
-        able = [rank for rank in range(size) if at[rank] < len(programs[rank]) and (
-            not posted[rank] or all(len(flying.get((peer, rank), ())) >= count for peer, count
-                                    in awaited(programs[rank][at[rank]]).items()))]
+        able = [
+            rank
+            for rank in range(size)
+            if at[rank] < len(programs[rank])
+            and (
+                not posted[rank]
+                or all(
+                    len(flying.get((peer, rank), ())) >= count
+                    for peer, count in awaited(programs[rank][at[rank]]).items()
+                )
+            )
+        ]
         if not able:
             return False
         rank = luck.choice(able)
         steps = programs[rank][at[rank]]
         if not posted[rank]:
             for step in (s for s in steps if type(s) is Send):
-                flying.setdefault((rank, step.peer), []).append(held[rank, step.lo:step.hi].copy())
+                flying.setdefault((rank, step.peer), []).append(
+                    held[rank, step.lo : step.hi].copy()
+                )
             posted[rank] = True
             continue
         receive(held[rank], steps, rank, flying, luck)
@@ -147,14 +161,17 @@ def awaited(steps):
 
 def receive(mine, steps, rank, flying, luck):
     """End a round: receives in random order, then folds in the order listed."""
-    arrived = {place: flying[step.peer, rank].pop(0) for place, step in enumerate(steps)
-               if type(step) is not Send}
+    arrived = {
+        place: flying[step.peer, rank].pop(0)
+        for place, step in enumerate(steps)
+        if type(step) is not Send
+    }
     for place in luck.sample(sorted(arrived), len(arrived)):
         if type(steps[place]) is Recv:
-            mine[steps[place].lo:steps[place].hi] = arrived[place]
+            mine[steps[place].lo : steps[place].hi] = arrived[place]
     for place in sorted(arrived):
         if type(steps[place]) is Fold:
-            mine[steps[place].lo:steps[place].hi] += arrived[place]
+            mine[steps[place].lo : steps[place].hi] += arrived[place]
 
 
 def right(collective, data, held, owned, root):
@@ -180,8 +197,11 @@ def right(collective, data, held, owned, root):
 def case(row, size):
     """Return what `check` and `execute` want of a row: programs, chunks, owned."""
     nodes = nodes_for(row, size)
-    return ([row.rounds(rank, size, nodes) for rank in range(size)], row.chunks(size, nodes),
-            [row.owned(rank, size, nodes) for rank in range(size)])
+    return (
+        [row.rounds(rank, size, nodes) for rank in range(size)],
+        row.chunks(size, nodes),
+        [row.owned(rank, size, nodes) for rank in range(size)],
+    )
 
 
 @pytest.mark.few(5)
@@ -239,8 +259,16 @@ def test_every_kind_of_mutant_is_made_and_rejected():
             except Refuted:
                 passed = False
             kinds.setdefault(kind, []).append(passed)
-    assert set(kinds) == {"wrong peer", "wrong chunk", "dropped step", "Recv for Fold",
-                          "Fold for Recv", "swapped rounds", "dropped message", "message chunks"}
+    assert set(kinds) == {
+        "wrong peer",
+        "wrong chunk",
+        "dropped step",
+        "Recv for Fold",
+        "Fold for Recv",
+        "swapped rounds",
+        "dropped message",
+        "message chunks",
+    }
     for kind, passed in kinds.items():
         harmless = 0.2 if kind in ("swapped rounds", "message chunks") else 0
         assert sum(passed) <= harmless * len(passed), kind

@@ -81,10 +81,20 @@ def prove_even_shapes(row, how, most):
             prove(row, ranks * count, placed((ranks,) * count, how))
 
 
-@pytest.mark.parametrize("most, number", [  # of partitions of 1 to 9 and to 12, summed
-    (9, 96), pytest.param(12, 271, marks=pytest.mark.long)])
-@pytest.mark.parametrize("how", ["seed 1", *(
-    pytest.param(how, marks=pytest.mark.rare) for how in ("block", "cyclic", "seed 2"))])
+@pytest.mark.parametrize(
+    "most, number",
+    [  # of partitions of 1 to 9 and to 12, summed
+        (9, 96),
+        pytest.param(12, 271, marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.parametrize(
+    "how",
+    [
+        "seed 1",
+        *(pytest.param(how, marks=pytest.mark.rare) for how in ("block", "cyclic", "seed 2")),
+    ],
+)
 def test_hierarchical_all_reduce_is_proved_for_every_shape(how, most, number):
     row, shapes = TABLE["all_reduce"]["hierarchical"], 0
     for size in range(1, most + 1):
@@ -106,14 +116,16 @@ def test_hierarchical_all_reduce_is_proved_for_every_order_of_nodes(most):
     assert shapes == (1 << most) - 1
 
 
-@pytest.mark.parametrize("between", [row for row in TABLE["all_reduce"].values()
-                                     if row.name != "hierarchical"], ids=name)
+@pytest.mark.parametrize(
+    "between", [row for row in TABLE["all_reduce"].values() if row.name != "hierarchical"], ids=name
+)
 def test_hierarchical_is_proved_with_every_algorithm_between_nodes(between):
     """The executors go through slots within nodes, and run any row among the twins."""
-    row = replace(TABLE["all_reduce"]["hierarchical"],
-                  program=partial(hierarchical.all_reduce, between=between.program,
-                                  cut=between.cut),
-                  cut=partial(hierarchical.chunks, cut=between.cut))
+    row = replace(
+        TABLE["all_reduce"]["hierarchical"],
+        program=partial(hierarchical.all_reduce, between=between.program, cut=between.cut),
+        cut=partial(hierarchical.chunks, cut=between.cut),
+    )
     for shape in partitions(8, 8):
         prove(row, 8, placed(shape, "block"))
 
@@ -124,8 +136,11 @@ def test_uneven_nodes_are_refused_where_chunks_belong_to_ranks():
             TABLE[collective]["hierarchical"].rounds(0, 3, (0, 0, 1))
 
 
-@pytest.mark.parametrize("sizes", [range(2, 18), pytest.param(
-    range(18, 34), marks=pytest.mark.long)], ids=["few ranks", "many"])
+@pytest.mark.parametrize(
+    "sizes",
+    [range(2, 18), pytest.param(range(18, 34), marks=pytest.mark.long)],
+    ids=["few ranks", "many"],
+)
 def test_reproducible_sums_are_all_over_the_fixed_tree(sizes):
     rows = [row for row in ROWS if row.collective in REDUCING and row.reproducible]
     assert {row.name for row in rows} == {"recursive_doubling", "rabenseifner", "tree"}
@@ -170,32 +185,57 @@ def test_large_numbers_of_ranks_are_proved():
 WRONG = {
     "lost contribution": ("all_reduce", [[], []], 1, "rank 0, chunk 0: lacks .* of rank 1"),
     "counted twice": (
-        "all_reduce", [[(Send(1 - r, 0, 1), Fold(1 - r, 0, 1))] * 2 for r in (0, 1)],
-        1, "round .*contribution of rank . counted twice|folded after it was divided"),
+        "all_reduce",
+        [[(Send(1 - r, 0, 1), Fold(1 - r, 0, 1))] * 2 for r in (0, 1)],
+        1,
+        "round .*contribution of rank . counted twice|folded after it was divided",
+    ),
     "spans differ": (
-        "all_reduce", [[(Send(1, 0, 1),)], [(Fold(0, 1, 2),)]], 2, "rank 1, round 0, chunk 1"),
+        "all_reduce",
+        [[(Send(1, 0, 1),)], [(Fold(0, 1, 2),)]],
+        2,
+        "rank 1, round 0, chunk 1",
+    ),
     "left unread": ("all_reduce", [[(Send(1, 0, 1),)], []], 1, "rank 0, round 0.* never received"),
     "never sent": ("all_reduce", [[(Recv(1, 0, 1),)], []], 1, "rank 0, round 0.* never sent"),
     "needs a buffer": (
-        "all_gather", [[(Send(1, 0, 1),), (Recv(1, 1, 2),)], [(Send(0, 1, 2),), (Recv(0, 0, 1),)]],
-        2, "deadlock: rank 0 in round 0 .* rank 1 in round 0"),
+        "all_gather",
+        [[(Send(1, 0, 1),), (Recv(1, 1, 2),)], [(Send(0, 1, 2),), (Recv(0, 0, 1),)]],
+        2,
+        "deadlock: rank 0 in round 0 .* rank 1 in round 0",
+    ),
     "sent and overwritten": (
-        "all_reduce", [[(Send(1, 0, 1), Recv(1, 0, 1))], [(Send(0, 0, 1), Recv(0, 0, 1))]], 1,
-        "rank 0, round 0, chunk 0: sent and overwritten"),
+        "all_reduce",
+        [[(Send(1, 0, 1), Recv(1, 0, 1))], [(Send(0, 0, 1), Recv(0, 0, 1))]],
+        1,
+        "rank 0, round 0, chunk 0: sent and overwritten",
+    ),
     "written twice": (
-        "all_reduce", [[(Recv(1, 0, 1), Fold(2, 0, 1))], [(Send(0, 0, 1),)], [(Send(0, 0, 1),)]], 1,
-        "rank 0, round 0, chunk 0: written twice"),
+        "all_reduce",
+        [[(Recv(1, 0, 1), Fold(2, 0, 1))], [(Send(0, 0, 1),)], [(Send(0, 0, 1),)]],
+        1,
+        "rank 0, round 0, chunk 0: written twice",
+    ),
     "two messages swapped": (
-        "all_reduce", [[(Send(1, 0, 1), Send(1, 1, 2))], [(Recv(0, 1, 2), Recv(0, 0, 1))]], 2,
-        "rank 1, round 0, chunk 1: expects .* sends chunks 0:1"),
+        "all_reduce",
+        [[(Send(1, 0, 1), Send(1, 1, 2))], [(Recv(0, 1, 2), Recv(0, 0, 1))]],
+        2,
+        "rank 1, round 0, chunk 1: expects .* sends chunks 0:1",
+    ),
     "sent to oneself": ("all_reduce", [[(Send(0, 0, 1),)], []], 1, "rank 0, round 0.*no other"),
     "beyond the end": ("all_reduce", [[(Send(1, 1, 3),)], []], 2, "no span of 2 chunks"),
     "nothing to send": (
-        "all_gather", [[(Send(1, 1, 2),)], [(Recv(0, 1, 2),)]],
-        2, "rank 0, round 0, chunk 1: sent before it was received"),
+        "all_gather",
+        [[(Send(1, 1, 2),)], [(Recv(0, 1, 2),)]],
+        2,
+        "rank 0, round 0, chunk 1: sent before it was received",
+    ),
     "wrong source": (
-        "all_gather", [[(Send(1, 0, 1), Recv(1, 1, 2))], [(Send(0, 1, 2), Fold(0, 0, 1))]],
-        2, "rank 1, round 0, chunk 0: folded into before it was received"),
+        "all_gather",
+        [[(Send(1, 0, 1), Recv(1, 1, 2))], [(Send(0, 1, 2), Fold(0, 0, 1))]],
+        2,
+        "rank 1, round 0, chunk 0: folded into before it was received",
+    ),
 }
 
 
@@ -208,8 +248,15 @@ def test_a_wrong_program_is_refuted_where_it_is_wrong(mistake):
 
 def test_different_orders_on_two_ranks_are_refuted():
     # (0 + 1) + 2 is (1 + 0) + 2, but not (2 + 0) + 1
-    gather = [tuple(step for peer in range(3) if peer != rank for step in
-                    (Send(peer, 0, 1), Fold(peer, 0, 1))) for rank in range(3)]
+    gather = [
+        tuple(
+            step
+            for peer in range(3)
+            if peer != rank
+            for step in (Send(peer, 0, 1), Fold(peer, 0, 1))
+        )
+        for rank in range(3)
+    ]
     with pytest.raises(Refuted, match="rank 2, chunk 0: summed in another order"):
         check("all_reduce", [[steps] for steps in gather], 1, [(0, 1)] * 3)
 

@@ -24,11 +24,14 @@ def test_ranks_of_one_process_swap(size):
             work = lane.swap(flat, (comm.rank + shift) % size, (comm.rank - shift) % size)
             got.append(work.result().item())
         return got
-    assert threaded.run(size, program) == [[(rank - shift) % size for shift in range(size)]
-                                           for rank in range(size)]
+
+    assert threaded.run(size, program) == [
+        [(rank - shift) % size for shift in range(size)] for rank in range(size)
+    ]
 
 
 def test_ranks_that_do_not_name_each_other_are_an_error():
     with pytest.raises(AssertionError, match="sends to"):
-        threaded.run(3, lambda comm: comm.lane("swaps").swap(
-            torch.zeros(2), (comm.rank + 1) % 3).wait())
+        threaded.run(
+            3, lambda comm: comm.lane("swaps").swap(torch.zeros(2), (comm.rank + 1) % 3).wait()
+        )

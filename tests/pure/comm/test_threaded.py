@@ -38,6 +38,7 @@ def test_a_rank_that_fails_ends_the_others_at_once(apart: bool, turns: bool) -> 
             raise KeyError("what it has met")
         for _ in range(2):
             some.all_reduce(torch.ones(1))
+
     begun = time.monotonic()
     with pytest.raises(KeyError, match="what it has met"):
         run(3, program, seconds=PATIENCE, turns=turns)
@@ -49,22 +50,26 @@ def test_ranks_that_take_turns_and_wait_for_each_other_are_told_so_at_once() -> 
         lanes = comm.lane("a"), comm.lane("b")
         comm.all_reduce(torch.ones(1))
         lanes[comm.rank].all_reduce(torch.ones(1)).wait()
+
     with pytest.raises(Timeout, match="only ranks"):
-        run(2, program, seconds=10 ** 9, turns=True)
+        run(2, program, seconds=10**9, turns=True)
 
 
 def early(synchronizer: Any, steps: int) -> list[int]:
     """Let rank 0 return after 3 steps, the others after `steps`."""
+
     def program(comm: Any) -> int:
         net = torch.nn.Linear(4, 4)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net, comm,
-                                      synchronizer=synchronizer)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.1), net, comm, synchronizer=synchronizer
+        )
         made = steps if comm.rank else 3
         for _ in range(made):
             opt.zero_grad()
             net(torch.ones(2, 4)).sum().backward()
             opt.step()
         return made
+
     return run(3, program, seconds=600)
 
 
@@ -83,8 +88,9 @@ def test_who_must_wait_for_a_rank_that_has_returned_is_told_so(synchronizer: str
 
 @pytest.mark.long
 def test_time_in_which_the_process_is_stopped_does_not_count() -> None:
-    with subprocess.Popen([sys.executable, "-c", STOPPED], text=True,
-                          stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        [sys.executable, "-c", STOPPED], text=True, stdout=subprocess.PIPE
+    ) as process:
         assert process.stdout
         process.stdout.readline()
         process.send_signal(signal.SIGSTOP)

@@ -29,9 +29,14 @@ def owing(send):
         have = [grad + owed.get((param, rank), 0) for rank, grad in enumerate(grads)]
         sent = send(have, steps.setdefault(param, 0))
         steps[param] += 1
-        owed.update({(param, rank): all_of - some
-                     for rank, (all_of, some) in enumerate(zip(have, sent, strict=True))})
+        owed.update(
+            {
+                (param, rank): all_of - some
+                for rank, (all_of, some) in enumerate(zip(have, sent, strict=True))
+            }
+        )
         return sum(sent) / len(grads)
+
     return code
 
 
@@ -68,20 +73,31 @@ def by_blocks(function):
 
 def two_means(blocks):
     above, below = blocks.clamp(min=0), blocks.clamp(max=0)
-    return torch.where(blocks < 0, below.sum(1, True) / (blocks < 0).sum(1, True),
-                       above.sum(1, True) / (blocks > 0).sum(1, True))
+    return torch.where(
+        blocks < 0,
+        below.sum(1, True) / (blocks < 0).sum(1, True),
+        above.sum(1, True) / (blocks > 0).sum(1, True),
+    )
 
 
 @pytest.mark.few(4)
 @pytest.mark.parametrize("size", [2, 3, 5])
-@pytest.mark.parametrize("code, twin, error", [
-    (mt.Threshold(0.02), owing(each(lambda one: torch.where(one.abs() > 0.02, one, 0))), 1e-6),
-    (mt.ScaleCom(0.05), owing(of_one_rank), 1e-9), (mt.GTopK(0.05), owing(in_pairs), 1e-6),
-    (mt.Sign(), lambda param, grads: sum(grad.sign() for grad in grads).sign(), 1e-9),
-    (mt.EFSign(), owing(by_blocks(lambda blocks: blocks.abs().mean(1, True) * blocks.sign())),
-     0.02),
-    (mt.OneBit(), owing(by_blocks(two_means)), 0.02)],
-    ids=lambda value: type(value).__name__ if hasattr(value, "talk") else "")
+@pytest.mark.parametrize(
+    "code, twin, error",
+    [
+        (mt.Threshold(0.02), owing(each(lambda one: torch.where(one.abs() > 0.02, one, 0))), 1e-6),
+        (mt.ScaleCom(0.05), owing(of_one_rank), 1e-9),
+        (mt.GTopK(0.05), owing(in_pairs), 1e-6),
+        (mt.Sign(), lambda param, grads: sum(grad.sign() for grad in grads).sign(), 1e-9),
+        (
+            mt.EFSign(),
+            owing(by_blocks(lambda blocks: blocks.abs().mean(1, True) * blocks.sign())),
+            0.02,
+        ),
+        (mt.OneBit(), owing(by_blocks(two_means)), 0.02),
+    ],
+    ids=lambda value: type(value).__name__ if hasattr(value, "talk") else "",
+)
 def test_training_is_that_of_the_twin(size, code, twin, error):
     mine, other = ended(size, 8, compressor=code), averaged(8, size, twin)
     assert (mine - other).norm() <= error * (other - values(network())).norm()
@@ -106,6 +122,7 @@ def test_momentum_is_added_before_the_selection_and_ends_where_it_was_sent(share
 
     def plain(params):
         return torch.optim.SGD(params, lr=0.3)
+
     mine = ended(3, 8, optimizer=plain, compressor=mt.DGC(share, momentum=0.5, warmup=0))
     torch.testing.assert_close(mine, averaged(8, 3, twin, plain, least=0), rtol=0, atol=1e-6)
     if share == 1:
@@ -117,15 +134,17 @@ def test_momentum_is_added_before_the_selection_and_ends_where_it_was_sent(share
 def test_the_scale_of_the_losses_changes_nothing(name):
     def program(comm, scales):
         net = network()
-        scaler = torch.amp.GradScaler("cpu", 2.0 ** 10, growth_interval=3, enabled=scales)
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor=CODES[name],
-                                      scaler=scaler)
+        scaler = torch.amp.GradScaler("cpu", 2.0**10, growth_interval=3, enabled=scales)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, compressor=CODES[name], scaler=scaler
+        )
         for step in range(8):  # it grows twice, by powers of two: no bit is lost
             opt.zero_grad()
             scaler.scale(loss_of(net, batch(comm.rank, step))).backward()
             scaler.step(opt)
             scaler.update()
         return values(net)
+
     scaled, plain = (run(2, lambda comm, s=s: program(comm, s))[0] for s in (True, False))
     assert torch.equal(scaled, plain)
 
@@ -133,15 +152,17 @@ def test_the_scale_of_the_losses_changes_nothing(name):
 def test_an_overflow_is_forgotten_where_the_model_sets_gradients_to_zeros():
     def program(comm):
         net = network().float()
-        scaler = torch.amp.GradScaler("cpu", 2.0 ** 127)
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor=mt.TopK(0.1),
-                                      scaler=scaler)
+        scaler = torch.amp.GradScaler("cpu", 2.0**127)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, compressor=mt.TopK(0.1), scaler=scaler
+        )
         for step in range(12):
             scaler.scale(64 * loss_of(net, batch(comm.rank, step).float())).backward()
             scaler.step(opt)
             scaler.update()
             net.zero_grad(set_to_none=False)
         return opt.steps
+
     assert min(run(2, program)) > 2
 
 
@@ -161,6 +182,7 @@ def test_what_takes_the_gradients_of_a_step_at_once_names_no_sync(code):
         loss_of(net, batch(comm.rank, 2)).backward()
         with pytest.raises(UsageError, match=r"with optimizer.no_sync\(\)"):
             loss_of(net, batch(comm.rank, 3)).backward()
+
     run(2, program)
 
 
@@ -175,14 +197,16 @@ def test_sparse_gradients_of_embeddings_stay_as_they_are():
         with torch.no_grad():
             for number, param in enumerate(net.parameters()):
                 param.copy_(torch.arange(number, number + param.numel()).view_as(param).sin())
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1e-3), net, comm,
-                                      **options)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1e-3), net, comm, **options
+        )
         for step in range(4):
             opt.zero_grad()
             net(torch.tensor([step, 10 + comm.rank])).square().sum().backward()
             assert net[0].weight.grad.is_sparse
             opt.step()
         return net[0].weight.detach()
+
     coded = run(2, lambda comm: program(comm, compressor={"0.*": "top_k", "*": "int8"}))
     dense = run(2, program)
     assert torch.equal(coded[0], coded[1])
@@ -191,9 +215,16 @@ def test_sparse_gradients_of_embeddings_stay_as_they_are():
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("code, grows", [
-    (mt.QSGD(2, feedback=True), True), (mt.QSGD(127, feedback=True), False),
-    (mt.Threshold(1e6), True), (mt.TopK(0.05), False), (mt.EFSign(), False)])
+@pytest.mark.parametrize(
+    "code, grows",
+    [
+        (mt.QSGD(2, feedback=True), True),
+        (mt.QSGD(127, feedback=True), False),
+        (mt.Threshold(1e6), True),
+        (mt.TopK(0.05), False),
+        (mt.EFSign(), False),
+    ],
+)
 def test_a_residual_that_grows_without_end_is_noticed(code, grows):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
@@ -204,7 +235,7 @@ def test_a_residual_that_grows_without_end_is_noticed(code, grows):
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize("shard_state", [None, False])
-@pytest.mark.parametrize("name, error", [("bf16", 2 ** -7), ("int8", 2 ** -6), ("int4", 2 ** -4)])
+@pytest.mark.parametrize("name, error", [("bf16", 2**-7), ("int8", 2**-6), ("int4", 2**-4)])
 @pytest.mark.parametrize("size", [2, 3])
 def test_halves_of_an_exchange_train_like_the_whole(size, name, error, shard_state):
     mine = ended(size, 12, compressor=name, schedule="dear", shard_state=shard_state)
@@ -221,14 +252,21 @@ def test_rounded_differences_of_parameters_do_not_add_up(code, shard_state):
         with torch.no_grad():
             net.weight.copy_(torch.arange(1000.0).view(20, 50).sin())
         first, pull = net.weight.detach().clone(), torch.arange(1000.0).view(20, 50).cos()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.01), net, comm,
-                                      compressor=code, schedule="dear", shard_state=shard_state)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.01),
+            net,
+            comm,
+            compressor=code,
+            schedule="dear",
+            shard_state=shard_state,
+        )
         for _ in range(steps):
             opt.zero_grad()
             (net.weight * pull * (comm.rank + 1)).sum().backward()
             opt.step()
         opt.synchronize()
         return (net.weight - first + 0.01 * steps * 1.5 * pull).abs().max().item() / 0.015
+
     assert max(run(2, lambda comm: program(comm, 60))) < 0.8  # of one step
 
 
@@ -236,6 +274,7 @@ def test_rounded_differences_of_parameters_do_not_add_up(code, shard_state):
 @pytest.mark.parametrize("code", ["int4", mt.TopK(0.05)], ids=repr)
 def test_nothing_is_lost_of_a_matrix_that_some_ranks_leave_out(code, synchronizer):
     """Nor where nobody uses it, and there is no update that could pay what is owed."""
+
     def loss(net, rank, step):
         data = batch(rank, step)
         uses = rank < 2 and step != 2
@@ -243,8 +282,13 @@ def test_nothing_is_lost_of_a_matrix_that_some_ranks_leave_out(code, synchronize
 
     def program(comm):
         net, rate = network(), 1e-9
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=rate), net, comm,
-                                      compressor=code, synchronizer=synchronizer)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=rate),
+            net,
+            comm,
+            compressor=code,
+            synchronizer=synchronizer,
+        )
         for step in range(4):
             opt.zero_grad()
             loss(net, comm.rank, step).backward()
@@ -252,7 +296,11 @@ def test_nothing_is_lost_of_a_matrix_that_some_ranks_leave_out(code, synchronize
         kept = saved(net, opt)["communication"]["plan"]["method"]["kept"]
         left = kept["gradients"]["0.weight"]
         used = (network()[0].weight - net[0].weight) / rate
-        total = sum(torch.autograd.grad(loss(net, rank, step), net[0].weight)[0] / 3
-                    for rank in range(2) for step in (0, 1, 3))
+        total = sum(
+            torch.autograd.grad(loss(net, rank, step), net[0].weight)[0] / 3
+            for rank in range(2)
+            for step in (0, 1, 3)
+        )
         return ((used + left - total).norm() / total.norm()).item()
+
     assert max(run(3, program)) < 1e-4

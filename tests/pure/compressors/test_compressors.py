@@ -32,12 +32,27 @@ from mpitrain.compressors import (
 from mpitrain.compressors.threshold import indices_above
 from mpitrain.errors import UsageError
 
-NARROW = {"bf16": 2 ** -8, "fp16": 2 ** -11, "int8": 1 / 120, "int4": 1 / 6.5}
-UNBIASED = {"int8": Int8("stochastic"), "int4": Int4("stochastic", feedback=False),
-            "qsgd": QSGD(), "qsgd of 7": QSGD(7), "terngrad": TernGrad(), "natural": Natural()}
-OWING = {"int4": Int4(), "one_bit": OneBit(), "ef_sign": EFSign(), "top_k": TopK(0.05),
-         "random_k": RandomK(0.05), "threshold": Threshold(1.5), "gtop_k": GTopK(0.05),
-         "scale_com": ScaleCom(0.05), "power_sgd": PowerSGD(2, warmup=0), "dgc": DGC(0.05, 0, 0)}
+NARROW = {"bf16": 2**-8, "fp16": 2**-11, "int8": 1 / 120, "int4": 1 / 6.5}
+UNBIASED = {
+    "int8": Int8("stochastic"),
+    "int4": Int4("stochastic", feedback=False),
+    "qsgd": QSGD(),
+    "qsgd of 7": QSGD(7),
+    "terngrad": TernGrad(),
+    "natural": Natural(),
+}
+OWING = {
+    "int4": Int4(),
+    "one_bit": OneBit(),
+    "ef_sign": EFSign(),
+    "top_k": TopK(0.05),
+    "random_k": RandomK(0.05),
+    "threshold": Threshold(1.5),
+    "gtop_k": GTopK(0.05),
+    "scale_com": ScaleCom(0.05),
+    "power_sgd": PowerSGD(2, warmup=0),
+    "dgc": DGC(0.05, 0, 0),
+}
 
 
 def meaned(code, values, left=None, runs=None, turn=0):
@@ -45,13 +60,16 @@ def meaned(code, values, left=None, runs=None, turn=0):
     size, count = values.shape
     runs = [Segment(*run) for run in runs or [(0, count)]]
     left = [None] * size if left is None else left
-    talks = [code.talk(code, row, rest, runs, RankContext(rank, size, turn))
-             for rank, (row, rest) in enumerate(zip(values, left, strict=True))]
+    talks = [
+        code.talk(code, row, rest, runs, RankContext(rank, size, turn))
+        for rank, (row, rest) in enumerate(zip(values, left, strict=True))
+    ]
     asks, sent = [next(talk) for talk in talks], 0
     while asks:
         assert len({(ask.collective, ask.message.shape) for ask in asks}) == 1
-        nbytes, answers = answered(asks[0].collective, [ask.message for ask in asks],
-                                   [ask.peer for ask in asks])
+        nbytes, answers = answered(
+            asks[0].collective, [ask.message for ask in asks], [ask.peer for ask in asks]
+        )
         sent, asks = sent + nbytes, []
         for talk, answer in zip(talks, answers, strict=True):
             try:
@@ -88,6 +106,7 @@ def normal(*shape, seed=0):
 
 # -- the exact small case of each ----------------------------------------------------------------
 
+
 @pytest.mark.parametrize("code, mean", [(BF16(), 65.0), (FP16(), 64.75), (Int8(), 64.75)])
 def test_sums_are_made_in_float32_and_rounded_once(code, mean):
     values = torch.tensor([256.0, 1, 1, 1])[:, None].repeat(1, 300)
@@ -95,12 +114,21 @@ def test_sums_are_made_in_float32_and_rounded_once(code, mean):
     torch.testing.assert_close(values, torch.full_like(values, mean), rtol=1e-6, atol=0)
 
 
-@pytest.mark.parametrize("code, given, sent", [
-    (OneBit(), [1, 3, -2, -4], [2, 2, -3, -3]), (EFSign(), [1, -3], [2, -2]),
-    (EFSign(), [1, -3, 0, 0], [2, -2, 0, 0]), (Sign(), [0.5, -3, 0], [1, -1, 0]),
-    (Int4(), [7, -3.4, 0.6], [7, -3, 1]), (FP16(), [2049, 2048], [2048, 2048]),
-    (QSGD(1), [0, 5], [0, 5]), (Natural(), [2, -0.25, 0], [2, -0.25, 0]),
-    (TernGrad(), [0, -1], [0, -1]), (TopK(0.5), [1, -2, 3, 2], [0, -2, 3, 0])])
+@pytest.mark.parametrize(
+    "code, given, sent",
+    [
+        (OneBit(), [1, 3, -2, -4], [2, 2, -3, -3]),
+        (EFSign(), [1, -3], [2, -2]),
+        (EFSign(), [1, -3, 0, 0], [2, -2, 0, 0]),
+        (Sign(), [0.5, -3, 0], [1, -1, 0]),
+        (Int4(), [7, -3.4, 0.6], [7, -3, 1]),
+        (FP16(), [2049, 2048], [2048, 2048]),
+        (QSGD(1), [0, 5], [0, 5]),
+        (Natural(), [2, -0.25, 0], [2, -0.25, 0]),
+        (TernGrad(), [0, -1], [0, -1]),
+        (TopK(0.5), [1, -2, 3, 2], [0, -2, 3, 0]),
+    ],
+)
 def test_a_message_stands_for_what_the_paper_says(code, given, sent):
     values = torch.tensor(given, dtype=torch.float32)
     for count in (len(given), 300) if type(code) is not TopK else (len(given),):
@@ -109,13 +137,18 @@ def test_a_message_stands_for_what_the_paper_says(code, given, sent):
         left, total = torch.empty(count), torch.empty(count)
         code.encode(padded, message[0], left)
         code.sum(message, total)
-        assert total[:len(given)].tolist() == sent
+        assert total[: len(given)].tolist() == sent
         assert torch.equal(left, padded - total)
 
 
-@pytest.mark.parametrize("code, given, chances", [
-    (TernGrad(), [0.5, -1], {0: 0.5, 1: 0.5}), (QSGD(1), [3, 4], {0: 0.4, 5: 0.6}),
-    (Natural(), [2.5, 4], {2: 0.75, 4: 0.25})])
+@pytest.mark.parametrize(
+    "code, given, chances",
+    [
+        (TernGrad(), [0.5, -1], {0: 0.5, 1: 0.5}),
+        (QSGD(1), [3, 4], {0: 0.4, 5: 0.6}),
+        (Natural(), [2.5, 4], {2: 0.75, 4: 0.25}),
+    ],
+)
 def test_a_number_is_rounded_as_often_as_the_paper_says(code, given, chances):
     values, found = torch.tensor(given, dtype=torch.float32), []
     message, total = torch.empty(1, code.length(2), dtype=torch.uint8), torch.empty(2)
@@ -133,11 +166,15 @@ def test_votes_are_counted_and_a_tie_is_none():
     assert values[0].tolist() == [1, 0, -1]
 
 
-@pytest.mark.parametrize("code, mean, left", [
-    (TopK(0.25), [2, 1.5, 0, 0], [[0, 0, 1, 0], [0, 0, 0, -2]]),
-    (GTopK(0.25), [2, 0, 0, 0], [[0, 0, 1, 0], [0, 3, 0, -2]]),
-    (ScaleCom(0.25), [2, 0, 0, 0], [[0, 0, 1, 0], [0, 3, 0, -2]]),
-    (Threshold(2.5), [2, 1.5, 0, 0], [[0, 0, 1, 0], [0, 0, 0, -2]])])
+@pytest.mark.parametrize(
+    "code, mean, left",
+    [
+        (TopK(0.25), [2, 1.5, 0, 0], [[0, 0, 1, 0], [0, 0, 0, -2]]),
+        (GTopK(0.25), [2, 0, 0, 0], [[0, 0, 1, 0], [0, 3, 0, -2]]),
+        (ScaleCom(0.25), [2, 0, 0, 0], [[0, 0, 1, 0], [0, 3, 0, -2]]),
+        (Threshold(2.5), [2, 1.5, 0, 0], [[0, 0, 1, 0], [0, 0, 0, -2]]),
+    ],
+)
 def test_the_largest_travel_and_the_rest_is_left(code, mean, left):
     values, rest = torch.zeros(2, 100), torch.zeros(2, 100)
     values[:, :4] = torch.tensor([[4.0, 0, 1, 0], [0, 3, 0, -2]])
@@ -194,6 +231,7 @@ def test_products_come_near_the_best_of_their_rank():
 
 # -- properties ----------------------------------------------------------------------------------
 
+
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("count", [1, 255, 256, 1000, 5000])
 @pytest.mark.parametrize("name", NARROW)
@@ -216,8 +254,9 @@ def test_what_is_sent_and_left_is_all_there_was(name, size):
     given[:, 1000:1024] = 0  # between two tensors there is nothing
     values, left = given.clone(), torch.full_like(given, 9)
     meaned(OWING[name], values, left, [(0, 1000, 25), (1024, 4000, 62)])
-    torch.testing.assert_close(size * values[0].double() + left.double().sum(0),
-                               given.double().sum(0), rtol=0, atol=2e-4)
+    torch.testing.assert_close(
+        size * values[0].double() + left.double().sum(0), given.double().sum(0), rtol=0, atol=2e-4
+    )
     assert all(torch.equal(row, values[0]) for row in values)
     assert not values[:, 1000:1024].any() and not left[:, 1000:1024].any()
     assert left.norm() < given.norm()
@@ -278,8 +317,23 @@ def test_what_would_be_longer_travels_dense(name):
 
 # -- the native part -----------------------------------------------------------------------------
 
-NATIVE = {**UNBIASED, **{str(code): code for code in (
-    BF16(), FP16(), Int8(), Int4(), EFSign(), OneBit(), Sign(), TopK(0.01), TopK(0.3))}}
+NATIVE = {
+    **UNBIASED,
+    **{
+        str(code): code
+        for code in (
+            BF16(),
+            FP16(),
+            Int8(),
+            Int4(),
+            EFSign(),
+            OneBit(),
+            Sign(),
+            TopK(0.01),
+            TopK(0.3),
+        )
+    },
+}
 
 
 @pytest.mark.few(7)
@@ -291,8 +345,13 @@ def test_native_and_torch_leave_the_same_bits(name, count, monkeypatch):
     code = NATIVE[name]
     code = code.drawn(count) if hasattr(code, "drawn") else code
     draw = torch.Generator().manual_seed(count)
-    values = torch.randn(3, count, generator=draw) * 10.0 ** torch.randint(
-        -30, 9, (3, 1 + count // 256), generator=draw).repeat_interleave(256, 1)[:, :count]
+    values = (
+        torch.randn(3, count, generator=draw)
+        * 10.0
+        ** torch.randint(-30, 9, (3, 1 + count // 256), generator=draw).repeat_interleave(256, 1)[
+            :, :count
+        ]
+    )
     values[1, ::7] = 0
     values[1, 1::3] = values[1, :1]  # many are equal
     found = []
@@ -320,7 +379,7 @@ def test_native_and_torch_find_the_same_places(count, monkeypatch):
 def test_the_largest_are_found_wherever_they_are(count, least):
     values = normal(count) if not least else torch.zeros(count)
     if least:
-        values[-least * 1000:] = torch.linspace(1, 2, least * 1000)  # no sample tells of them
+        values[-least * 1000 :] = torch.linspace(1, 2, least * 1000)  # no sample tells of them
     message = torch.empty(8 * 2000, dtype=torch.uint8)
     TopK(1999.5 / count).encode(values, message, None)
     found = message[:8000].view(torch.float32).abs().sort().values
@@ -328,6 +387,7 @@ def test_the_largest_are_found_wherever_they_are(count, least):
 
 
 # -- which, and what is wrong --------------------------------------------------------------------
+
 
 def test_biases_norms_and_small_matrices_travel_dense():
     params = [torch.zeros(shape) for shape in ((64, 64), (64,), (4, 4), (70000,), ())]
@@ -344,19 +404,39 @@ def test_the_first_pattern_that_matches_a_name_counts():
         assign_compressors(make_compressor({"embd.weight": "int8"}), params, names)
 
 
-@pytest.mark.parametrize("option, said", [
-    ("topk", "did you mean 'top_k'"), ("powersgd", "did you mean 'power_sgd'"), (TopK, "TopK"),
-    (3, "choose|give one of"), ({"*": "int9"}, "did you mean 'int8'"), ({3: "int8"}, "patterns"),
-    ({"*": {"*": "int8"}}, "patterns")])
+@pytest.mark.parametrize(
+    "option, said",
+    [
+        ("topk", "did you mean 'top_k'"),
+        ("powersgd", "did you mean 'power_sgd'"),
+        (TopK, "TopK"),
+        (3, "choose|give one of"),
+        ({"*": "int9"}, "did you mean 'int8'"),
+        ({3: "int8"}, "patterns"),
+        ({"*": {"*": "int8"}}, "patterns"),
+    ],
+)
 def test_what_is_no_compressor_is_refused_with_the_nearest(option, said):
     with pytest.raises(UsageError, match=said):
         make_compressor(option)
 
 
-@pytest.mark.parametrize("kind, given", [
-    *[(kind, share) for kind in (TopK, GTopK, RandomK, ScaleCom, DGC)
-      for share in (0, -0.1, 1.5, "0.1", True)],
-    (QSGD, 0), (QSGD, 128), (PowerSGD, 0), (PowerSGD, 1.5), (Threshold, -1), (Int8, "up")])
+@pytest.mark.parametrize(
+    "kind, given",
+    [
+        *[
+            (kind, share)
+            for kind in (TopK, GTopK, RandomK, ScaleCom, DGC)
+            for share in (0, -0.1, 1.5, "0.1", True)
+        ],
+        (QSGD, 0),
+        (QSGD, 128),
+        (PowerSGD, 0),
+        (PowerSGD, 1.5),
+        (Threshold, -1),
+        (Int8, "up"),
+    ],
+)
 def test_a_number_out_of_range_is_refused_with_the_range(kind, given):
     with pytest.raises(UsageError, match="give|choose"):
         kind(given)

@@ -55,7 +55,8 @@ def test_talks_of_unequal_length_all_end_and_keep_their_order_in_every_lane(seed
     for one in chance.sample(begun, len(begun)):
         one.wait()
         assert one.ended
-    assert heard == {name: [float(phase) for phase in range(count)]
-                     for name, count in phases.items()}
+    assert heard == {
+        name: [float(phase) for phase in range(count)] for name, count in phases.items()
+    }
     for number, lane in enumerate(lanes):
         assert lane.order == [name for name, count in phases.items() if count > number]

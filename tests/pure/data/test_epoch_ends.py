@@ -85,8 +85,15 @@ def of_bare_indices(run):
     run.save()
 
 
-IN_THE_LOOP = [of_the_readme, counted, with_a_progress_bar, left_by_break,
-               with_an_epoch_in_a_function, of_two_samplers, of_bare_indices]
+IN_THE_LOOP = [
+    of_the_readme,
+    counted,
+    with_a_progress_bar,
+    left_by_break,
+    with_an_epoch_in_a_function,
+    of_two_samplers,
+    of_bare_indices,
+]
 
 
 @pytest.mark.few(3)
@@ -120,13 +127,17 @@ def test_a_break_is_believed_where_loops_are_usually_told_of_their_end():
 @pytest.mark.parametrize("program", [of_the_readme, left_by_break])
 @pytest.mark.parametrize("persistent", [False, True])
 def test_the_same_with_workers_that_read_ahead(program, persistent):
-    workers = {"num_workers": 1, "persistent_workers": persistent,
-               "multiprocessing_context": FORKSERVER}
+    workers = {
+        "num_workers": 1,
+        "persistent_workers": persistent,
+        "multiprocessing_context": FORKSERVER,
+    }
     first = done(program, stop=BATCHES, **workers)
     assert first.did + done(program, first.saved, **workers).did == done(program).did
 
 
 # ---- programs that save below the inner loop -----------------------------------------------------
+
 
 def by_next(run):
     for epoch in run.epochs:
@@ -181,8 +192,7 @@ def before_the_scheduler(run):
         run.finish(epoch)
 
 
-@pytest.mark.parametrize("program", [by_next, by_islice, by_zip, by_a_count,
-                                     before_the_scheduler])
+@pytest.mark.parametrize("program", [by_next, by_islice, by_zip, by_a_count, before_the_scheduler])
 def test_an_epoch_that_was_left_is_not_ended_again(program):
     whole = done(program)
     assert len(whole.did) == STEPS + EPOCHS
@@ -206,8 +216,13 @@ def test_loops_whose_batches_come_from_elsewhere_begin_the_next_epoch():
 
 def test_states_of_versions_that_did_not_tell_go_on_with_the_next_epoch_and_its_rate():
     def older(saved):
-        return {**saved, "data": [{name: value for name, value in state.items()
-                                   if name != "then"} for state in saved["data"]]}
+        return {
+            **saved,
+            "data": [
+                {name: value for name, value in state.items() if name != "then"}
+                for state in saved["data"]
+            ],
+        }
 
     whole = done(of_the_readme)
     for stop in range(1, STEPS + 1):

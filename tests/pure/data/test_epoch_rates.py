@@ -88,9 +88,18 @@ def stepping_first_but_once(run):
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("program", [
-    reading_the_last_loss, averaging, averaging_a_list, averaging_in_a_function,
-    by_next_before_the_scheduler, stepping_first, stepping_first_but_once])
+@pytest.mark.parametrize(
+    "program",
+    [
+        reading_the_last_loss,
+        averaging,
+        averaging_a_list,
+        averaging_in_a_function,
+        by_next_before_the_scheduler,
+        stepping_first,
+        stepping_first_but_once,
+    ],
+)
 def test_they_go_on_with_the_next_epoch_and_its_rate(program):
     whole = done(program)
     assert len(steps(whole)) == STEPS
@@ -115,6 +124,7 @@ def test_a_list_of_what_was_seen_may_be_empty():
 
 
 # ---- sums that the loop keeps in other places: a resume must not crash or change a rate ----------
+
 
 class Meter:
     def __init__(self):
@@ -263,10 +273,21 @@ def stepping_at_stop_iteration(run):
             batches = iter(run.loaders[0])
 
 
-@pytest.mark.parametrize("program", [
-    in_a_meter, in_methods, in_a_dict, in_the_caller, over_all_epochs, logging_the_step_first,
-    stepping_first_in_the_caller, stepping_every_five_steps, stepping_at_stop_iteration,
-    stepping_by_a_flag])
+@pytest.mark.parametrize(
+    "program",
+    [
+        in_a_meter,
+        in_methods,
+        in_a_dict,
+        in_the_caller,
+        over_all_epochs,
+        logging_the_step_first,
+        stepping_first_in_the_caller,
+        stepping_every_five_steps,
+        stepping_at_stop_iteration,
+        stepping_by_a_flag,
+    ],
+)
 def test_the_fallback_neither_crashes_nor_changes_a_rate(program):
     test_they_go_on_with_the_next_epoch_and_its_rate(program)
 
@@ -278,8 +299,10 @@ def test_a_rate_that_the_program_sets_after_the_load_stays():
     assert (run.scheduler.last_epoch, run.optimizer.param_groups[0]["lr"]) == (1, 7.0)
 
 
-@pytest.mark.parametrize("stop, message", [(2, "in the middle of epoch 0"),
-                                           (BATCHES, "such as a validation, is left out")])
+@pytest.mark.parametrize(
+    "stop, message",
+    [(2, "in the middle of epoch 0"), (BATCHES, "such as a validation, is left out")],
+)
 def test_an_inexact_resume_names_the_explicit_form(caplog, stop, message):
     done(averaging, done(averaging, stop=stop).saved)
     (text,) = caplog.messages

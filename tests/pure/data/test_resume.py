@@ -37,8 +37,9 @@ def in_a_thread(loader):
         for batch in loader:
             batches.put([batch])
         batches.put(None)
+
     threading.Thread(target=read, daemon=True).start()
-    return (batch for batch, in iter(batches.get, None))
+    return (batch for (batch,) in iter(batches.get, None))
 
 
 class Augmented:
@@ -65,8 +66,13 @@ def program(directory, log, stop=None, make=sampled, wrap=lambda loader: loader,
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     loop, loader = make()
     meter = {}
-    parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "data": loop,
-             "state": {"meter": meter}}
+    parts = {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "data": loop,
+        "state": {"meter": meter},
+    }
     checkpoints = mt.Checkpoints(directory)
     step = checkpoints.load(**parts)
     next(iter(loader))
@@ -74,8 +80,9 @@ def program(directory, log, stop=None, make=sampled, wrap=lambda loader: loader,
         meter.update(total=0.0, count=0)
         optimizer.param_groups[0]["lr"] *= 0.8
         torch.rand(1)
-        for index, x in (loop.batches() if isinstance(loop, mt.Loop)
-                         else loop.batches(wrap(loader), limit)):
+        for index, x in (
+            loop.batches() if isinstance(loop, mt.Loop) else loop.batches(wrap(loader), limit)
+        ):
             loss = model(x).square().mean() * (1 + index)
             optimizer.zero_grad()
             loss.backward()
@@ -111,8 +118,9 @@ EVERYWHERE = (1, 2, 3, "epoch 0", 4, 6, 7, 9, "epoch 2")
 class TestExactResume:
     @pytest.fixture(autouse=True)
     def no_bytecode(self, monkeypatch):
-        monkeypatch.setattr(legacy_resume, "analyze",
-                            lambda *_: pytest.fail("the program is inspected"))
+        monkeypatch.setattr(
+            legacy_resume, "analyze", lambda *_: pytest.fail("the program is inspected")
+        )
 
     @pytest.mark.parametrize("wrap", [lambda loader: loader, iter, one_ahead, in_a_thread])
     def test_behind_any_wrapper(self, tmp_path, wrap):
@@ -125,13 +133,17 @@ class TestExactResume:
         assert_resumes(tmp_path, (2, 3, 6), make=lambda: sampled(Augmented()))
 
     def test_of_a_stateful_distributed_sampler(self, tmp_path):
-        assert_resumes(tmp_path, (2, "epoch 0"), make=lambda: streamed(
-            sampler=StatefulDistributedSampler(DATA, 1, 0)))
+        assert_resumes(
+            tmp_path,
+            (2, "epoch 0"),
+            make=lambda: streamed(sampler=StatefulDistributedSampler(DATA, 1, 0)),
+        )
 
     def test_with_a_limit(self, tmp_path):
         log = assert_resumes(tmp_path, (1, 2, "epoch 1"), limit=2)
         assert [entry[:2] for entry in log if type(entry) is tuple and len(entry) == 4] == [
-            (epoch, index) for epoch in range(EPOCHS) for index in range(2)]
+            (epoch, index) for epoch in range(EPOCHS) for index in range(2)
+        ]
 
     @pytest.mark.parametrize("options", [{}, {"shuffle": True}, PERSISTENT])
     def test_of_a_stateful_data_loader(self, tmp_path, options):
@@ -154,6 +166,7 @@ def test_two_samplers_and_a_second_optimizer_resume(tmp_path):
                 if step == stop:
                     return checkpoints.save(step, **parts)
         return step
+
     assert [train(stop) for stop in (2, 3, 4, None)][-1] == 2 * BATCHES
 
 
@@ -187,9 +200,11 @@ def test_another_number_of_ranks_reads_each_sample_once(before, after):
             if state:
                 sampler.load_state_dict(state)
             next(sampler.epochs(1))
-            samples += [i for _, batch in itertools.islice(sampler.batches(sampler), count)
-                        for i in batch]
+            samples += [
+                i for _, batch in itertools.islice(sampler.batches(sampler), count) for i in batch
+            ]
         return samples, sampler.state_dict()
+
     first, state = read(before, None, 3)
     assert sorted(first + read(after, state, None)[0]) == list(range(24))
 
@@ -214,7 +229,8 @@ def test_the_position_of_a_plain_loop_is_resumed():
     sampler.load_state_dict(old.state_dict())
     next(iter(loader))
     assert [x.tolist() for _ in sampler.epochs(1) for _, x in sampler.batches(loader)] == [
-        x.tolist() for x in batches]
+        x.tolist() for x in batches
+    ]
 
 
 def test_a_plain_loop_continues_a_marked_position_and_is_reported(caplog):
@@ -235,10 +251,14 @@ def test_a_sampler_can_be_copied_during_training(tmp_path):
     assert pickle.loads(pickle.dumps(sampler)).consumed == copy.deepcopy(sampler).consumed == 2
 
 
-@pytest.mark.parametrize("wrap, message", [
-    (lambda loader: DataLoader(DATA, 2), "did not start a loop over this Sampler"),
-    (lambda loader: itertools.islice(loader, 2), "yielded 2 items for 3 batches"),
-    (lambda loader: (row for x in loader for row in x), "yielded more items for 3 batches")])
+@pytest.mark.parametrize(
+    "wrap, message",
+    [
+        (lambda loader: DataLoader(DATA, 2), "did not start a loop over this Sampler"),
+        (lambda loader: itertools.islice(loader, 2), "yielded 2 items for 3 batches"),
+        (lambda loader: (row for x in loader for row in x), "yielded more items for 3 batches"),
+    ],
+)
 def test_a_loader_whose_items_are_not_the_batches_is_refused(wrap, message):
     sampler, loader = sampled()
     next(sampler.epochs())
@@ -259,9 +279,11 @@ def test_calls_out_of_place_are_refused():
     list(sampler.batches(loader))
     with pytest.raises(UsageError, match="already finished epoch 1"):
         next(sampler.batches(loader))
-    for call, message in ((lambda: sampler.epochs(2.0), r"epochs\(2.0\)"),
-                          (lambda: sampler.batches(loader, 0), "limit=0"),
-                          (lambda: mt.Loop(loader), "data=DataLoader: it has no state_dict")):
+    for call, message in (
+        (lambda: sampler.epochs(2.0), r"epochs\(2.0\)"),
+        (lambda: sampler.batches(loader, 0), "limit=0"),
+        (lambda: mt.Loop(loader), "data=DataLoader: it has no state_dict"),
+    ):
         with pytest.raises(UsageError, match=message):
             call()
 
@@ -300,10 +322,16 @@ def correct(sampler, loader, save, scheduler):
     scheduler.step()
 
 
-@pytest.mark.parametrize("epoch, message", [
-    (without_batches, "position has not moved"), (left_early, "was left early"),
-    (step_after_the_save, "save after scheduler.step()"),
-    (step_after_each_save, "save after scheduler.step()"), (correct, None)])
+@pytest.mark.parametrize(
+    "epoch, message",
+    [
+        (without_batches, "position has not moved"),
+        (left_early, "was left early"),
+        (step_after_the_save, "save after scheduler.step()"),
+        (step_after_each_save, "save after scheduler.step()"),
+        (correct, None),
+    ],
+)
 def test_a_save_that_would_not_resume_exactly_gets_one_warning(tmp_path, caplog, epoch, message):
     sampler, loader = sampled()
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])

@@ -55,7 +55,7 @@ def test_every_epoch_is_a_permutation(length):
 
 def test_the_permutation_is_part_of_the_format():
     first = numpy.arange(4, dtype=numpy.uint64)
-    assert permuted(first, 10 ** 6, 1, 2).tolist() == [655472, 976260, 779309, 39009]
+    assert permuted(first, 10**6, 1, 2).tolist() == [655472, 976260, 779309, 39009]
 
 
 @pytest.mark.long
@@ -71,8 +71,11 @@ def test_every_sample_is_as_likely_in_every_place():
 
 
 def test_seeds_and_epochs_give_different_orders():
-    orders = {tuple(permuted(numpy.arange(50, dtype=numpy.uint64), 50, seed, epoch).tolist())
-              for seed in range(10) for epoch in range(10)}
+    orders = {
+        tuple(permuted(numpy.arange(50, dtype=numpy.uint64), 50, seed, epoch).tolist())
+        for seed in range(10)
+        for epoch in range(10)
+    }
     assert len(orders) == 100
 
 
@@ -134,9 +137,13 @@ def test_another_number_of_ranks_continues_exactly_once(before, after):
 @pytest.mark.parametrize("workers, persistent", [(0, False), (2, False), (2, True)])
 def test_the_position_is_what_the_loop_was_handed_not_what_workers_fetched(workers, persistent):
     sampler = Sampler(96, 4, comm=Place())
-    loader = DataLoader(Numbers(96), batch_sampler=sampler, num_workers=workers,
-                        persistent_workers=persistent,
-                        multiprocessing_context=FORKSERVER if workers else None)
+    loader = DataLoader(
+        Numbers(96),
+        batch_sampler=sampler,
+        num_workers=workers,
+        persistent_workers=persistent,
+        multiprocessing_context=FORKSERVER if workers else None,
+    )
     plain = iter(Sampler(96, 4, comm=Place()))
     for step, batch in enumerate(loader, 1):
         assert batch.tolist() == next(plain)
@@ -149,8 +156,9 @@ def test_the_position_is_what_the_loop_was_handed_not_what_workers_fetched(worke
 
 def test_a_loop_left_by_break_keeps_its_position_and_its_workers_end():
     sampler = Sampler(96, 4, comm=Place())
-    loader = DataLoader(Numbers(96), batch_sampler=sampler, num_workers=2,
-                        multiprocessing_context=FORKSERVER)
+    loader = DataLoader(
+        Numbers(96), batch_sampler=sampler, num_workers=2, multiprocessing_context=FORKSERVER
+    )
     whole = list(Sampler(96, 4, comm=Place()))
     iterator = iter(loader)
     workers = list(iterator._workers)
@@ -177,8 +185,12 @@ def test_a_resumed_loader_continues_with_the_next_sample():
 @pytest.mark.parametrize("stop", [0, 5, 24, 30])
 def test_a_resumed_run_draws_the_same_random_numbers(workers, stop):
     def run(sampler, steps):
-        loader = DataLoader(Numbers(96), batch_sampler=sampler, num_workers=workers,
-                            multiprocessing_context=FORKSERVER if workers else None)
+        loader = DataLoader(
+            Numbers(96),
+            batch_sampler=sampler,
+            num_workers=workers,
+            multiprocessing_context=FORKSERVER if workers else None,
+        )
         seen = []
         while len(seen) < steps:
             for batch in loader:
@@ -209,8 +221,8 @@ def test_advance_counts_for_loops_that_ask_ahead():
 
 
 def test_a_billion_samples_cost_no_memory():
-    sampler = Sampler(10 ** 12, 8, comm=Place(rank=5, size=64))
-    assert all(0 <= sample < 10 ** 12 for sample in next(iter(sampler)))
+    sampler = Sampler(10**12, 8, comm=Place(rank=5, size=64))
+    assert all(0 <= sample < 10**12 for sample in next(iter(sampler)))
 
 
 @pytest.mark.parametrize("change", [{"length": 41}, {"seed": 1}, {"shuffle": False}, {"order": 0}])
@@ -230,6 +242,7 @@ def test_unusable_sizes_are_usage_errors(arguments):
 
 # ---- samples that are augmented at random --------------------------------------------------------
 
+
 class Augmented(torch.utils.data.Dataset):
     """A dataset that draws from every global generator."""
 
@@ -237,8 +250,9 @@ class Augmented(torch.utils.data.Dataset):
         return 24
 
     def __getitem__(self, index):
-        return torch.tensor([index, torch.rand(()), numpy.random.rand(), random.random()],
-                            dtype=torch.float64)
+        return torch.tensor(
+            [index, torch.rand(()), numpy.random.rand(), random.random()], dtype=torch.float64
+        )
 
 
 def seen(size=1, workers=0, skip=0, epochs=2, batch=2):
@@ -246,13 +260,17 @@ def seen(size=1, workers=0, skip=0, epochs=2, batch=2):
     found = {}
     states = [None] * size
     for rank, sampler in enumerate(samplers(size, 24, batch)):
-        for batches in ((skip, None) if skip else (None,)):  # it stops, and another goes on
+        for batches in (skip, None) if skip else (None,):  # it stops, and another goes on
             if states[rank]:
                 sampler = Sampler(24, batch, comm=Place(rank, size))
                 sampler.load_state_dict(states[rank])
             context = FORKSERVER if workers else None
-            loader = DataLoader(Seeded(Augmented()), batch_sampler=sampler, num_workers=workers,
-                                multiprocessing_context=context)
+            loader = DataLoader(
+                Seeded(Augmented()),
+                batch_sampler=sampler,
+                num_workers=workers,
+                multiprocessing_context=context,
+            )
             while sampler.epoch < epochs and batches != 0:
                 epoch = sampler.epoch
                 for rows in loader:
@@ -283,8 +301,12 @@ def test_seeding_a_sample_leaves_the_generators_as_they_were():
 
 
 def test_a_seed_of_its_own_for_each_sample_epoch_and_seed():
-    seeds = {Sample(index, seed, epoch).generator_seed()
-             for index in range(50) for seed in range(10) for epoch in range(10)}
+    seeds = {
+        Sample(index, seed, epoch).generator_seed()
+        for index in range(50)
+        for seed in range(10)
+        for epoch in range(10)
+    }
     assert len(seeds) == 5000 and max(seeds) < 1 << 63
     assert Sample(655472, 1, 2).generator_seed() == Sample(655472, 1, 2).generator_seed()
 

@@ -54,8 +54,13 @@ class Ranks:
         from mpitrain.executors.runners.spans import span_of
 
         span = span_of(x, "all_reduce")
-        return Bound(self.caller, self.lane, self.caller.call_of(
-            self.lane, "all_reduce", span, "sum", "auto"), span, x)
+        return Bound(
+            self.caller,
+            self.lane,
+            self.caller.call_of(self.lane, "all_reduce", span, "sum", "auto"),
+            span,
+            x,
+        )
 
 
 @pytest.fixture
@@ -65,18 +70,25 @@ def ranks():
     ranks.engine.close()
 
 
-WAYS = {"blocking": lambda ranks, x: lambda: ranks.all_reduce(x),
-        "asynchronous": lambda ranks, x: lambda: ranks.all_reduce(x, True).wait(),
-        "bound": lambda ranks, x: ranks.bound(x),
-        "begun": lambda ranks, x: (lambda bound: lambda: bound.start().wait())(ranks.bound(x))}
+WAYS = {
+    "blocking": lambda ranks, x: lambda: ranks.all_reduce(x),
+    "asynchronous": lambda ranks, x: lambda: ranks.all_reduce(x, True).wait(),
+    "bound": lambda ranks, x: ranks.bound(x),
+    "begun": lambda ranks, x: (lambda bound: lambda: bound.start().wait())(ranks.bound(x)),
+}
 each_way = pytest.mark.parametrize("way", WAYS)
 
 
 @each_way
 def test_every_call_is_counted_compared_and_told(ranks, way):
     call, digest = WAYS[way](ranks, torch.zeros(3)), 0
-    told = ranks.caller.call_of(ranks.lane, "all_reduce", SimpleNamespace(
-        count=3, dtype=SimpleNamespace(name="float32"), device=None), "sum", "auto")
+    told = ranks.caller.call_of(
+        ranks.lane,
+        "all_reduce",
+        SimpleNamespace(count=3, dtype=SimpleNamespace(name="float32"), device=None),
+        "sum",
+        "auto",
+    )
     for _ in range(40):
         call()
         digest = mix(digest, told.digest)
@@ -242,16 +254,25 @@ def test_nothing_is_kept_of_an_operand(ranks, way):
 def addresses(ranks, x):
     """Return where the exchanges of two calls with `x` began; None: a call was refused."""
     begun, run = [], ranks.runner.run
-    ranks.runner.run = lambda plan, address, *rest: begun.append(address) or run(
-        plan, address, *rest)
+    ranks.runner.run = lambda plan, address, *rest: (
+        begun.append(address) or run(plan, address, *rest)
+    )
     for _ in range(2):
         ranks.all_reduce(x)
     return begun
 
 
-@pytest.mark.parametrize("x", [
-    torch.zeros(3), torch.zeros(2, 3)[1], torch.zeros(()), torch.zeros(1, 4, 1).transpose(0, 2),
-    torch.zeros(3, dtype=torch.bfloat16), torch.nn.Parameter(torch.zeros(3), False)])
+@pytest.mark.parametrize(
+    "x",
+    [
+        torch.zeros(3),
+        torch.zeros(2, 3)[1],
+        torch.zeros(()),
+        torch.zeros(1, 4, 1).transpose(0, 2),
+        torch.zeros(3, dtype=torch.bfloat16),
+        torch.nn.Parameter(torch.zeros(3), False),
+    ],
+)
 def test_a_tensor_is_reduced_where_it_lies(ranks, x):
     ranks.all_reduce(torch.zeros_like(x, memory_format=torch.contiguous_format))
     assert addresses(ranks, x) == [x.data_ptr()] * 2
@@ -263,12 +284,22 @@ def test_an_array_is_reduced_where_it_lies(ranks, x):
     assert addresses(ranks, x) == [x.ctypes.data] * 2
 
 
-@pytest.mark.parametrize("x", [
-    torch.zeros(6)[::2], torch.zeros(2, 3).t(), torch._neg_view(torch.zeros(3)),
-    numpy.zeros(6, numpy.float32)[::2], numpy.zeros(3, ">f4")])
+@pytest.mark.parametrize(
+    "x",
+    [
+        torch.zeros(6)[::2],
+        torch.zeros(2, 3).t(),
+        torch._neg_view(torch.zeros(3)),
+        numpy.zeros(6, numpy.float32)[::2],
+        numpy.zeros(3, ">f4"),
+    ],
+)
 def test_what_is_not_as_it_lies_is_copied(ranks, x):
-    like = numpy.zeros(x.shape, numpy.float32) if isinstance(x, numpy.ndarray) else torch.zeros(
-        x.shape)
+    like = (
+        numpy.zeros(x.shape, numpy.float32)
+        if isinstance(x, numpy.ndarray)
+        else torch.zeros(x.shape)
+    )
     ranks.all_reduce(like)
     place = x.ctypes.data if isinstance(x, numpy.ndarray) else x.data_ptr()
     assert place not in addresses(ranks, x)

@@ -12,8 +12,9 @@ def waits(ranks, steps, seed, late=None, delay=0.0, jitter=0.004):
     draw = random.Random(seed)
     rows = [[] for _ in range(ranks)]
     for _ in range(steps):
-        arrivals = [draw.expovariate(1 / jitter) + (delay if rank == late else 0.0)
-                    for rank in range(ranks)]
+        arrivals = [
+            draw.expovariate(1 / jitter) + (delay if rank == late else 0.0) for rank in range(ranks)
+        ]
         for rank, arrival in enumerate(arrivals):
             rows[rank].append(max(arrivals) - arrival + 1e-5)
     return rows
@@ -46,4 +47,5 @@ def test_few_steps_or_one_rank_name_nobody():
 
 def test_the_line_names_rank_share_and_gap():
     assert describe(Slowest(3, 0.96, 0.0213)) == (
-        "slowest by order of arrival: rank 3, last in 96 % of the steps, by 21.3 ms")
+        "slowest by order of arrival: rank 3, last in 96 % of the steps, by 21.3 ms"
+    )

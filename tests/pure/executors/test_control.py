@@ -63,21 +63,28 @@ def test_an_interrupted_question_is_awaited_again():
     with pytest.raises(Interrupted):
         control.anyone("lane", False)
     assert not control.anyone("lane", True)  # as it was asked
-    assert control.anyone("lane", True)      # under way: this is the word of the next step
+    assert control.anyone("lane", True)  # under way: this is the word of the next step
     assert control.anyone("lane", False)
     control.finish("lane")
     assert len(lane.sent) == 3
 
 
-@pytest.mark.parametrize("size, said", [
-    (2, "the ranks have not made the same calls"),
-    (3, "rank 1 of 3: this rank has not made the same calls as the others")])
+@pytest.mark.parametrize(
+    "size, said",
+    [
+        (2, "the ranks have not made the same calls"),
+        (3, "rank 1 of 3: this rank has not made the same calls as the others"),
+    ],
+)
 def test_the_rank_that_has_made_other_calls_is_named_on_all(size, said):
     def program(comm):
-        control = Control(threaded.ControlChannel(comm, "control"),
-                          [SimpleNamespace(digest=comm.rank == 1)],
-                          place=(comm.rank, size))
+        control = Control(
+            threaded.ControlChannel(comm, "control"),
+            [SimpleNamespace(digest=comm.rank == 1)],
+            place=(comm.rank, size),
+        )
         control.finish()
         with pytest.raises(Disagreement, match=f"^{said} since the last step"):
             control.finish()
+
     threaded.run(size, program)

@@ -20,7 +20,7 @@ def test_copies_in_begin_at_the_call_and_each_copy_out_as_its_transfer_has_ended
     assert device.log == ["record", "in 0", "in 4", "in 8"]
     for number, plan in enumerate(plans):
         work.done()
-        assert [begun for _, _, begun in runner.begun] == plans[:number + 1]
+        assert [begun for _, _, begun in runner.begun] == plans[: number + 1]
         plan.gate.set()
         work.done()
     work.wait()

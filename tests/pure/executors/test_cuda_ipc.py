@@ -6,8 +6,8 @@ import pytest
 
 from mpitrain.executors.devices import cuda_ipc
 
-ALLOCATIONS = {0x7000: 0x1000, 0x9000: 0x4000}   # where they begin: bytes
-THERE = 0x100000                                 # further up in the process that maps them
+ALLOCATIONS = {0x7000: 0x1000, 0x9000: 0x4000}  # where they begin: bytes
+THERE = 0x100000  # further up in the process that maps them
 
 
 class Driver:
@@ -39,8 +39,8 @@ class Driver:
 
 def test_another_process_finds_the_same_memory_and_maps_it_once():
     driver, opened = Driver(), {}
-    for address in (0x9000, 0x9100, 0xcfff, 0x7008):
-        record = cuda_ipc.name(driver, address) + bytes(48)   # as it arrives: with what fills it up
+    for address in (0x9000, 0x9100, 0xCFFF, 0x7008):
+        record = cuda_ipc.name(driver, address) + bytes(48)  # as it arrives: with what fills it up
         assert cuda_ipc.find(driver, record, opened) == address + THERE
     assert driver.mapped == [(0x9000, 1), (0x7000, 1)]
 

@@ -13,10 +13,17 @@ from mpitrain.executors.watchdog.place import END
 
 def page(awaits=None, call="", time=0.0, **lanes):
     """The page of a rank that has made so many calls of each lane; awaits: the lane it waits in."""
-    return {"awaits": awaits and [awaits, lanes[awaits] - 1], "call": call, "time": time,
-            "step": 38, "at": "train.py:7 in main" if call != END else "",
-            "lanes": [{"name": name, "calls": calls, "last": {str(calls - 1): f"{name} {call}"}}
-                      for name, calls in lanes.items()]}
+    return {
+        "awaits": awaits and [awaits, lanes[awaits] - 1],
+        "call": call,
+        "time": time,
+        "step": 38,
+        "at": "train.py:7 in main" if call != END else "",
+        "lanes": [
+            {"name": name, "calls": calls, "last": {str(calls - 1): f"{name} {call}"}}
+            for name, calls in lanes.items()
+        ],
+    }
 
 
 def training(calls=9, **rest):
@@ -35,15 +42,19 @@ def ranks(*pages):
     return dict(enumerate(pages))
 
 
-@pytest.mark.parametrize("pages, odd", [
-    ((training(), ended()), 1),
-    ((ended(), training(), ended()), 0),
-    ((training(), in_barrier()), 1),
-    ((in_barrier(), training()), 0),
-    ((training(), training(), in_barrier()), 2),
-    ((in_barrier(), in_barrier(), training()), 2),
-    ((ended(), in_barrier()), 0),
-    ((in_barrier(), in_barrier(), page("verbs", "comm.split()", buckets=8, verbs=5, end=0)), 2)])
+@pytest.mark.parametrize(
+    "pages, odd",
+    [
+        ((training(), ended()), 1),
+        ((ended(), training(), ended()), 0),
+        ((training(), in_barrier()), 1),
+        ((in_barrier(), training()), 0),
+        ((training(), training(), in_barrier()), 2),
+        ((in_barrier(), in_barrier(), training()), 2),
+        ((ended(), in_barrier()), 0),
+        ((in_barrier(), in_barrier(), page("verbs", "comm.split()", buckets=8, verbs=5, end=0)), 2),
+    ],
+)
 def test_the_odd_one_out_of_those_that_stand_still(pages, odd):
     stuck = find_deadlock(ranks(*pages), len(pages))
     assert set(stuck) == set(range(len(pages)))
@@ -53,13 +64,17 @@ def test_the_odd_one_out_of_those_that_stand_still(pages, odd):
 COMPUTES = page(buckets=8, verbs=4, end=0)
 
 
-@pytest.mark.parametrize("pages", [
-    (training(), COMPUTES),                        # it may come
-    (training(), ended(), COMPUTES),               # it may make both go on
-    (training(), in_barrier(), COMPUTES),
-    (training(), training()),                      # all are there: it is under way
-    (ended(9), ended(9)),
-    (in_barrier(), in_barrier())])
+@pytest.mark.parametrize(
+    "pages",
+    [
+        (training(), COMPUTES),  # it may come
+        (training(), ended(), COMPUTES),  # it may make both go on
+        (training(), in_barrier(), COMPUTES),
+        (training(), training()),  # all are there: it is under way
+        (ended(9), ended(9)),
+        (in_barrier(), in_barrier()),
+    ],
+)
 def test_who_may_go_on_does_not_stand_still(pages):
     assert find_deadlock(ranks(*pages), len(pages)) == {}
 
@@ -79,10 +94,12 @@ def test_a_standstill_is_told_once_every_page_was_written_anew():
     assert mine.check(old, now=1) is None
     assert mine.check(ranks(training(time=1), ended()), now=2) is None
     told = str(mine.check(ranks(training(time=1), ended(time=1)), now=3))
-    assert told == ("this rank has ended its program after 38 steps, and rank 0 still trains, in "
-                    "loss.backward() at train.py:7 in main; every rank must make the same number "
-                    "of steps: divide the data with mpitrain.Sampler, or train within `with "
-                    "optimizer.join():`")
+    assert told == (
+        "this rank has ended its program after 38 steps, and rank 0 still trains, in "
+        "loss.backward() at train.py:7 in main; every rank must make the same number "
+        "of steps: divide the data with mpitrain.Sampler, or train within `with "
+        "optimizer.join():`"
+    )
 
 
 def test_whoever_moves_meanwhile_did_not_stand_still():
@@ -96,6 +113,8 @@ def test_the_others_are_told_only_if_the_odd_one_does_not_end():
     for now in (0, 1, GRACE):
         assert mine.check(ranks(training(time=now), in_barrier(time=now)), now) is None
     told = str(mine.check(ranks(training(time=99), in_barrier(time=99)), GRACE + 1))
-    assert told.startswith("this rank waits in loss.backward() at train.py:7 in main, and rank 1 "
-                           "waits in comm.barrier() at train.py:7 in main; every rank must make "
-                           "the same calls in the same order, none below `if comm.rank == 0:`; ")
+    assert told.startswith(
+        "this rank waits in loss.backward() at train.py:7 in main, and rank 1 "
+        "waits in comm.barrier() at train.py:7 in main; every rank must make "
+        "the same calls in the same order, none below `if comm.rank == 0:`; "
+    )

@@ -28,7 +28,8 @@ class Recorder:
         self.streams += 1
         name = f"stream {self.streams}"
         return types.SimpleNamespace(
-            name=name, wait_event=lambda event: self.said.append((name, "waits for", event.name)))
+            name=name, wait_event=lambda event: self.said.append((name, "waits for", event.name))
+        )
 
     def Event(self):  # noqa: N802
         event = types.SimpleNamespace(name=f"event {len(self.said)}", query=lambda: True)
@@ -70,17 +71,27 @@ def test_torchs_copies_come_after_the_producer_each_on_a_stream_of_its_own(monke
     assert host.tolist() == [1, 2, 4, 0, 0, 0] and flat.tolist() == [4, 1, 2, 3, 4, 5]
     assert recorder.said == [
         ("stream 1", "records", produced.name),
-        ("stream 2", "waits for", produced.name), ("stream 2", "copies", True),
-        ("stream 2", "copies", True), ("stream 2", "records", arrived.name),
+        ("stream 2", "waits for", produced.name),
+        ("stream 2", "copies", True),
+        ("stream 2", "copies", True),
+        ("stream 2", "records", arrived.name),
         ("stream 2", "keeps", None),
-        ("stream 3", "waits for", produced.name), ("stream 3", "copies", True),
-        ("stream 3", "records", returned.name), ("stream 3", "keeps", None),
-        ("stream 1", "waits for", returned.name)]
+        ("stream 3", "waits for", produced.name),
+        ("stream 3", "copies", True),
+        ("stream 3", "records", returned.name),
+        ("stream 3", "keeps", None),
+        ("stream 1", "waits for", returned.name),
+    ]
 
 
-@pytest.mark.parametrize("kind, message", [("mps", "'mps:0': tensors of Apple GPUs"),
-                                           ("hpu", "'hpu:0': only cuda and xpu .* x.cpu()"),
-                                           ("meta", "'meta:0': it has no values")])
+@pytest.mark.parametrize(
+    "kind, message",
+    [
+        ("mps", "'mps:0': tensors of Apple GPUs"),
+        ("hpu", "'hpu:0': only cuda and xpu .* x.cpu()"),
+        ("meta", "'meta:0': it has no values"),
+    ],
+)
 def test_devices_of_other_kinds_are_refused(kind, message):
     with pytest.raises(UsageError, match=message):
         devices.device_of(types.SimpleNamespace(device=torch.device(kind, 0)), "all_reduce")
@@ -98,15 +109,17 @@ class Driver:
         return self.code
 
 
-@pytest.mark.parametrize("driver, managed", [(Driver([4096]), True), (Driver(), False),
-                                             (Driver([4096], code=1), False)])
+@pytest.mark.parametrize(
+    "driver, managed", [(Driver([4096]), True), (Driver(), False), (Driver([4096], code=1), False)]
+)
 def test_managed_memory_is_told_by_the_driver(driver, managed):
     assert devices.is_managed(driver, 4096) is managed
 
 
 def a_cuda_tensor(**more):
-    return types.SimpleNamespace(device=torch.device("cuda", 0), shape=(3,), numel=lambda: 3,
-                                 data_ptr=lambda: 4096, **more)
+    return types.SimpleNamespace(
+        device=torch.device("cuda", 0), shape=(3,), numel=lambda: 3, data_ptr=lambda: 4096, **more
+    )
 
 
 def test_managed_memory_is_refused(monkeypatch):
@@ -132,6 +145,7 @@ def test_arrays_of_other_libraries_are_refused_with_a_remedy():
 
 # -- which GPU a rank takes --------------------------------------------------------------------
 
+
 def a_node(monkeypatch, gpus, current=None):
     """Let torch believe in so many GPUs; return the list of those that are made current."""
     made_current = []
@@ -146,7 +160,8 @@ def a_node(monkeypatch, gpus, current=None):
 
 @pytest.mark.parametrize("gpus, local_rank, index", [(4, 0, 0), (4, 3, 3), (2, 3, 1), (1, 5, 0)])
 def test_a_rank_takes_the_gpu_of_its_number_and_shares_where_there_are_fewer(
-        monkeypatch, gpus, local_rank, index):
+    monkeypatch, gpus, local_rank, index
+):
     made_current = a_node(monkeypatch, gpus)
     assert devices.take(local_rank) == torch.device("cuda", index)
     assert made_current == [torch.device("cuda", index)]
@@ -179,6 +194,7 @@ def test_without_a_gpu_it_is_the_cpu(monkeypatch):
 
 
 # -- the fake itself ---------------------------------------------------------------------------
+
 
 @pytest.fixture
 def fake(monkeypatch):

@@ -79,8 +79,12 @@ def test_the_kernels_arithmetic_has_the_bits_of_numpys(library, op, name, shift,
     placed = [place(array, shift) for array in arrays]
     code = OPS["sum" if op == "mean" and divisor is None else op]
     froms = (ctypes.c_void_p * sources)(*(array.ctypes.data for array in placed[1:]))
-    assert library.mt_cuda_fold(code, dtype.code, placed[0].ctypes.data, froms, sources, COUNT,
-                                divisor or 1.0, None, 1) == 0
+    assert (
+        library.mt_cuda_fold(
+            code, dtype.code, placed[0].ctypes.data, froms, sources, COUNT, divisor or 1.0, None, 1
+        )
+        == 0
+    )
     np.testing.assert_array_equal(bits(dtype, placed[0]), bits(dtype, expected))
 
 
@@ -88,7 +92,7 @@ def place(array, shift):
     """Return a copy that begins `shift` elements after a boundary of 16 bytes."""
     memory = np.zeros(array.nbytes + PER * (2 + array.itemsize), np.uint8)
     begin = -memory.ctypes.data % PER + shift * array.itemsize
-    made = memory[begin:begin + array.nbytes].view(array.dtype)
+    made = memory[begin : begin + array.nbytes].view(array.dtype)
     made[...] = array
     return made
 
@@ -106,10 +110,12 @@ def test_the_kernels_scaling_has_the_bits_of_numpys(library, name):
 
 @needs_nvcc
 def test_what_no_kernel_does_is_an_error(library):
-    complex_max = library.mt_cuda_fold(OPS["max"], DTYPES["complex64"].code, None, None, 0, 1, 1.0,
-                                       None, 1)
-    integer_mean = library.mt_cuda_fold(OPS["mean"], DTYPES["int8"].code, None, None, 0, 1, 1.0,
-                                        None, 1)
+    complex_max = library.mt_cuda_fold(
+        OPS["max"], DTYPES["complex64"].code, None, None, 0, 1, 1.0, None, 1
+    )
+    integer_mean = library.mt_cuda_fold(
+        OPS["mean"], DTYPES["int8"].code, None, None, 0, 1, 1.0, None, 1
+    )
     assert complex_max and library.mt_cuda_error(complex_max) == b"invalid argument"
     assert integer_mean
 
@@ -126,12 +132,22 @@ def test_the_library_exports_its_names_and_needs_no_cuda_at_load(library):
     tool = shutil.which("readelf")
     assert tool, "readelf is missing: apt-get install binutils"
     path = str(BUILD["CUDA_OUTPUT"])
-    symbols, needed = (subprocess.run([tool, *option, path], capture_output=True, text=True,
-                                      check=True).stdout for option in (["--dyn-syms"], ["-d"]))
-    exported = {line.split()[-1] for line in symbols.splitlines() if " FUNC " in line
-                and " UND " not in line and " GLOBAL " in line}
+    symbols, needed = (
+        subprocess.run([tool, *option, path], capture_output=True, text=True, check=True).stdout
+        for option in (["--dyn-syms"], ["-d"])
+    )
+    exported = {
+        line.split()[-1]
+        for line in symbols.splitlines()
+        if " FUNC " in line and " UND " not in line and " GLOBAL " in line
+    }
     assert {name for name in exported if name.startswith("mt_")} == {
-        "mt_cuda_abi", "mt_cuda_error", "mt_cuda_fold", "mt_cuda_scale", "mt_cuda_pack"}
+        "mt_cuda_abi",
+        "mt_cuda_error",
+        "mt_cuda_fold",
+        "mt_cuda_scale",
+        "mt_cuda_pack",
+    }
     assert "libcuda" not in needed and "libcudart" not in needed
 
 

@@ -11,8 +11,12 @@ ALWAYS, NEVER = 1, 2**32 - 1  # ticks from memory, compared with which everythin
 
 
 class Distance(ctypes.Structure):
-    _fields_ = [("value", ctypes.c_uint64), ("ticks", ctypes.c_uint32 * 3),
-                ("turn", ctypes.c_uint32), ("far", ctypes.c_int)]
+    _fields_ = [
+        ("value", ctypes.c_uint64),
+        ("ticks", ctypes.c_uint32 * 3),
+        ("turn", ctypes.c_uint32),
+        ("far", ctypes.c_int),
+    ]
 
 
 @pytest.fixture(scope="module")

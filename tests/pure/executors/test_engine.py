@@ -257,8 +257,10 @@ def test_the_background_thread_goes_on_when_all_that_waited_have_left():
             engine._lock.acquire()
 
     engine.seat.changed.wait = wait_and_come_last
-    works = [submit(engine, lane, plan)
-             for lane, plan in zip(engine.lanes, (both, both, later), strict=True)]
+    works = [
+        submit(engine, lane, plan)
+        for lane, plan in zip(engine.lanes, (both, both, later), strict=True)
+    ]
     threads = [threading.Thread(target=work.wait) for work in works[:2]]
     for thread in threads:
         thread.start()

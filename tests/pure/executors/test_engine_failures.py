@@ -119,11 +119,15 @@ def test_an_interrupt_as_a_call_takes_the_lock_leaves_it_to_others(taken):
     submit(engine, engine.lanes[0], opened()).wait()
 
 
-@pytest.mark.parametrize("begin", [
-    lambda engine, lane: submit_resting(engine, lane, opened()),
-    lambda engine, lane: submit_resting(engine, lane, Plan()),
-    lambda engine, lane: engine.run(lane, Operation(Work(engine, lane, "test"), opened())),
-], ids=["ends at once", "rests", "blocks"])
+@pytest.mark.parametrize(
+    "begin",
+    [
+        lambda engine, lane: submit_resting(engine, lane, opened()),
+        lambda engine, lane: submit_resting(engine, lane, Plan()),
+        lambda engine, lane: engine.run(lane, Operation(Work(engine, lane, "test"), opened())),
+    ],
+    ids=["ends at once", "rests", "blocks"],
+)
 def test_an_interrupt_anywhere_in_a_call_leaves_the_engine_free_or_broken(begin):
     for place in itertools.count():
         engine, runner = make_engine()
@@ -211,8 +215,10 @@ def test_a_deadline_in_one_thread_leaves_its_cause_to_the_thread_that_drives():
 def test_a_blocking_call_that_ends_after_another_threads_deadline_raises_its_cause():
     engine, runner = make_engine(background=False)
     plan = opened()
-    runner.run = lambda *_: engine._lock.acquire() and (engine._break(Timeout("the other thread's"))
-                                                        or engine._lock.release())
+    runner.run = lambda *_: (
+        engine._lock.acquire()
+        and (engine._break(Timeout("the other thread's")) or engine._lock.release())
+    )
     operation = Operation(Work(engine, engine.lanes[0], "test"), plan)
     engine.run(engine.lanes[0], operation)
     assert str(operation.work.error) == "the other thread's"
@@ -263,8 +269,12 @@ def test_an_interrupt_inside_a_blocking_call_breaks_the_engine_and_keeps_its_buf
 def test_a_bound_call_that_was_interrupted_ends_before_the_next_begins():
     engine, runner = make_engine(background=False)
     lane, call = engine.lanes[0], Call("test", Plan())
-    caller = SimpleNamespace(engine=engine, operation=lambda lane, call, span, value, what:
-                             Operation(Work(engine, lane, call.what, value), call.plan))
+    caller = SimpleNamespace(
+        engine=engine,
+        operation=lambda lane, call, span, value, what: Operation(
+            Work(engine, lane, call.what, value), call.plan
+        ),
+    )
     bound = Bound(caller, lane, call, span=None, value="operand")
     start, alone = runner.start, []
 

@@ -14,11 +14,30 @@ from mpitrain.executors.runners.folds import fold, narrow, scale, widen
 BUILT = runpy.run_path(str(Path(__file__).parents[3] / "native" / "build.py"))["OUTPUT"]
 VARIANTS = ["plain", "avx2", "avx512"]  # each processor runs those up to its own
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
-PAIRS = [(op, name) for name, dtype in DTYPES.items() for op in OPS
-         if not (op == "mean" and dtype.kind in ("int", "bool"))
-         and not (op in ("max", "min") and dtype.kind == "complex")]
-SPECIAL = [0.0, -0.0, 1.0, -1.0, np.inf, -np.inf, np.nan, 1e-7, -6e-8, 65504.0, 65519.0, 65520.0,
-           3.4e38, 1e-45, 2.0**-126]
+PAIRS = [
+    (op, name)
+    for name, dtype in DTYPES.items()
+    for op in OPS
+    if not (op == "mean" and dtype.kind in ("int", "bool"))
+    and not (op in ("max", "min") and dtype.kind == "complex")
+]
+SPECIAL = [
+    0.0,
+    -0.0,
+    1.0,
+    -1.0,
+    np.inf,
+    -np.inf,
+    np.nan,
+    1e-7,
+    -6e-8,
+    65504.0,
+    65519.0,
+    65520.0,
+    3.4e38,
+    1e-45,
+    2.0**-126,
+]
 
 
 def bits(dtype, array):
@@ -57,8 +76,10 @@ def test_numpy_fold_is_the_op_in_float64_on_small_integers(op, name):
     parts = draw.integers(0, 2 if dtype.kind == "bool" else 4, (4, 1000))
     want = UFUNCS[op].reduce(parts).astype(np.float64)
     want = np.minimum(want, 1) if dtype.kind == "bool" else want
-    stored = [narrow(dtype, p.astype(np.float32)) if name == "bfloat16" else p.astype(dtype.storage)
-              for p in parts]
+    stored = [
+        narrow(dtype, p.astype(np.float32)) if name == "bfloat16" else p.astype(dtype.storage)
+        for p in parts
+    ]
     divides = op == "mean" and dtype.kind != "half"
     fold(op, dtype, stored[0], stored[1:], 4 if divides else None)
     assert np.array_equal(widen(dtype, stored[0]).real, want / 4 if divides else want)
@@ -127,15 +148,16 @@ def kernels(request):
     library = ctypes.CDLL(str(BUILT))
     library.mt_folds.restype = ctypes.POINTER(Folds)
     best = library.mt_folds().contents.name.decode()
-    if request.param not in VARIANTS[:VARIANTS.index(best) + 1]:
+    if request.param not in VARIANTS[: VARIANTS.index(best) + 1]:
         pytest.skip(f"this processor cannot run {request.param}: its best is {best}")
     return Folds.in_dll(library, f"mt_folds_{request.param}")
 
 
 def native_fold(kernels, op, dtype, target, sources, divisor=1):
     places = (c_void_p * len(sources))(*(source.ctypes.data for source in sources))
-    KERNEL(kernels.kernels[OPS[op]][dtype.code])(target.ctypes.data, places, len(sources),
-                                                 len(target), divisor)
+    KERNEL(kernels.kernels[OPS[op]][dtype.code])(
+        target.ctypes.data, places, len(sources), len(target), divisor
+    )
 
 
 @pytest.mark.parametrize("op, name", PAIRS)
@@ -174,8 +196,12 @@ def test_native_float16_rounds_every_exponent_as_numpy_does(kernels):
 
 def test_the_table_has_a_kernel_exactly_where_an_op_takes_a_dtype(kernels):
     allowed = {(op, name) for op in OPS for name, dtype in DTYPES.items() if takes(op, dtype)}
-    there = {(op, name) for op, row in OPS.items() for name, dtype in DTYPES.items()
-             if kernels.kernels[row][dtype.code]}
+    there = {
+        (op, name)
+        for op, row in OPS.items()
+        for name, dtype in DTYPES.items()
+        if kernels.kernels[row][dtype.code]
+    }
     assert there == allowed == set(PAIRS)
 
 

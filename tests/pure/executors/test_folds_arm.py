@@ -19,8 +19,15 @@ from tests.pure.executors.test_folds import BUILT, PAIRS, bits, samples
 
 COMPILER, DISASSEMBLER = "aarch64-linux-gnu-gcc", "aarch64-linux-gnu-objdump"
 EMULATOR = "qemu-aarch64-static"
-FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O3", "-ffp-contract=off", "-fno-math-errno", "-static",
-         "-DMT_VARIANT=plain"]
+FLAGS = [
+    "-std=c11",
+    "-D_GNU_SOURCE",
+    "-O3",
+    "-ffp-contract=off",
+    "-fno-math-errno",
+    "-static",
+    "-DMT_VARIANT=plain",
+]
 NATIVE = BUILT.parents[2] / "native"
 pytestmark = pytest.mark.long
 
@@ -41,20 +48,32 @@ def program(tmp_path_factory):
 @pytest.fixture(scope="module")
 def code(program):
     """What the compiler has made of it."""
-    return subprocess.run([DISASSEMBLER, "-d", program], capture_output=True, text=True, check=True,
-                          timeout=60).stdout
+    return subprocess.run(
+        [DISASSEMBLER, "-d", program], capture_output=True, text=True, check=True, timeout=60
+    ).stdout
 
 
-@pytest.mark.parametrize("instruction", [
-    r"fadd\s+v\d+\.4s", r"fadd\s+v\d+\.2d", r"fcvtl\s+v\d+\.4s", r"fcvtn\s+v\d+\.4h",
-    r"add\s+v\d+\.16b"])
+@pytest.mark.parametrize(
+    "instruction",
+    [
+        r"fadd\s+v\d+\.4s",
+        r"fadd\s+v\d+\.2d",
+        r"fcvtl\s+v\d+\.4s",
+        r"fcvtn\s+v\d+\.4h",
+        r"add\s+v\d+\.16b",
+    ],
+)
 def test_the_arm_build_folds_in_vectors(code, instruction):
     assert re.search(instruction, code)
 
 
 def test_the_arm_build_leaves_numpys_bits(program):
-    cases = [(op, DTYPES[name], count, n) for op, name in PAIRS for count in (1, 7, 300, 5000)
-             for n in (1, 3)]
+    cases = [
+        (op, DTYPES[name], count, n)
+        for op, name in PAIRS
+        for count in (1, 7, 300, 5000)
+        for n in (1, 3)
+    ]
     records, wanted = [], []
     for seed, (op, dtype, count, n) in enumerate(cases):
         parts = [samples(dtype, count, seed * 10 + i) for i in range(n + 1)]
@@ -63,10 +82,15 @@ def test_the_arm_build_leaves_numpys_bits(program):
         divides = op == "mean" and dtype.kind != "half"
         fold(op, dtype, parts[0], parts[1:], 3 if divides else None)
         wanted.append(parts[0])
-    got = subprocess.run([EMULATOR, program], input=b"".join(records), capture_output=True,
-                         check=True, timeout=200).stdout
+    got = subprocess.run(
+        [EMULATOR, program], input=b"".join(records), capture_output=True, check=True, timeout=200
+    ).stdout
     for (op, dtype, count, n), want in zip(cases, wanted, strict=True):
-        part, got = got[:want.nbytes], got[want.nbytes:]
+        part, got = got[: want.nbytes], got[want.nbytes :]
         assert np.array_equal(bits(dtype, np.frombuffer(part, dtype.storage)), bits(dtype, want)), (
-            op, dtype.name, count, n)
+            op,
+            dtype.name,
+            count,
+            n,
+        )
     assert got == b""

@@ -34,12 +34,21 @@ def test_one_that_has_died_is_gone_though_nobody_has_asked_for_its_end(child):
     assert ones.gone() == [0]
 
 
-@pytest.mark.parametrize(("vendor", "spaces", "ranks"), [
-    ("MPICH", "AABA", {1, 3}), ("Intel MPI", "AA", {1}), ("Open MPI", "AABA", None),
-    ("MPICH", "AB", None), ("MPICH", ("", ""), None)])
+@pytest.mark.parametrize(
+    ("vendor", "spaces", "ranks"),
+    [
+        ("MPICH", "AABA", {1, 3}),
+        ("Intel MPI", "AA", {1}),
+        ("Open MPI", "AABA", None),
+        ("MPICH", "AB", None),
+        ("MPICH", ("", ""), None),
+    ],
+)
 def test_only_ranks_whose_numbers_mean_the_same_are_neighbours(vendor, spaces, ranks):
     mpi = SimpleNamespace(get_vendor=lambda: (vendor, (1, 0, 0)))
-    comm = SimpleNamespace(Get_rank=lambda: 0, allgather=lambda mine: [
-        (space, 100 + rank) for rank, space in enumerate(spaces)])
+    comm = SimpleNamespace(
+        Get_rank=lambda: 0,
+        allgather=lambda mine: [(space, 100 + rank) for rank, space in enumerate(spaces)],
+    )
     found = neighbours.of(mpi, comm)
     assert (found and {rank for rank, _ in found._pids}) == ranks

@@ -63,7 +63,7 @@ class Twin:
             self.next_round()
 
     def fold(self, fold):
-        target = self.values[fold.target // 8:][:fold.count]
+        target = self.values[fold.target // 8 :][: fold.count]
         for source in fold.sources:
             assert source % 64 == fold.sources[0] % 64
             target += np.frombuffer(self.scratch, np.float64, fold.count, source)
@@ -73,7 +73,7 @@ class Twin:
     def memory(self, place):
         message = self.messages[place]
         memory = self.scratch if message.scratch else self.bytes
-        return memory[message.offset:message.offset + message.nbytes]
+        return memory[message.offset : message.offset + message.nbytes]
 
 
 def execute(plans, inputs, seed=0):
@@ -106,13 +106,15 @@ def inputs_of(row, size, count, bounds, root):
         for rank in range(size):
             own = slice(bounds[rank], bounds[rank + 1])
             whole[:, own] = np.where(np.arange(size)[:, None] == rank, whole[rank, own], -1e9)
-        return whole, np.concatenate([whole[r, bounds[r]:bounds[r + 1]] for r in range(size)])
+        return whole, np.concatenate([whole[r, bounds[r] : bounds[r + 1]] for r in range(size)])
     return whole, whole[root] if row.collective == "broadcast" else whole.sum(0)
 
 
 def plans_of(row, size, count, op, nodes, root, piece, bounds=None):
-    return [make_plan(row, rank, size, count, FLOAT64, op, bounds, nodes, root, piece)
-            for rank in range(size)]
+    return [
+        make_plan(row, rank, size, count, FLOAT64, op, bounds, nodes, root, piece)
+        for rank in range(size)
+    ]
 
 
 def check(row, size, count, op, nodes=None, root=0, piece=64, bounds=None):
@@ -163,7 +165,9 @@ class Overwritten(NamedTuple):
 def test_a_mean_divides_only_the_part_of_a_fold_that_stays():
     plan = make_plan(Overwritten(), 1, 2, 10, FLOAT64, "mean")
     assert [(f.target, f.count, f.divide) for f in plan.rounds[0].folds] == [
-        (0, 5, True), (40, 5, False)]
+        (0, 5, True),
+        (40, 5, False),
+    ]
     check(Overwritten(), 2, 50, "mean")
 
 
@@ -215,9 +219,15 @@ def test_the_mean_of_16_bit_floats_is_scaled_before_and_never_divided():
         assert not any(fold.divide for steps in plan.rounds for fold in steps.folds)
 
 
-@pytest.mark.parametrize("dtype, op, remedy", [
-    ("int32", "mean", "sum"), ("bool", "mean", "sum"), ("complex64", "max", "abs"),
-    ("float32", "average", "mean")])
+@pytest.mark.parametrize(
+    "dtype, op, remedy",
+    [
+        ("int32", "mean", "sum"),
+        ("bool", "mean", "sum"),
+        ("complex64", "max", "abs"),
+        ("float32", "average", "mean"),
+    ],
+)
 def test_an_op_that_a_dtype_lacks_is_refused_with_the_remedy(dtype, op, remedy):
     with pytest.raises(UsageError, match=remedy) as caught:
         make_plan(TABLE["all_reduce"]["ring"], 0, 2, 8, DTYPES[dtype], op)

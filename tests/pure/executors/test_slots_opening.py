@@ -8,9 +8,11 @@ from patience import PATIENCE
 
 from mpitrain.executors.runners import node
 
-LIBRARY = SimpleNamespace(mt_slots_nbytes=lambda size, chunk: 4096,
-                          mt_slots_open=lambda place, rank, size, chunk: rank + 1,
-                          mt_slots_close=lambda address: None)
+LIBRARY = SimpleNamespace(
+    mt_slots_nbytes=lambda size, chunk: 4096,
+    mt_slots_open=lambda place, rank, size, chunk: rank + 1,
+    mt_slots_close=lambda address: None,
+)
 
 
 def opened(size, where):
@@ -27,8 +29,9 @@ def opened(size, where):
 
         found[rank] = node.open_slots(LIBRARY, share, rank, list(range(size)), where=str(where))
 
-    threads = [threading.Thread(target=run, args=[rank], name=f"rank {rank}")
-               for rank in range(size)]
+    threads = [
+        threading.Thread(target=run, args=[rank], name=f"rank {rank}") for rank in range(size)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -53,11 +56,16 @@ def test_ranks_that_do_not_see_each_others_processes_are_refused(tmp_path, monke
     assert "one PID namespace (docker: --pid=host)" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("staged, words", [
-    (lambda patch, path: patch.setattr(node, "MOST", 1),
-     "2 ranks on a node; shared memory supports 1"),
-    (lambda patch, path: path.rmdir(), "free or enlarge /dev/shm"),
-])
+@pytest.mark.parametrize(
+    "staged, words",
+    [
+        (
+            lambda patch, path: patch.setattr(node, "MOST", 1),
+            "2 ranks on a node; shared memory supports 1",
+        ),
+        (lambda patch, path: path.rmdir(), "free or enlarge /dev/shm"),
+    ],
+)
 def test_what_one_rank_cannot_no_rank_does(tmp_path, monkeypatch, capfd, staged, words):
     staged(monkeypatch, tmp_path)
     assert opened(2, tmp_path) == [None, None]

@@ -47,8 +47,12 @@ class Streams(ByHand):
 @pytest.fixture
 def device():
     """Gates whose C part is this file's; no test leaves one shut."""
-    made = Gates(Streams(), SimpleNamespace(
-        mt_gate=None, mt_gate_open=lambda address: word_at(address).__setattr__("value", 1)))
+    made = Gates(
+        Streams(),
+        SimpleNamespace(
+            mt_gate=None, mt_gate_open=lambda address: word_at(address).__setattr__("value", 1)
+        ),
+    )
     yield made
     assert made.at_hand() and gc.isenabled()
 
@@ -59,8 +63,18 @@ def test_wait_returns_before_the_transfer_and_each_copy_has_its_gate(device):
     work = cross(engine, device, plans)
     work.wait()
     assert not work.ended
-    assert device.log == ["record", "in 0", "in 4", "order", "gate shut", "out 0",
-                          "order", "gate shut", "out 4", "order"]
+    assert device.log == [
+        "record",
+        "in 0",
+        "in 4",
+        "order",
+        "gate shut",
+        "out 0",
+        "order",
+        "gate shut",
+        "out 4",
+        "order",
+    ]
     assert not device.at_hand()
     for plan in plans:
         plan.gate.set()
@@ -83,7 +97,7 @@ def test_a_copy_out_is_put_off_while_a_gate_is_shut(device):
     first.wait(block=True)
     third = cross(engine, device, [opened()])
     until(lambda: third.ended)
-    assert device.log[-1] == "out 0"       # begun by the engine, before anybody waits
+    assert device.log[-1] == "out 0"  # begun by the engine, before anybody waits
     engine.close()
 
 
@@ -190,8 +204,9 @@ def test_the_trial_finds_a_torch_that_waits_for_a_stream_with_pythons_lock(monke
 
     monkeypatch.setattr(torch.cuda, "Event", Event)
     monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
-    comm = SimpleNamespace(rank=0, size=2, device="cpu", barrier=lambda: None,
-                           all_reduce=all_reduce)
+    comm = SimpleNamespace(
+        rank=0, size=2, device="cpu", barrier=lambda: None, all_reduce=all_reduce
+    )
     if holds is None:
         assert doctor.trial(comm) == ""
         return

@@ -34,17 +34,31 @@ def peer():
 
 def page(rank, pid, call="all_reduce", calls=0, run=RUN, **rest):
     """The content of a rank's page."""
-    return {"run": run, "rank": rank, "host": "here", "pid": pid, "processes": process_space(),
-            "time": time.time(), "step": 3, "busy": "", "waits": False, "doing": "in no call",
-            "call": "", "awaits": None, "at": "train.py:7 in <module>", **rest,
-            "lanes": [{"name": "verbs", "calls": calls, "last": {"0": call} if calls else {}}]}
+    return {
+        "run": run,
+        "rank": rank,
+        "host": "here",
+        "pid": pid,
+        "processes": process_space(),
+        "time": time.time(),
+        "step": 3,
+        "busy": "",
+        "waits": False,
+        "doing": "in no call",
+        "call": "",
+        "awaits": None,
+        "at": "train.py:7 in <module>",
+        **rest,
+        "lanes": [{"name": "verbs", "calls": calls, "last": {"0": call} if calls else {}}],
+    }
 
 
 @pytest.fixture
 def waiting(tmp_path):
     """A function that returns what rank 0 of 3 is told, having waited for its first call."""
-    engine = SimpleNamespace(lanes=[], seat=SimpleNamespace(wanted=True, awaited=None),
-                             unlaned=None, timeout=5)
+    engine = SimpleNamespace(
+        lanes=[], seat=SimpleNamespace(wanted=True, awaited=None), unlaned=None, timeout=5
+    )
     lane = Lane(engine, None, "verbs", ranks=(0, 1, 2))
     engine.lanes.append(lane)
     work = Work(engine, lane, "all_reduce")
@@ -55,6 +69,7 @@ def waiting(tmp_path):
         for content in pages:
             Page(page_path(str(tmp_path), content["rank"])).write(content)
         return seen.failure(work, failed) if failed else seen.explain(work, 5)
+
     told.watch = seen
     yield told
     seen.close()
@@ -95,9 +110,11 @@ def test_nor_is_one_that_waits_itself_in_another_call(waiting, peer):
 
 def test_pages_of_an_earlier_run_neither_accuse_nor_excuse(waiting, peer):
     old = {"run": "an earlier run", "time": time.time() - 100}
-    error = waiting(page(1, peer.pid, call="broadcast", calls=1, busy="saving", **old),
-                    page(2, os.getpid(), calls=1),
-                    page(7, peer.pid, call="broadcast", calls=1, **old))
+    error = waiting(
+        page(1, peer.pid, call="broadcast", calls=1, busy="saving", **old),
+        page(2, os.getpid(), calls=1),
+        page(7, peer.pid, call="broadcast", calls=1, **old),
+    )
     assert isinstance(error, Timeout) and "broadcast" not in str(error)
     assert "not arrived: rank 1; rank 1: no answer" in str(error)
     assert "rank 7" not in str(error)
@@ -136,8 +153,11 @@ def test_a_failed_transfer_is_told_with_who_is_lost(waiting, peer, monkeypatch):
 def test_a_message_that_is_too_long_is_a_mistake_of_the_program(waiting, peer, monkeypatch):
     monkeypatch.setattr(watch, "PERIOD", 0.01)
     monkeypatch.setattr(watch, "FRESH", 0.0)
-    error = waiting(page(1, peer.pid, calls=1), page(2, os.getpid(), calls=1),
-                    failed="Message truncated, error stack: ...")
+    error = waiting(
+        page(1, peer.pid, calls=1),
+        page(2, os.getpid(), calls=1),
+        failed="Message truncated, error stack: ...",
+    )
     assert isinstance(error, Disagreement) and "shape and dtype of what is sent" in str(error)
 
 
@@ -176,8 +196,13 @@ engine.exclusively(lambda: time.sleep(1000), "world split")
 
 
 def test_a_call_of_mpi_that_never_returns_ends_the_process_and_is_named(tmp_path):
-    ended = subprocess.run([sys.executable, "-c", OUTSIDE, str(tmp_path)], capture_output=True,
-                           text=True, timeout=PATIENCE, check=False)
+    ended = subprocess.run(
+        [sys.executable, "-c", OUTSIDE, str(tmp_path)],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=False,
+    )
     assert ended.returncode == 1
     assert "rank 0: world split: the MPI library has not ended it after 1 s" in ended.stderr
 
@@ -191,40 +216,67 @@ def test_a_page_that_is_too_long_keeps_how_far_its_lanes_are(tmp_path):
 
 
 def test_the_page_says_where_the_main_thread_is_outside_of_mpitrain():
-    told = (f'Thread 0x{7:016x} (most recent call first):\n  File "/a/other.py", line 1 in no\n\n'
-            f'Current thread 0x{12:016x} [main] (most recent call first):\n'
-            f'  File "{PACKAGE}/comm/communicator.py", line 5 in barrier\n'
-            '  File "/home/me/train.py", line 12 in step\n')
+    told = (
+        f'Thread 0x{7:016x} (most recent call first):\n  File "/a/other.py", line 1 in no\n\n'
+        f"Current thread 0x{12:016x} [main] (most recent call first):\n"
+        f'  File "{PACKAGE}/comm/communicator.py", line 5 in barrier\n'
+        '  File "/home/me/train.py", line 12 in step\n'
+    )
     assert place.innermost(told, 12) == "train.py:12 in step"
     assert place.called(told, 12) == "comm.barrier()"
     assert place.innermost(told, 99) == place.called(told, 99) == ""
 
 
-@pytest.mark.parametrize("frames, call", [
-    (["/mpitrain/gradients/hooks.py _leave_root", "/torch/_tensor.py backward"], "loss.backward()"),
-    (["/mpitrain/comm/communicator.py all_gather", "/mpitrain/optim/optimizer.py step",
-      "/torch/optim/lr_scheduler.py wrapper"], "optimizer.step()"),
-    (["/mpitrain/comm/communicator.py lane", "/mpitrain/optim/optimizer.py __init__"],
-     "DistributedOptimizer()"),
-    (["/mpitrain/comm/communicator.py all_gather_object",
-      "/mpitrain/checkpoint/checkpoints.py save"],
-     "checkpoints.save()"),
-    (["/mpitrain/optim/joining.py _follow", "/mpitrain/optim/joining.py context"],
-     "optimizer.join()"),
-    (["/torch/nn/functional.py linear"], "")])
+@pytest.mark.parametrize(
+    "frames, call",
+    [
+        (
+            ["/mpitrain/gradients/hooks.py _leave_root", "/torch/_tensor.py backward"],
+            "loss.backward()",
+        ),
+        (
+            [
+                "/mpitrain/comm/communicator.py all_gather",
+                "/mpitrain/optim/optimizer.py step",
+                "/torch/optim/lr_scheduler.py wrapper",
+            ],
+            "optimizer.step()",
+        ),
+        (
+            ["/mpitrain/comm/communicator.py lane", "/mpitrain/optim/optimizer.py __init__"],
+            "DistributedOptimizer()",
+        ),
+        (
+            [
+                "/mpitrain/comm/communicator.py all_gather_object",
+                "/mpitrain/checkpoint/checkpoints.py save",
+            ],
+            "checkpoints.save()",
+        ),
+        (
+            ["/mpitrain/optim/joining.py _follow", "/mpitrain/optim/joining.py context"],
+            "optimizer.join()",
+        ),
+        (["/torch/nn/functional.py linear"], ""),
+    ],
+)
 def test_a_call_is_named_as_the_program_has_it(frames, call):
-    inner = "".join(f'  File "/x/site-packages{frame.split()[0]}", line 5 in {frame.split()[1]}\n'
-                    for frame in frames)
-    told = (f"Thread 0x{12:016x} (most recent call first):\n{inner}"
-            '  File "/home/me/train.py", line 12 in main\n'
-            '  File "/x/site-packages/mpitrain/optim/optimizer.py", line 1 in step\n')
+    inner = "".join(
+        f'  File "/x/site-packages{frame.split()[0]}", line 5 in {frame.split()[1]}\n'
+        for frame in frames
+    )
+    told = (
+        f"Thread 0x{12:016x} (most recent call first):\n{inner}"
+        '  File "/home/me/train.py", line 12 in main\n'
+        '  File "/x/site-packages/mpitrain/optim/optimizer.py", line 1 in step\n'
+    )
     assert place.called(told, 12) == call
 
 
 def test_the_page_counts_the_steps_of_the_whole_run(waiting):
     seen = waiting.watch
     assert seen.content()["step"] is None
-    seen.note_step(120, saved=True)   # it was loaded
+    seen.note_step(120, saved=True)  # it was loaded
     for step in (1, 2, 3):
         seen.note_step(step, saved=False)
     assert seen.content()["step"] == 123
@@ -234,17 +286,21 @@ def test_the_page_counts_the_steps_of_the_whole_run(waiting):
 
 
 def test_a_module_of_ours_that_is_imported_is_no_call():
-    told = (f"Thread 0x{12:016x} (most recent call first):\n"
-            f'  File "{PACKAGE}/optim/optimizer.py", line 5 in <module>\n'
-            '  File "/home/me/train.py", line 12 in step\n')
+    told = (
+        f"Thread 0x{12:016x} (most recent call first):\n"
+        f'  File "{PACKAGE}/optim/optimizer.py", line 5 in <module>\n'
+        '  File "/home/me/train.py", line 12 in step\n'
+    )
     assert (place.innermost(told, 12), place.called(told, 12)) == ("train.py:12 in step", "")
 
 
 def test_at_its_end_a_program_is_in_no_call_of_its_own():
-    told = (f"Thread 0x{12:016x} (most recent call first):\n"
-            f'  File "{PACKAGE}/executors/runners/native.py", line 5 in advance\n'
-            f'  File "{PACKAGE}/comm/world.py", line 12 in shutdown\n'
-            f'  File "{PACKAGE}/comm/world.py", line 99 in _at_exit\n')
+    told = (
+        f"Thread 0x{12:016x} (most recent call first):\n"
+        f'  File "{PACKAGE}/executors/runners/native.py", line 5 in advance\n'
+        f'  File "{PACKAGE}/comm/world.py", line 12 in shutdown\n'
+        f'  File "{PACKAGE}/comm/world.py", line 99 in _at_exit\n'
+    )
     assert place.called(told, 12) == place.END
     assert place.innermost(told, 12) == ""
 
@@ -261,9 +317,17 @@ def test_another_thread_sees_where_the_main_thread_waits():
 def test_while_its_failure_is_reported_a_program_is_where_it_was(monkeypatch):
     look = place.Place()
     before = look()
-    monkeypatch.setattr(place, "_frames", lambda told, thread: iter([
-        (f"{PACKAGE}/runtime/records.py", "58", "failed"),
-        (f"{PACKAGE}/start.py", "133", "_fail"), ("<frozen runpy>", "88", "_run_code")]))
+    monkeypatch.setattr(
+        place,
+        "_frames",
+        lambda told, thread: iter(
+            [
+                (f"{PACKAGE}/runtime/records.py", "58", "failed"),
+                (f"{PACKAGE}/start.py", "133", "_fail"),
+                ("<frozen runpy>", "88", "_run_code"),
+            ]
+        ),
+    )
     assert look() == before != ("", "")
     look.close()
 

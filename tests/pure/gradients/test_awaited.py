@@ -8,9 +8,11 @@ from mpitrain.gradients.awaited import Waiter, Watch
 
 def backend(graph, _):
     """Run a graph as the code does that Inductor makes."""
+
     def run(*inputs):
         with torch._C.DisableTorchFunctionSubclass():
             return graph.forward(*inputs)
+
     return run
 
 
@@ -18,15 +20,19 @@ def backend(graph, _):
 WAYS = {
     "the model": lambda model, params, x: model(x),
     "attributes": lambda model, params, x: x @ model.weight.T + model.bias,
-    "a dict": lambda model, params, x: x @ params["weight"].T + params["bias"]}
+    "a dict": lambda model, params, x: x @ params["weight"].T + params["bias"],
+}
 
 
 @pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_compiled_function_reads_no_parameter_that_is_under_way(way):
-    options = {name: True for name in ["use_recursive_dict_tags_for_guards"]  # as 2.9 to 2.11 do
-               if hasattr(torch._dynamo.config, name)}
+    options = {
+        name: True
+        for name in ["use_recursive_dict_tags_for_guards"]  # as 2.9 to 2.11 do
+        if hasattr(torch._dynamo.config, name)
+    }
     torch.manual_seed(0)
     model, x = torch.nn.Linear(3, 2), torch.ones(1, 3)
     params = dict(model.named_parameters())

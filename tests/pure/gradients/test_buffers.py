@@ -62,8 +62,9 @@ class Net(torch.nn.Module):
 
 
 def data(rank, number):
-    return torch.randn(3, 5, generator=torch.Generator().manual_seed(10 * number + rank),
-                       dtype=torch.float64)
+    return torch.randn(
+        3, 5, generator=torch.Generator().manual_seed(10 * number + rank), dtype=torch.float64
+    )
 
 
 def two_calls(net, rank):
@@ -94,8 +95,9 @@ def test_each_backward_finds_the_buffers_of_its_forward(kind, backwards, mode):
 
     for rank, net in enumerate(alone):
         backwards(net, rank)
-    means = [sum(p.grad for p in ps) / SIZE for ps in zip(*(n.parameters() for n in alone),
-                                                          strict=True)]
+    means = [
+        sum(p.grad for p in ps) / SIZE for ps in zip(*(n.parameters() for n in alone), strict=True)
+    ]
     for grads, buffers in run(SIZE, program):
         for mine, mean in zip(grads, means, strict=True):
             torch.testing.assert_close(mine, mean, rtol=1e-10, atol=1e-12)
@@ -113,4 +115,5 @@ def test_what_a_program_makes_of_a_buffer_before_the_step_stays():
         net.kind.mean.fill_(7)
         opt.step()
         return net.kind.mean.tolist()
+
     assert run(SIZE, program) == [[7.0] * 4] * SIZE

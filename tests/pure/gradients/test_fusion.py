@@ -33,8 +33,12 @@ def cases(seed, number, most=9):
             times = [generator.expovariate(1) for _ in range(count)]
             nbytes = [generator.lognormvariate(0, 2) for _ in range(count)]
             start_up, beta = generator.expovariate(1), generator.expovariate(1)
-        yield (list(itertools.accumulate(times)), nbytes,
-               lambda size, a=start_up, b=beta: a + b * size, start_up)
+        yield (
+            list(itertools.accumulate(times)),
+            nbytes,
+            lambda size, a=start_up, b=beta: a + b * size,
+            start_up,
+        )
 
 
 def test_no_cut_is_better_in_2000_random_cases():
@@ -93,9 +97,15 @@ def test_161_gradients_are_planned_in_a_moment():
     nbytes = [generator.choice([256, 1024, 65536, 2359296]) for _ in range(161)]
     began = time.process_time()
     plan_buckets(ready, nbytes, lambda size: 1e-3 + 1e-9 * size)
-    plan_dear(ready, nbytes, [1e-3] * 161, ready[-1], lambda size: 5e-4 + 5e-10 * size,
-              lambda size: 5e-4 + 5e-10 * size)
-    assert time.process_time() - began < 20   # some 1 s; a mistake in the order takes minutes
+    plan_dear(
+        ready,
+        nbytes,
+        [1e-3] * 161,
+        ready[-1],
+        lambda size: 5e-4 + 5e-10 * size,
+        lambda size: 5e-4 + 5e-10 * size,
+    )
+    assert time.process_time() - began < 20  # some 1 s; a mistake in the order takes minutes
 
 
 def dear_step(ends, ready, nbytes, forward, backward, scatter, gather):

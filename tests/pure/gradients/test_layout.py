@@ -32,9 +32,17 @@ def test_buckets_are_numbered_in_the_order_in_which_they_become_full():
 
 
 def test_slices_start_on_64_bytes_and_do_not_overlap():
-    params = [torch.nn.Parameter(torch.randn(shape, dtype=dtype)) for shape, dtype in (
-        ((3, 5), torch.float32), ((7,), torch.float64), ((0,), torch.float32), ((), torch.float32),
-        ((17, 2), torch.bfloat16), ((2, 3, 4, 5), torch.float32))]
+    params = [
+        torch.nn.Parameter(torch.randn(shape, dtype=dtype))
+        for shape, dtype in (
+            ((3, 5), torch.float32),
+            ((7,), torch.float64),
+            ((0,), torch.float32),
+            ((), torch.float32),
+            ((17, 2), torch.bfloat16),
+            ((2, 3, 4, 5), torch.float32),
+        )
+    ]
     arena = Arena(params, [5, 0, 1, 4, 2, 3], limit=256, flags=12)
     for number, slot in enumerate(arena.slots):
         assert slot.view.shape == slot.param.shape and slot.view.dtype == slot.param.dtype
@@ -80,9 +88,15 @@ def test_every_schedule_starts_every_bucket_once_in_index_order(name):
 def test_wait_free_hides_on_the_clock_what_at_end_exposes():
     ready, seconds = (1.0, 2.0, 3.0), (1.5, 1.5, 1.0)
     assert timeline(AtEnd(range(3)), ready, seconds, 3.0) == [
-        Interval(0, 3.0, 4.5), Interval(1, 4.5, 6.0), Interval(2, 6.0, 7.0)]
+        Interval(0, 3.0, 4.5),
+        Interval(1, 4.5, 6.0),
+        Interval(2, 6.0, 7.0),
+    ]
     assert timeline(InOrder(range(3)), ready, seconds, 3.0) == [
-        Interval(0, 1.0, 2.5), Interval(1, 2.5, 4.0), Interval(2, 4.0, 5.0)]
+        Interval(0, 1.0, 2.5),
+        Interval(1, 2.5, 4.0),
+        Interval(2, 4.0, 5.0),
+    ]
 
 
 def test_wait_free_holds_back_a_bucket_that_is_full_too_soon():
@@ -121,9 +135,11 @@ def test_the_order_of_many_parts_takes_few_looks_at_them():
         def __getitem__(self, bucket):
             looks.append(bucket)
             return super().__getitem__(bucket)
+
     count = 500
-    order = priority_order(range(count + 1), Ready(map(float, range(count + 1))),
-                           [3.0] * (count + 1), float(count))
+    order = priority_order(
+        range(count + 1), Ready(map(float, range(count + 1))), [3.0] * (count + 1), float(count)
+    )
     assert sorted(order) == list(range(count + 1)) and len(looks) < 20 * count
 
 

@@ -15,6 +15,7 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:.torch.jit.script. is")  # deprecated, and used
 
+
 def doubled(module, args):
     return tuple(2 * arg for arg in args)
 
@@ -32,8 +33,12 @@ def test_a_saved_model_knows_nothing_of_mpitrain_and_is_scripted(mode):
 
     def program(comm):
         model = models[comm.rank]
-        opt = DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, comm,
-                                   **MODES.get(mode, {"schedule": mode}))
+        opt = DistributedOptimizer(
+            torch.optim.AdamW(model.parameters()),
+            model,
+            comm,
+            **MODES.get(mode, {"schedule": mode}),
+        )
         Phases(model)
         alive.append(opt)
         for step in range(3):
@@ -46,16 +51,22 @@ def test_a_saved_model_knows_nothing_of_mpitrain_and_is_scripted(mode):
     torch.save(models[0], saved)
     assert b"mpitrain" not in saved.getvalue()
     saved.seek(0)
-    for found in (torch.load(saved, weights_only=False), copy.deepcopy(models[0]),
-                  torch.jit.script(models[0]), torch.jit.script(copy.deepcopy(models[0]))):
+    for found in (
+        torch.load(saved, weights_only=False),
+        copy.deepcopy(models[0]),
+        torch.jit.script(models[0]),
+        torch.jit.script(copy.deepcopy(models[0])),
+    ):
         torch.testing.assert_close(found(x), expected, rtol=0, atol=0)
 
 
 def test_hooks_of_the_program_are_copied_and_ours_go_when_they_are_removed():
     module, calls = torch.nn.Linear(2, 2), []
     module.register_forward_pre_hook(doubled)
-    handles = [left_behind.before(module, lambda module, args: calls.append("before")),
-               left_behind.after(module, lambda module, args, output: calls.append("after"))]
+    handles = [
+        left_behind.before(module, lambda module, args: calls.append("before")),
+        left_behind.after(module, lambda module, args, output: calls.append("after")),
+    ]
     twin = pickle.loads(pickle.dumps(module))
     x = torch.ones(1, 2)
     assert torch.equal(twin(x), module(x)) and calls == ["before", "after"]

@@ -6,13 +6,17 @@ from mpitrain.gradients.arena import cut_at
 from mpitrain.gradients.bucket_assignment.remembered import spans
 
 
-@pytest.mark.parametrize("kinds, groups, fit", [
-    ("aaaa", [(0, 1), (2, 3)], True),
-    ("abab", [(0, 2), (1, 3)], True),
-    ("abab", [(0, 1), (2, 3)], False),          # two kinds in one bucket: one would never travel
-    ("aaaaa", [(0, 1), (3,), (2, 4)], False),   # as it was with two kinds: 2 to 4 hold 3, too
-    ("abaab", [(0, 2), (3,), (1, 4)], True),
-    ("aab", [(1, 0), (2,)], False)])
+@pytest.mark.parametrize(
+    "kinds, groups, fit",
+    [
+        ("aaaa", [(0, 1), (2, 3)], True),
+        ("abab", [(0, 2), (1, 3)], True),
+        ("abab", [(0, 1), (2, 3)], False),  # two kinds in one bucket: one would never travel
+        ("aaaaa", [(0, 1), (3,), (2, 4)], False),  # as it was with two kinds: 2 to 4 hold 3, too
+        ("abaab", [(0, 2), (3,), (1, 4)], True),
+        ("aab", [(1, 0), (2,)], False),
+    ],
+)
 def test_a_bucket_is_one_span_of_one_kind(kinds, groups, fit):
     assert spans(kinds, groups) is fit
 

@@ -70,10 +70,12 @@ def test_prices_are_measured_up_to_the_longest_bucket_or_until_one_takes_too_lon
         sent.append(part.span.nbytes)
         taken = part.span.nbytes * 1e-6
         return SimpleNamespace(wait=lambda block=False: now.__setitem__(0, now[0] + taken))
+
     curve = prices.measured(start, lambda taken: None, most=70_000)
     assert sorted(set(sent)) == [4096, 16384, 65536]
     assert curve(65536) == pytest.approx(65536e-6)
     sent.clear()
     assert prices.measured(start, lambda taken: None, most=1 << 30)(1 << 20) == pytest.approx(
-        1.048576)
-    assert max(sent) == 1 << 18    # the first of which one takes more than ENOUGH
+        1.048576
+    )
+    assert max(sent) == 1 << 18  # the first of which one takes more than ENOUGH

@@ -46,9 +46,15 @@ def dropped_layers(net, rank, step):
     (checkpoint(net.c, y, use_reentrant=True).square().sum() + net.a(x).sum()).backward()
 
 
-@pytest.mark.parametrize(("backward", "passes"), [
-    (checkpointed_layers, 1), (checkpointed_inside, 1), (checkpointed_whole, 1),
-    (dropped_layers, 1)])
+@pytest.mark.parametrize(
+    ("backward", "passes"),
+    [
+        (checkpointed_layers, 1),
+        (checkpointed_inside, 1),
+        (checkpointed_whole, 1),
+        (dropped_layers, 1),
+    ],
+)
 def test_reentrant_checkpointing_and_a_shared_module_give_the_mean(backward, passes):
     def program(comm):
         net = Net()
@@ -145,8 +151,9 @@ def test_sparse_gradients_are_the_mean_of_all_ranks_rows(schedule):
         for step in range(4):
             net(comm.rank, step).backward()
             opt.synchronize()
-            seen.append([None if p.grad is None else p.grad.to_dense().clone()
-                         for p in net.parameters()])
+            seen.append(
+                [None if p.grad is None else p.grad.to_dense().clone() for p in net.parameters()]
+            )
             assert net.words.weight.grad.is_sparse and not net.tied.weight.grad.is_sparse
             opt.step()
             opt.zero_grad()
@@ -177,6 +184,7 @@ def test_a_second_wrapper_on_one_parameter_closes_the_first_and_a_dead_one_lets_
         def gone():  # while another rank collects, or looks through all objects, it stays
             gc.collect()
             return dead() is None
+
         until(gone)
         assert not any(param._post_accumulate_grad_hooks for param in net.parameters())
         wrap(net, comm)

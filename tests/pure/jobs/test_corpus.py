@@ -17,10 +17,20 @@ TEXT = "Grüße, “€ 5”\nand a second line\n"
 CLEAN = TEXT.encode()
 
 
-@pytest.mark.parametrize("saved", [
-    CLEAN, codecs.BOM_UTF8 + CLEAN, TEXT.encode("utf-16"), TEXT.encode("utf-16-be"),
-    codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"), TEXT.encode("utf-32"),
-    CLEAN.replace(b"\n", b"\r\n"), CLEAN.replace(b"\n", b"\r")], ids=range(8))
+@pytest.mark.parametrize(
+    "saved",
+    [
+        CLEAN,
+        codecs.BOM_UTF8 + CLEAN,
+        TEXT.encode("utf-16"),
+        TEXT.encode("utf-16-be"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-32"),
+        CLEAN.replace(b"\n", b"\r\n"),
+        CLEAN.replace(b"\n", b"\r"),
+    ],
+    ids=range(8),
+)
 def test_a_text_is_the_same_however_it_was_saved(tmp_path, saved):
     (tmp_path / "a.txt").write_bytes(saved)
     assert read_text(str(tmp_path / "a.txt")) == (CLEAN, f"{tmp_path}/a.txt: 1 file read")
@@ -37,8 +47,10 @@ def test_an_older_encoding_is_named_or_told(tmp_path):
     assert read_text(str(path), "cp1252").text == CLEAN
     text, told = read_text(str(path))
     assert text == TEXT.encode("cp1252")
-    assert told.endswith("1 file read; a.txt: in an older encoding than UTF-8, taken byte for "
-                         "byte: name it with --encoding")
+    assert told.endswith(
+        "1 file read; a.txt: in an older encoding than UTF-8, taken byte for "
+        "byte: name it with --encoding"
+    )
     with pytest.raises(UsageError, match="encoding='ascii': .*a.txt' is in another one.* 0xfc.* 2"):
         read_text(str(path), "ascii")
     with pytest.raises(UsageError, match="encoding='latin': no such|encoding='wrong': no such"):
@@ -78,13 +90,20 @@ def test_of_a_folder_every_text_is_read_and_the_rest_is_told(folder, monkeypatch
         if str(path).endswith("locked"):
             raise PermissionError(13, "Permission denied", path)
         return scandir(path)
+
     monkeypatch.setattr(os, "scandir", refuse)
     text, told = read_text(str(folder))
     assert text == b"first\nsecond\nthird"
     assert told.startswith(f"{folder}: 3 files read, 8 left out: ")
-    for part in ("1 hidden (.git)", "1 linked twice (back)", "1 permission denied (locked)",
-                 "2 no text (paper.pdf, picture.png)", "1 no such file or directory (gone)",
-                 "1 a pipe, which only one can read (pipe)", "1 empty (empty)"):
+    for part in (
+        "1 hidden (.git)",
+        "1 linked twice (back)",
+        "1 permission denied (locked)",
+        "2 no text (paper.pdf, picture.png)",
+        "1 no such file or directory (gone)",
+        "1 a pipe, which only one can read (pipe)",
+        "1 empty (empty)",
+    ):
         assert part in told
 
 
@@ -100,10 +119,17 @@ def test_a_named_file_is_read_whatever_it_holds(tmp_path):
     assert text == bytes(range(256)) and told.endswith("; dna.bin: no text, taken byte for byte")
 
 
-@pytest.mark.parametrize("name, said", [
-    ("missing", "no such file or folder"), ("empty", "1 empty"), ("bare", "0 files read"),
-    ("pipe", "a pipe, which only one can read"), ("dangling", "no such file or directory"),
-    ("pictures", "1 no text")])
+@pytest.mark.parametrize(
+    "name, said",
+    [
+        ("missing", "no such file or folder"),
+        ("empty", "1 empty"),
+        ("bare", "0 files read"),
+        ("pipe", "a pipe, which only one can read"),
+        ("dangling", "no such file or directory"),
+        ("pictures", "1 no text"),
+    ],
+)
 def test_data_that_cannot_be_read_is_refused_by_name(tmp_path, name, said):
     (tmp_path / "empty").write_bytes(b"")
     (tmp_path / "bare").mkdir()

@@ -21,18 +21,32 @@ cp $run/stop $run/outcome
 """
 
 
-@pytest.mark.parametrize("number, code, said", [
-    (signal.SIGUSR1, 75, "requeue: warned of the time limit"),   # so many minutes before the limit
-    (signal.SIGUSR2, 75, "requeue: warned of the time limit"),   # at the limit, ten minutes left
-    (signal.SIGTERM, 76, "stop: cancelled")])
+@pytest.mark.parametrize(
+    "number, code, said",
+    [
+        (
+            signal.SIGUSR1,
+            75,
+            "requeue: warned of the time limit",
+        ),  # so many minutes before the limit
+        (signal.SIGUSR2, 75, "requeue: warned of the time limit"),  # at the limit, ten minutes left
+        (signal.SIGTERM, 76, "stop: cancelled"),
+    ],
+)
 def test_at_lsfs_signals_the_run_saves_and_exit_code_75_asks_for_another(
-        tmp_path, number, code, said):
+    tmp_path, number, code, said
+):
     """LSF signals every process of the job: one that is not trapped ends the script."""
     (tmp_path / ".venv/bin").mkdir(parents=True)
     (tmp_path / ".venv/bin/python").write_text(LAUNCHER)
     (tmp_path / ".venv/bin/python").chmod(0o755)
-    script = subprocess.Popen(["bash", SCRIPT], text=True, stdout=subprocess.PIPE, cwd="/",
-                              env={**os.environ, **JOB, "LS_SUBCWD": str(tmp_path)})
+    script = subprocess.Popen(
+        ["bash", SCRIPT],
+        text=True,
+        stdout=subprocess.PIPE,
+        cwd="/",
+        env={**os.environ, **JOB, "LS_SUBCWD": str(tmp_path)},
+    )
     until((tmp_path / "started").exists)
     script.send_signal(number)
     assert said in script.communicate(timeout=PATIENCE)[0]

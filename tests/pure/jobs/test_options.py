@@ -12,10 +12,15 @@ sys.path.insert(0, str(Path(__file__).parents[3] / "jobs"))
 from options import options  # noqa: E402
 
 
-@pytest.mark.parametrize("word, said", [
-    ("--steps=0", "'0': give an integer of at least 1"), ("--lr=inf", "'inf': give a number above"),
-    ("--bucket-bytes=all", "'all': give a number of bytes, or auto"),
-    ("--bach=4", "unknown option '--bach'; did you mean '--batch'")])
+@pytest.mark.parametrize(
+    "word, said",
+    [
+        ("--steps=0", "'0': give an integer of at least 1"),
+        ("--lr=inf", "'inf': give a number above"),
+        ("--bucket-bytes=all", "'all': give a number of bytes, or auto"),
+        ("--bach=4", "unknown option '--bach'; did you mean '--batch'"),
+    ],
+)
 def test_a_wrong_option_is_refused_with_what_to_give(word, said):
     with pytest.raises(UsageError, match=said) as refusal:
         options([word])

@@ -24,8 +24,9 @@ def queue(name, nodes, run=RUN):
 
 def test_no_profile_asks_for_the_sm_that_open_mpi_3_and_4_abort_at():
     """There it is a name that was given up, and fails on purpose; 5 knows vader, too."""
-    asked = re.findall(r"OMPI_MCA_btl = \"(.*)\"", "".join(
-        path.read_text() for path in SITES.glob("*.toml")))
+    asked = re.findall(
+        r"OMPI_MCA_btl = \"(.*)\"", "".join(path.read_text() for path in SITES.glob("*.toml"))
+    )
     assert asked and not any("sm" in names.split(",") for names in asked)
 
 

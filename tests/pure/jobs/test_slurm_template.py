@@ -9,8 +9,13 @@ import pytest
 from patience import PATIENCE, until
 
 SCRIPT = Path(__file__).parents[3] / "jobs" / "slurm" / "train.sbatch"
-JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NAME": "train_text", "SLURM_JOB_NUM_NODES": "2",
-       "SLURM_NTASKS_PER_NODE": "4", "SLURM_CPUS_PER_TASK": "8"}
+JOB = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_JOB_NAME": "train_text",
+    "SLURM_JOB_NUM_NODES": "2",
+    "SLURM_NTASKS_PER_NODE": "4",
+    "SLURM_CPUS_PER_TASK": "8",
+}
 # Stands for `python -m mpitrain`: notes its words and ends, when asked to stop or at once, with the
 # outcome that it is told, or the one that it was asked for. The preflight names the nodes in BAD.
 LAUNCHER = """#!/bin/bash
@@ -41,19 +46,29 @@ echo "$*" >> requeued
 def start(tmp_path):
     """Return a function that starts the script as Slurm would, in a directory of its own."""
     (tmp_path / ".venv/bin").mkdir(parents=True)
-    for name, text in ((".venv/bin/python", LAUNCHER),
-                       ("scontrol", SCONTROL)):
+    for name, text in ((".venv/bin/python", LAUNCHER), ("scontrol", SCONTROL)):
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
 
     def start(wait=True, **variables):
         path = f"{tmp_path}:{os.environ['PATH']}"
-        process = subprocess.Popen(["bash", SCRIPT], cwd="/", text=True, stdout=subprocess.PIPE,
-                                   env={**JOB, "PATH": path, "SLURM_SUBMIT_DIR": str(tmp_path),
-                                        "REFUSED": "nothing", **variables})
+        process = subprocess.Popen(
+            ["bash", SCRIPT],
+            cwd="/",
+            text=True,
+            stdout=subprocess.PIPE,
+            env={
+                **JOB,
+                "PATH": path,
+                "SLURM_SUBMIT_DIR": str(tmp_path),
+                "REFUSED": "nothing",
+                **variables,
+            },
+        )
         words = tmp_path / "words"
         until(lambda: not wait or words.exists() and words.read_text())
         return process
+
     return start
 
 
@@ -80,13 +95,22 @@ def test_it_starts_as_many_ranks_as_slurm_gave(start, tmp_path):
     assert (tmp_path / "words").read_text() == (
         "8 8 -m mpitrain launch -n 8 --nodes 2 --exclude runs/train_text-7/exclude "
         "--keep-stop --run-dir runs/train_text-7 "
-        "jobs/train_text.py --steps 20000 --out runs/train_text-7\n")
+        "jobs/train_text.py --steps 20000 --out runs/train_text-7\n"
+    )
     assert requeued(tmp_path) == []
 
 
-@pytest.mark.parametrize("outcome, code, expected", [
-    ("done", 0, 0), ("done", 1, 0), ("stop", 76, 76), ("failed", 1, 1), ("failed", 3, 3),
-    ("failed", 0, 1)])
+@pytest.mark.parametrize(
+    "outcome, code, expected",
+    [
+        ("done", 0, 0),
+        ("done", 1, 0),
+        ("stop", 76, 76),
+        ("failed", 1, 1),
+        ("failed", 3, 3),
+        ("failed", 0, 1),
+    ],
+)
 def test_the_outcome_decides_and_not_the_exit_code(start, tmp_path, outcome, code, expected):
     assert start(OUTCOME=outcome, CODE=str(code)).wait(PATIENCE) == expected
     assert requeued(tmp_path) == []
@@ -132,12 +156,17 @@ def test_a_cancelled_job_is_not_requeued_and_a_preempted_one_is(start, tmp_path,
     assert requeued(tmp_path) == (["requeue 7"] if code == 75 else [])
 
 
-@pytest.mark.parametrize("why, preempted, code", [
-    ("ended by SIGTERM; saved after step 5", "2026-01-01T10:00:00", 75),
-    ("ended by SIGTERM; saved after step 5", "None", 76),
-    ("asked to stop; saved after step 5", "2026-01-01T10:00:00", 76)])
+@pytest.mark.parametrize(
+    "why, preempted, code",
+    [
+        ("ended by SIGTERM; saved after step 5", "2026-01-01T10:00:00", 75),
+        ("ended by SIGTERM; saved after step 5", "None", 76),
+        ("asked to stop; saved after step 5", "2026-01-01T10:00:00", 76),
+    ],
+)
 def test_ranks_that_were_ended_in_a_preempted_jobs_grace_time_are_run_again(
-        start, tmp_path, why, preempted, code):
+    start, tmp_path, why, preempted, code
+):
     """Slurm's first SIGTERM then goes to the ranks, and not to the script."""
     assert start(OUTCOME="stop", WHY=why, PREEMPTED=preempted).wait(PATIENCE) == code
     assert requeued(tmp_path) == (["requeue 7"] if code == 75 else [])

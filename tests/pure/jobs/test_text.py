@@ -28,7 +28,7 @@ def test_no_training_window_reaches_into_the_held_out_tenth():
     assert bytes(train.text) + bytes(held_out.text) == text
     assert len(held_out.text) == 200
     _, told = train[len(train) - 1]
-    assert bytes(told.tolist()) == text[1800 - CONTEXT:1800]
+    assert bytes(told.tolist()) == text[1800 - CONTEXT : 1800]
     assert len(train[len(train)][0]) < CONTEXT  # the next one would be cut short
 
 
@@ -36,15 +36,15 @@ def test_a_window_is_told_the_byte_after_each_byte_it_reads():
     train, _ = split(numbered(2000), CONTEXT, needed=4)
     for index in (0, 1, 777):
         read, told = train[index]
-        assert bytes(read.tolist()) == numbered(2000)[index:index + CONTEXT]
-        assert bytes(told.tolist()) == numbered(2000)[index + 1:index + CONTEXT + 1]
+        assert bytes(read.tolist()) == numbered(2000)[index : index + CONTEXT]
+        assert bytes(told.tolist()) == numbered(2000)[index + 1 : index + CONTEXT + 1]
 
 
 def test_every_held_out_byte_is_predicted_at_most_once_and_few_are_not():
     text = numbered(2000)
     _, held_out = split(text, CONTEXT, needed=4)
     told = b"".join(bytes(held_out[i][1].tolist()) for i in range(len(held_out)))
-    assert told == text[1801:1801 + len(told)]
+    assert told == text[1801 : 1801 + len(told)]
     assert 200 - 1 - len(told) < CONTEXT
 
 

@@ -73,8 +73,9 @@ def kept_gradients(model, kept):
 def kept_views(model, kept):
     """The same with what shares their memory: a flat view, a numpy array."""
     before = kept.get("views")
-    kept["views"] = [p.grad.view(-1) if i % 2 else p.grad.numpy()
-                     for i, p in enumerate(model.parameters())]
+    kept["views"] = [
+        p.grad.view(-1) if i % 2 else p.grad.numpy() for i, p in enumerate(model.parameters())
+    ]
     if before:
         for p, old in zip(model.parameters(), before, strict=True):
             p.grad = p.grad + 0.5 * torch.as_tensor(old).view(p.shape)
@@ -104,9 +105,19 @@ def values_from_a_vector(model, kept):
     torch.nn.utils.vector_to_parameters(vector, model.parameters())
 
 
-HABITS = (grad_data, grad_replaced, grad_of_another_shape, detached_and_halved,
-          values_from_a_vector, there_and_back, other_order_in_memory, exchanged_gradients,
-          moved_to_shared_memory, kept_gradients, kept_views)
+HABITS = (
+    grad_data,
+    grad_replaced,
+    grad_of_another_shape,
+    detached_and_halved,
+    values_from_a_vector,
+    there_and_back,
+    other_order_in_memory,
+    exchanged_gradients,
+    moved_to_shared_memory,
+    kept_gradients,
+    kept_views,
+)
 
 
 def train(model, opt, batches, habit, clear, readable):
@@ -132,8 +143,14 @@ def check(mode, habit, clear="none", build=Net, make=make, rtol=1e-10):
         model = models[comm.rank]
         opt = DistributedOptimizer(make(model), model, comm, bucket_bytes=200, **ALL[mode])
         part = slice(comm.rank * BATCH, (comm.rank + 1) * BATCH)
-        train(model, opt, [batch(step)[part] for step in range(STEPS)], habit, clear,
-              opt.synchronize if "dear" in mode else lambda: None)
+        train(
+            model,
+            opt,
+            [batch(step)[part] for step in range(STEPS)],
+            habit,
+            clear,
+            opt.synchronize if "dear" in mode else lambda: None,
+        )
         opt.synchronize()
         return [p.detach() for p in model.parameters()]
 
@@ -161,6 +178,7 @@ def test_gradients_that_are_not_cleared_go_on_from_what_the_user_made_of_them(ha
 @pytest.mark.parametrize("mode", ["wait_free", "priority"])
 def test_gradients_that_are_kept_while_others_are_added_to_them_stay(mode):
     """The tensors are kept, added to by another backward, and cleared from the parameters."""
+
     def train(model, clear, batches):
         seen = []
         for number, x in enumerate(batches):
@@ -193,15 +211,23 @@ def converted(model, kept):
     if kept["steps"] == 2:
         model.double()
     elif kept["steps"] == 4:  # one unit less between the last two layers
-        for p, part in ((model.second.weight, slice(4)), (model.second.bias, slice(4)),
-                        (model.third.weight, (slice(None), slice(4)))):
+        for p, part in (
+            (model.second.weight, slice(4)),
+            (model.second.bias, slice(4)),
+            (model.third.weight, (slice(None), slice(4))),
+        ):
             p.data, p.grad = p.data[part], None
 
 
 @pytest.mark.parametrize("mode", ["wait_free", "priority"])
 def test_parameters_of_another_dtype_and_shape_are_followed(mode):
-    check(mode, converted, build=lambda: Net().float(), rtol=1e-4,
-          make=lambda model: make(model, momentum=0))
+    check(
+        mode,
+        converted,
+        build=lambda: Net().float(),
+        rtol=1e-4,
+        make=lambda model: make(model, momentum=0),
+    )
 
 
 def test_a_model_that_one_rank_alone_has_converted_is_found():
@@ -234,4 +260,5 @@ def test_the_arena_stays_where_it_is_unless_somebody_keeps_gradients():
             opt.step()
         assert torch.equal(grad, value)
         return [places.count(place) for place in dict.fromkeys(places)]
+
     assert run(SIZE, program) == [[4, 2]] * SIZE

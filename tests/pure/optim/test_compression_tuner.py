@@ -43,8 +43,10 @@ def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, 
 
     def way(name, seconds):
         return lambda part: sent.append((name, part.span.nbytes)) or Slept(clock, seconds)
-    found = CompressionBenchmark(way("dense", dense), way("coded", coded), lambda values: None,
-                                 torch.device("cpu"), "'int8'")
+
+    found = CompressionBenchmark(
+        way("dense", dense), way("coded", coded), lambda values: None, torch.device("cpu"), "'int8'"
+    )
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always", UserWarning)
         for step in range(3 * BENCHMARK_STEP):
@@ -54,15 +56,20 @@ def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, 
     assert [name for name, _ in sent].count("dense") == len(sent) / 2
     assert {nbytes for _, nbytes in sent} == {1 << 20}
     assert [str(one.message) for one in told if "leave it out" in str(one.message)] == [
-        str(one.message) for one in told]
+        str(one.message) for one in told
+    ]
     assert len(told) == (not pays)
 
 
 def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
     run = str(tmp_path)
     for step in (1, 2):
-        record(run, step, loss=2.0, traffic=Traffic(2_000_000 * step, 8_000_000 * step, 0.5,
-                                                    float("inf"), 0.0, 0.25))
+        record(
+            run,
+            step,
+            loss=2.0,
+            traffic=Traffic(2_000_000 * step, 8_000_000 * step, 0.5, float("inf"), 0.0, 0.25),
+        )
     rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert rows[1]["traffic"]["sent"] == 4_000_000 and rows[1]["traffic"]["residual"] is None
     report.main([run])
@@ -71,8 +78,9 @@ def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
     assert "4.0 times as slow as dense; compression does not help here" in said
 
 
-@pytest.mark.parametrize("plain, packed, pays", [(0.2, 0.1, True), (0.1, 0.2, False),
-                                                 (0.1, 0.0999, False)])
+@pytest.mark.parametrize(
+    "plain, packed, pays", [(0.2, 0.1, True), (0.1, 0.2, False), (0.1, 0.0999, False)]
+)
 def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pays):
     clock, used = [0.0], [False]
     monkeypatch.setattr(compression_tuner.time, "perf_counter", lambda: clock[0])
@@ -84,7 +92,7 @@ def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pa
         if step < WARMUP_STEPS - 1:
             assert used == [False]
     assert used[-1] == pays and len(used) == TRIALS + 3
-    assert used[1:TRIALS + 1] == [False, True] * (TRIALS // 2)
+    assert used[1 : TRIALS + 1] == [False, True] * (TRIALS // 2)
 
 
 @pytest.mark.parametrize("pays", [True, False])
@@ -94,6 +102,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
     def told():  # a rank's own time: packed steps are shorter or longer, by another factor on each
         clocks.now = getattr(clocks, "now", 0.0) + clocks.step()
         return clocks.now
+
     monkeypatch.setattr(compression_tuner.time, "perf_counter", told)
     monkeypatch.setattr(compression_tuner, "WARMUP_STEPS", 4)
     monkeypatch.setattr(threaded.UntimedControl, "timed", True)
@@ -101,15 +110,21 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
     def program(comm):
         torch.manual_seed(0)
         net = torch.nn.Linear(64, 64, bias=False)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net, comm,
-                                      schedule="wait_free", compressor="auto")
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.1),
+            net,
+            comm,
+            schedule="wait_free",
+            compressor="auto",
+        )
         code = next(iter(opt._parts.strategy.codecs.values()))
         clocks.step = lambda: 1 + comm.rank if code.pays != pays else 0.5
         sent = []
         for step in range(4 + TRIAL_STEPS * TRIALS + 6):
             opt.zero_grad()
-            net(torch.randn(4, 64, generator=torch.Generator().manual_seed(
-                9 * step + comm.rank))).square().mean().backward()
+            net(
+                torch.randn(4, 64, generator=torch.Generator().manual_seed(9 * step + comm.rank))
+            ).square().mean().backward()
             opt.step()
             sent.append(opt.traffic.sent)
         return code.pays, sent[-1] - sent[-2], net.weight.detach().clone()
@@ -122,12 +137,20 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
         assert torch.equal(weight, found[0][2])
 
 
-@pytest.mark.parametrize("options, said", [
-    ({"compressor": {"*": "auto"}}, "'bf16' for these"),
-    ({"compressor": "auto", "synchronizer": "local_sgd"}, "'auto'"),
-    ({"compressor": "auto", "schedule": "dear"}, "wait_free")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"compressor": {"*": "auto"}}, "'bf16' for these"),
+        ({"compressor": "auto", "synchronizer": "local_sgd"}, "'auto'"),
+        ({"compressor": "auto", "schedule": "dear"}, "wait_free"),
+    ],
+)
 def test_auto_is_for_all_gradients_in_each_step(options, said):
     net = torch.nn.Linear(2, 2)
     with pytest.raises(UsageError, match=said):
-        threaded.run(1, lambda comm: mt.DistributedOptimizer(
-            torch.optim.SGD(net.parameters(), lr=0.1), net, comm, **options))
+        threaded.run(
+            1,
+            lambda comm: mt.DistributedOptimizer(
+                torch.optim.SGD(net.parameters(), lr=0.1), net, comm, **options
+            ),
+        )

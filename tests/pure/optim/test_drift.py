@@ -42,9 +42,16 @@ def nothing(net, rank, step):
 
 
 @pytest.mark.few(4)
-@pytest.mark.parametrize("change, options, parts", [
-    (noise, {}, True), (loaded, {}, True), (nothing, {"max_norm": 0.1}, True),
-    (rounded, {}, False), (nothing, {}, False)])
+@pytest.mark.parametrize(
+    "change, options, parts",
+    [
+        (noise, {}, True),
+        (loaded, {}, True),
+        (nothing, {"max_norm": 0.1}, True),
+        (rounded, {}, False),
+        (nothing, {}, False),
+    ],
+)
 def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, parts):
     said = []
     monkeypatch.setattr(consistency, "warn", said.append)

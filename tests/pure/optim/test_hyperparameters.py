@@ -55,15 +55,29 @@ def another_beta(opt, step):
         opt.param_groups[0]["betas"] = (0.9, 0.95)
 
 
-@pytest.mark.parametrize("change, rate, said", [
-    (lower, 0.1, "lr of parameter group 1 is 0.1 on rank 0 and 0.05 on rank 1"),
-    (on_the_first, 0.1, "lr of parameter group 1 is 0.1 on rank 1 and 0.2 on rank 0"),
-    (in_place, torch.tensor(0.5), "lr of parameter group 0 is 0.5 on rank 0 and 1.0 on rank 2"),
-    (another_beta, 0.1, "betas of parameter group 0 is [0.9, 0.99] on rank 0 and [0.9, 0.95] on "
-                        "rank 1")])
+@pytest.mark.parametrize(
+    "change, rate, said",
+    [
+        (lower, 0.1, "lr of parameter group 1 is 0.1 on rank 0 and 0.05 on rank 1"),
+        (on_the_first, 0.1, "lr of parameter group 1 is 0.1 on rank 1 and 0.2 on rank 0"),
+        (in_place, torch.tensor(0.5), "lr of parameter group 0 is 0.5 on rank 0 and 1.0 on rank 2"),
+        (
+            another_beta,
+            0.1,
+            "betas of parameter group 0 is [0.9, 0.99] on rank 0 and [0.9, 0.95] on rank 1",
+        ),
+    ],
+)
 def test_what_one_rank_has_changed_is_named_on_all_of_them(change, rate, said):
-    assert run(SIZE, lambda comm: steps(comm, change, torch.as_tensor(rate).clone()
-                                        if torch.is_tensor(rate) else rate)) == [(4, said)] * SIZE
+    assert (
+        run(
+            SIZE,
+            lambda comm: steps(
+                comm, change, torch.as_tensor(rate).clone() if torch.is_tensor(rate) else rate
+            ),
+        )
+        == [(4, said)] * SIZE
+    )
 
 
 def test_what_all_ranks_change_is_right():
@@ -71,6 +85,7 @@ def test_what_all_ranks_change_is_right():
         for group in opt.param_groups:
             group["lr"] *= 0.9
             group["comment"] = f"{opt.comm.rank} at {step}"  # no hyper-parameter
+
     assert run(SIZE, lambda comm: steps(comm, change)) == [None] * SIZE
 
 
@@ -85,8 +100,10 @@ def other_groups_on_one_rank(opt, step):
 
 
 def test_groups_may_change_but_on_all_ranks():
-    said = ("the list of parameters, by group, is [[0, 1], [2, 3]] on rank 0 and "
-            "[[0, 1, 3], [2]] on rank 2")
+    said = (
+        "the list of parameters, by group, is [[0, 1], [2, 3]] on rank 0 and "
+        "[[0, 1, 3], [2]] on rank 2"
+    )
     assert run(SIZE, lambda comm: steps(comm, other_groups)) == [None] * SIZE
     assert run(SIZE, lambda comm: steps(comm, other_groups_on_one_rank)) == [(4, said)] * SIZE
 
@@ -95,8 +112,11 @@ def test_the_scale_of_a_scaler_is_compared():
     def program(comm):
         scaler = torch.amp.GradScaler("cpu", 64.0 if comm.rank < 2 else 32.0)
         return steps(comm, lambda opt, step: None, scaler=scaler)
-    assert run(SIZE, program) == [
-        (1, "the scale of the GradScaler is 64.0 on rank 0 and 32.0 on rank 2")] * SIZE
+
+    assert (
+        run(SIZE, program)
+        == [(1, "the scale of the GradScaler is 64.0 on rank 0 and 32.0 on rank 2")] * SIZE
+    )
 
 
 def test_functions_among_the_options_are_compared_by_name():
@@ -104,6 +124,7 @@ def test_functions_among_the_options_are_compared_by_name():
         net = torch.nn.Linear(3, 1)
         group = {"params": net.parameters(), "decays": lambda param: param.ndim > 1}
         DistributedOptimizer(torch.optim.SGD([group], lr=0.1), net, comm)
+
     run(2, program)
 
 
@@ -128,6 +149,7 @@ def test_of_ranks_that_step_by_themselves_only_what_the_program_sets_is_compared
             opt.step()
             if lowers and step == 1 and comm.rank == 1:
                 opt.param_groups[0]["lr"] = 0.05
+
     with pytest.raises(Disagreement, match="^lr of") if lowers else nullcontext():
         run(2, program)
 
@@ -139,4 +161,5 @@ def test_parameters_that_came_later_are_refused():
     def program(comm):
         with pytest.raises(UsageError, match="not averaged: call add_param_group"):
             steps(comm, change)
+
     run(SIZE, program)

@@ -9,9 +9,13 @@ from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
 
-MODES = {"at_end": {"schedule": "at_end"}, "wait_free": {"schedule": "wait_free"},
-         "priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},
-         "dear whole": {"schedule": "dear", "shard_state": False}}
+MODES = {
+    "at_end": {"schedule": "at_end"},
+    "wait_free": {"schedule": "wait_free"},
+    "priority": {"schedule": "priority"},
+    "dear": {"schedule": "dear"},
+    "dear whole": {"schedule": "dear", "shard_state": False},
+}
 SIZE, BATCH = 3, 4
 ORDERS = {"rising": (2, 4, 6), "falling": (6, 4, 2), "together": (3, 5, 3)}
 
@@ -24,8 +28,13 @@ class Net(torch.nn.Module):
         torch.manual_seed(0)
         norm = torch.nn.BatchNorm1d if norms else torch.nn.Identity
         self.layers = torch.nn.Sequential(
-            torch.nn.Linear(4, 5, bias=not norms), norm(5), torch.nn.Tanh(),
-            torch.nn.Linear(5, 5, bias=not norms), norm(5), torch.nn.Linear(5, 2))
+            torch.nn.Linear(4, 5, bias=not norms),
+            norm(5),
+            torch.nn.Tanh(),
+            torch.nn.Linear(5, 5, bias=not norms),
+            norm(5),
+            torch.nn.Linear(5, 2),
+        )
         self.double()
 
     def forward(self, x):
@@ -57,6 +66,7 @@ def joined(mode, counts, one_step, divide="active", norms=False):
                 one_step(net, opt, step, lambda x, rank=comm.rank: net(data(rank, x)))
         opt.synchronize()
         return net.state_dict()
+
     return run(SIZE, program, lazy=True)
 
 
@@ -71,7 +81,9 @@ def alone(counts, one_step, divide="active", norms=False):
             if norms:
                 return net(torch.cat([data(rank, number) for rank in active]))
             return sum(net(data(rank, number)) for rank in active) / (
-                SIZE if divide == "world" else len(active))
+                SIZE if divide == "world" else len(active)
+            )
+
         one_step(net, opt, step, loss)
     return net.state_dict()
 
@@ -149,8 +161,7 @@ def test_what_a_program_does_to_its_gradients_is_followed(mode, order, one_step)
 @pytest.mark.few(11)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("divide", ["active", "world"])
-@pytest.mark.parametrize("one_step", [twice, never_cleared, cleared_in_place,
-                                      synchronized_after])
+@pytest.mark.parametrize("one_step", [twice, never_cleared, cleared_in_place, synchronized_after])
 def test_gradients_that_accumulate_are_followed(mode, divide, one_step):
     check(mode, "rising", one_step, divide=divide)
 
@@ -177,6 +188,10 @@ def test_ranks_whose_programs_differ_are_told(monkeypatch):
         if step == 3 and opt.comm.rank == 1:
             opt.synchronize()
         opt.step()
-    with pytest.raises(UsageError, match="rank 1 is at 'synchronize' while rank 2 is at 'step'|"
-                                         "rank 2 is at 'step' while rank 1 is at 'synchronize'"):
+
+    with pytest.raises(
+        UsageError,
+        match="rank 1 is at 'synchronize' while rank 2 is at 'step'|"
+        "rank 2 is at 'step' while rank 1 is at 'synchronize'",
+    ):
         joined("wait_free", (2, 6, 6), one_step)

@@ -53,7 +53,9 @@ def assert_equals_plain_torch(program, size=SIZE, **options):
     def on_rank(comm):
         def wrap(inner, net):
             return mt.DistributedOptimizer(inner, net, comm, **options)
+
         return values(program(wrap, [comm.rank]))
+
     found = run(size, on_rank)
     assert all(torch.equal(each, found[0]) for each in found)
     torch.testing.assert_close(found[0], expected, rtol=0, atol=1e-11)
@@ -61,8 +63,10 @@ def assert_equals_plain_torch(program, size=SIZE, **options):
 
 def is_plain(net):
     return all(
-        type(p) is torch.nn.Parameter and not p._post_accumulate_grad_hooks
-        and p.untyped_storage().nbytes() == p.nbytes for p in net.parameters()
+        type(p) is torch.nn.Parameter
+        and not p._post_accumulate_grad_hooks
+        and p.untyped_storage().nbytes() == p.nbytes
+        for p in net.parameters()
     ) and not any(m._forward_pre_hooks or m._state_dict_pre_hooks for m in net.modules())
 
 
@@ -82,6 +86,7 @@ def test_after_close_the_wrapped_optimizer_continues_alone(options):
                 opt.step()
         train(net, inner, range(SIZE), range(3, 5))
         return net
+
     assert_equals_plain_torch(program, **options)
 
 
@@ -93,6 +98,7 @@ def test_an_exception_on_one_rank_leaves_the_block_without_communicating():
             with pytest.raises(KeyError), opt:
                 raise KeyError
         return is_plain(net)
+
     network()
     assert run(2, program) == [False, True]
 
@@ -111,25 +117,37 @@ def test_a_new_optimizer_replaces_one_that_is_still_alive(options, same_inner):
             with pytest.raises(UsageError, match="by a newer one"):
                 first.step()
         return net
+
     assert_equals_plain_torch(program, **options)
 
 
-@pytest.mark.parametrize("size, first, second", [
-    (1, "bsp", "bsp"), (2, "local_sgd", "local_sgd"), (2, "bsp", "local_sgd"),
-    (2, "local_sgd", "bsp"),
-])
+@pytest.mark.parametrize(
+    "size, first, second",
+    [
+        (1, "bsp", "bsp"),
+        (2, "local_sgd", "local_sgd"),
+        (2, "bsp", "local_sgd"),
+        (2, "local_sgd", "bsp"),
+    ],
+)
 def test_two_optimizers_share_parameters_unless_both_reduce_in_backward(size, first, second):
     def program(comm):
         net = network()
         inners = [sgd(net.parameters()), sgd(net[2].parameters())]
-        opts = inners if comm is None else [
-            mt.DistributedOptimizer(inner, net, comm, synchronizer=name)
-            for inner, name in zip(inners, (first, second), strict=True)]
+        opts = (
+            inners
+            if comm is None
+            else [
+                mt.DistributedOptimizer(inner, net, comm, synchronizer=name)
+                for inner, name in zip(inners, (first, second), strict=True)
+            ]
+        )
         for step in range(4):
             if step == 2:
                 opts[1].add_param_group({"params": net[0].bias})
             train(net, opts[step % 2], [0], [step])  # equal batches, so that averaging is exact
         return values(net)
+
     expected = program(None)
     torch.testing.assert_close(run(size, program), [expected] * size, rtol=0, atol=1e-12)
 
@@ -142,6 +160,7 @@ def test_local_steps_take_over_the_sharded_state_of_the_same_torch_optimizer():
             opt = mt.DistributedOptimizer(inner, net, comm, **options) if comm else inner
             train(net, opt, [0], range(2))
         return values(net)
+
     expected = program(None)
     torch.testing.assert_close(run(2, program), [expected] * 2, rtol=0, atol=1e-12)
 
@@ -153,6 +172,7 @@ def test_an_optimizer_stays_open_if_the_ranks_disagree_on_the_next():
         with pytest.raises(Disagreement, match="check_every"):
             mt.DistributedOptimizer(sgd(net.parameters()), net, comm, check_every=comm.rank)
         train(net, first, [comm.rank], range(1))
+
     network()
     run(2, program)
 
@@ -166,6 +186,7 @@ def test_the_old_optimizer_may_be_gone_on_some_ranks_only():
             del first
         train(net, wrap(adam(net.parameters()), net), ranks, range(2, 4))
         return net
+
     assert_equals_plain_torch(program, schedule="dear")
 
 
@@ -178,6 +199,7 @@ def test_a_model_that_holds_its_optimizer_is_collected(size):
         net.optimizer = mt.DistributedOptimizer(sgd(net.parameters()), net, comm)
         train(net, net.optimizer, [comm.rank], range(1))
         return weakref.ref(net)
+
     network()
     nets = run(size, program)
     until(lambda: gc.collect() >= 0 and not any(net() for net in nets))
@@ -206,6 +228,7 @@ def test_a_group_added_later_trains_as_in_torch(options, when):
         scheduler.step()
         train(net, opt, ranks, range(3, 6))
         return net
+
     assert_equals_plain_torch(program, **options)
 
 
@@ -220,6 +243,7 @@ def test_adding_a_frozen_group_changes_nothing_for_the_others(options):
         train(net, opt, [comm.rank], range(4, 8))
         opt.close()
         return values(net), opt.steps
+
     network()
     found, expected = (run(2, lambda comm, added=added: program(comm, added)) for added in (1, 0))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
@@ -248,6 +272,7 @@ def test_every_method_keeps_its_state_and_trains_an_added_group(options):
         opt.close()
         assert is_plain(net) and not torch.equal(net[0].bias, network()[0].bias)
         return values(net)
+
     network()
     threads = threading.active_count()
     found = run(SIZE, program)
@@ -277,6 +302,7 @@ def test_a_refused_group_changes_nothing():
             assert len(opt.param_groups) == 1 and opt.sharded
         train(net, opt, ranks, range(2, 4))
         return net
+
     assert_equals_plain_torch(program, schedule="dear")
 
 
@@ -290,6 +316,7 @@ def test_a_group_added_on_one_rank_leaves_the_closure_to_the_wrapped_optimizer()
         opt = mt.DistributedOptimizer(Ignoring(net[2].parameters()), net, comm)
         opt.inner.add_param_group({"params": net[0].parameters()})
         opt.step(lambda: 1 / 0)
+
     run(1, program)
 
 
@@ -324,6 +351,7 @@ def test_lazy_modules_train_from_the_weights_of_rank_0(options, first):
             loss = loss_of(net, torch.cat([batch(rank, 9) for rank in ranks]))
             loss.backward()
             return loss
+
         if first == "closure" and "schedule" not in options:
             opt.step(backward)
         else:
@@ -334,6 +362,7 @@ def test_lazy_modules_train_from_the_weights_of_rank_0(options, first):
         assert not net[0]._forward_pre_hooks or "schedule" in options
         assert len(ranks) > 1 or opt.sharded == (options.get("schedule") == "dear")
         return net
+
     assert_equals_plain_torch(program, **options)
 
 
@@ -346,14 +375,19 @@ def test_a_lazy_module_may_get_its_first_input_late(options):
         train(body, opt, ranks, range(2))
         train(net, opt, ranks, range(2, 4))
         return net
+
     assert_equals_plain_torch(program, **options)
 
 
 def test_lazy_modules_are_compressed_by_name_and_resume_from_a_state_dict():
     def program(comm):
         nets = [lazy_network(comm.rank), lazy_network(7)]
-        first, second = (mt.DistributedOptimizer(
-            sgd(net.parameters()), net, comm, compressor={"3.weight": "top_k"}) for net in nets)
+        first, second = (
+            mt.DistributedOptimizer(
+                sgd(net.parameters()), net, comm, compressor={"3.weight": "top_k"}
+            )
+            for net in nets
+        )
         train(nets[0], first, [comm.rank], range(2))
         nets[1].load_state_dict(nets[0].state_dict())
         second.load_state_dict(copy.deepcopy(first.state_dict()))
@@ -361,6 +395,7 @@ def test_lazy_modules_are_compressed_by_name_and_resume_from_a_state_dict():
         for net, opt in zip(nets, (first, second), strict=True):
             train(net, opt, [comm.rank], range(2, 4))
         assert torch.equal(*map(values, nets))
+
     run(2, program)
 
 
@@ -372,4 +407,5 @@ def test_lazy_modules_that_cannot_be_followed_are_refused():
         opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, "dear")
         with pytest.raises(UsageError, match="first forward of a lazy module"), opt.join():
             net(batch(0, 0))
+
     run(2, program)

@@ -10,26 +10,49 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 
-CODES = {**{name: name for name in ("bf16", "fp16", "int8", "int4", "qsgd", "terngrad", "natural",
-                                    "one_bit", "sign", "ef_sign")},
-         "top_k": mt.TopK(0.05), "random_k": mt.RandomK(0.1), "threshold": mt.Threshold(0.02),
-         "dgc": mt.DGC(0.05, momentum=0.0, warmup=8), "gtop_k": mt.GTopK(0.05),
-         "scale_com": mt.ScaleCom(0.05), "power_sgd": mt.PowerSGD(1, warmup=3),
-         "by name": {"0.*": mt.PowerSGD(1, warmup=3), "*.weight": mt.TopK(0.05)}}
-METHODS = {**{name: {"compressor": code} for name, code in CODES.items()},
-           "local_sgd": {"synchronizer": mt.LocalSGD(every=4)},
-           "post-local": {"synchronizer": mt.LocalSGD(every=4, start=3)},
-           "local int8": {"synchronizer": mt.LocalSGD(every=4), "compressor": "int8"},
-           "local top_k": {"synchronizer": mt.LocalSGD(every=4), "compressor": mt.TopK(0.05)},
-           "growing": {"synchronizer": mt.LocalSGD(every=1, grow=1, moments=2)},
-           "diloco": {"synchronizer": mt.DiLoCo(every=4)},
-           "streaming": {"synchronizer": mt.DiLoCo(every=4, fragments=2, delay=1, mixing=0.5),
-                         "compressor": mt.TopK(0.05)},
-           "cocod": {"synchronizer": mt.CoCoD(every=3), "compressor": "int8"},
-           "easgd": {"synchronizer": mt.EASGD(every=3)},
-           "stale": {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},
-           "gossip": {"synchronizer": mt.Gossip()},
-           "gossip int8": {"synchronizer": mt.Gossip("ring", every=2), "compressor": "int8"}}
+CODES = {
+    **{
+        name: name
+        for name in (
+            "bf16",
+            "fp16",
+            "int8",
+            "int4",
+            "qsgd",
+            "terngrad",
+            "natural",
+            "one_bit",
+            "sign",
+            "ef_sign",
+        )
+    },
+    "top_k": mt.TopK(0.05),
+    "random_k": mt.RandomK(0.1),
+    "threshold": mt.Threshold(0.02),
+    "dgc": mt.DGC(0.05, momentum=0.0, warmup=8),
+    "gtop_k": mt.GTopK(0.05),
+    "scale_com": mt.ScaleCom(0.05),
+    "power_sgd": mt.PowerSGD(1, warmup=3),
+    "by name": {"0.*": mt.PowerSGD(1, warmup=3), "*.weight": mt.TopK(0.05)},
+}
+METHODS = {
+    **{name: {"compressor": code} for name, code in CODES.items()},
+    "local_sgd": {"synchronizer": mt.LocalSGD(every=4)},
+    "post-local": {"synchronizer": mt.LocalSGD(every=4, start=3)},
+    "local int8": {"synchronizer": mt.LocalSGD(every=4), "compressor": "int8"},
+    "local top_k": {"synchronizer": mt.LocalSGD(every=4), "compressor": mt.TopK(0.05)},
+    "growing": {"synchronizer": mt.LocalSGD(every=1, grow=1, moments=2)},
+    "diloco": {"synchronizer": mt.DiLoCo(every=4)},
+    "streaming": {
+        "synchronizer": mt.DiLoCo(every=4, fragments=2, delay=1, mixing=0.5),
+        "compressor": mt.TopK(0.05),
+    },
+    "cocod": {"synchronizer": mt.CoCoD(every=3), "compressor": "int8"},
+    "easgd": {"synchronizer": mt.EASGD(every=3)},
+    "stale": {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},
+    "gossip": {"synchronizer": mt.Gossip()},
+    "gossip int8": {"synchronizer": mt.Gossip("ring", every=2), "compressor": "int8"},
+}
 EXACT = 1e-12
 
 
@@ -37,6 +60,7 @@ network(0), network(1)  # drawn before there are threads
 
 
 # -- twins ---------------------------------------------------------------------------------------
+
 
 def averaged(steps, size, code=None, optimizer=sgd, least=2):
     """Train one model with the mean of all ranks' gradients.
@@ -71,6 +95,7 @@ def top_k_twin(share):
             owed[id(param), rank] = have - sent
             total += sent
         return total / len(grads)
+
     return code
 
 
@@ -100,11 +125,14 @@ def parted(steps, size, every, start=0):
 
 # -- the same as the twin ------------------------------------------------------------------------
 
+
 def ended(size, steps, **options):
     """Return the parameters of all ranks, which are equal to the bit once the round is over."""
+
     def finish(step, net, opt):
         if step == steps - 1:
             opt.synchronize()
+
     found = trained(size, steps, between=finish, **options)
     assert all(torch.equal(each[0], found[0][0]) for each in found)
     return found[0][0]
@@ -118,7 +146,7 @@ def test_top_k_is_the_twin_with_a_residual(size):
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("name, error", [("bf16", 2 ** -7), ("int8", 2 ** -6)])
+@pytest.mark.parametrize("name, error", [("bf16", 2**-7), ("int8", 2**-6)])
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_narrow_numbers_train_like_wide_ones(size, name, error):
     mine, dense = ended(size, 8, compressor=name), averaged(8, size)
@@ -150,6 +178,7 @@ def test_on_one_rank_every_method_is_the_plain_optimizer(name):
 
 # -- checkpoints ---------------------------------------------------------------------------------
 
+
 @pytest.mark.few(9)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_that_was_saved_goes_on_like_one_that_was_not(name):
@@ -158,6 +187,7 @@ def test_a_run_that_was_saved_goes_on_like_one_that_was_not(name):
     def save(step, net, opt):
         if step == 9:
             kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
+
     whole = trained(3, 20, between=save, **METHODS[name])
     again = trained(3, 10, first=10, state=kept[0], **METHODS[name])
     assert all(torch.equal(a[0], b[0]) for a, b in zip(whole, again, strict=True))
@@ -171,6 +201,7 @@ def test_a_run_goes_on_with_other_ranks_and_with_another_method(name):
     def save(step, net, opt):
         if step == 5:
             kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
+
     trained(3, 6, between=save, **METHODS[name])
     for other in (METHODS[name], {}, METHODS["top_k"]):
         found = trained(2, 5, first=6, state=kept[1], **other)
@@ -182,9 +213,15 @@ def test_what_is_owed_is_the_same_after_a_load_on_other_ranks():
 
     def save(step, net, opt):
         if step == 5:
-            owed[opt.comm.rank] = sum(tensor.double() for tensor in opt.communication_state()[
-                "plan"]["method"]["kept"]["gradients"].values() if tensor.shape == (32, 24))
+            owed[opt.comm.rank] = sum(
+                tensor.double()
+                for tensor in opt.communication_state()["plan"]["method"]["kept"][
+                    "gradients"
+                ].values()
+                if tensor.shape == (32, 24)
+            )
             kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
+
     trained(3, 6, between=save, compressor=mt.TopK(0.05))
     held = kept[0]["communication"]["plan"]["method"]["kept"]["gradients"]["0.weight"]
     torch.testing.assert_close(held, sum(owed.values()) / 3, rtol=0, atol=EXACT)
@@ -192,6 +229,7 @@ def test_what_is_owed_is_the_same_after_a_load_on_other_ranks():
 
 
 # -- programs as people write them ---------------------------------------------------------------
+
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "top_k"])
 def test_two_backwards_a_step_are_one_of_their_sum(name):
@@ -205,6 +243,7 @@ def test_two_backwards_a_step_are_one_of_their_sum(name):
                 (loss_of(net, part) / parts).backward()
             opt.step()
         return values(net)
+
     once, twice = (run(2, lambda comm, parts=parts: program(comm, parts))[0] for parts in (1, 2))
     moved = (once - values(network())).abs().max()
     assert (once - twice).abs().max() < (0.5 if name == "top_k" else 0.05) * moved
@@ -225,6 +264,7 @@ def test_frozen_and_unused_parameters_stay_as_they_are(name):
             loss_of(net[:3], batch(comm.rank, step)).backward()
             opt.step()
         return torch.equal(before[0], net[0].weight) and torch.equal(before[1], net.extra.weight)
+
     assert all(run(3, program))
 
 
@@ -244,6 +284,7 @@ def test_clipping_sees_what_the_optimizer_will(name):
             opt.step()
         opt.synchronize()
         return norms, values(net)
+
     first, *others = run(3, program)
     assert all(torch.equal(first[1], other[1]) for other in others)
     assert all((first[0] == other[0]) == (name != "local_sgd") for other in others)
@@ -252,8 +293,9 @@ def test_clipping_sees_what_the_optimizer_will(name):
 def test_what_is_owed_to_a_layer_waits_until_somebody_uses_it():
     def kept(comm):
         net = network()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.0), net, comm,
-                                      compressor=mt.TopK(0.05))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.0), net, comm, compressor=mt.TopK(0.05)
+        )
         found = []
         for step in range(4):
             opt.zero_grad()
@@ -264,6 +306,7 @@ def test_what_is_owed_to_a_layer_waits_until_somebody_uses_it():
             state = opt.communication_state()["plan"]["method"]["kept"]["gradients"]
             found.append(state["0.weight"].clone())
         return found
+
     for _, before, resting, after in run(2, kept):
         assert before.any() and torch.equal(before, resting) and not torch.equal(before, after)
 
@@ -280,6 +323,7 @@ def test_gradients_that_are_cleared_without_a_step_leave_nothing_behind():
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
         return values(net)
+
     plain, broken = (run(2, lambda comm, b=b: program(comm, b))[0] for b in (False, True))
     assert torch.equal(plain, broken)
 
@@ -287,14 +331,17 @@ def test_gradients_that_are_cleared_without_a_step_leave_nothing_behind():
 def test_two_optimizers_have_a_method_each():
     def program(comm):
         nets = [network(seed) for seed in (0, 1)]
-        opts = [mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **METHODS[name])
-                for net, name in zip(nets, ("int8", "top_k"), strict=True)]
+        opts = [
+            mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **METHODS[name])
+            for net, name in zip(nets, ("int8", "top_k"), strict=True)
+        ]
         for step in range(5):
             for net, opt in zip(nets, opts, strict=True):
                 opt.zero_grad()
                 loss_of(net, batch(comm.rank, step)).backward()
                 opt.step()
         return [values(net) for net in nets]
+
     first, second = run(2, program)
     assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
     assert torch.equal(first[0], ended(2, 5, compressor="int8"))
@@ -302,13 +349,18 @@ def test_two_optimizers_have_a_method_each():
 
 # -- refused at construction ---------------------------------------------------------------------
 
-@pytest.mark.parametrize("options, said", [
-    ({"compressor": "int9"}, "did you mean 'int8'"),
-    ({"synchronizer": "localsgd"}, "did you mean 'local_sgd'"),
-    ({"synchronizer": mt.LocalSGD}, "LocalSGD"),
-    ({"compressor": "top_k", "schedule": "dear"}, "choose schedule='wait_free'"),
-    ({"synchronizer": "local_sgd", "compressor": "sign"}, "choose compressor='ef_sign'"),
-    ({"synchronizer": "local_sgd", "schedule": "dear"}, "leave out schedule")])
+
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"compressor": "int9"}, "did you mean 'int8'"),
+        ({"synchronizer": "localsgd"}, "did you mean 'local_sgd'"),
+        ({"synchronizer": mt.LocalSGD}, "LocalSGD"),
+        ({"compressor": "top_k", "schedule": "dear"}, "choose schedule='wait_free'"),
+        ({"synchronizer": "local_sgd", "compressor": "sign"}, "choose compressor='ef_sign'"),
+        ({"synchronizer": "local_sgd", "schedule": "dear"}, "leave out schedule"),
+    ],
+)
 def test_what_cannot_work_is_refused_with_the_nearest_that_does(options, said):
     net = network()
     with pytest.raises(UsageError, match=said):

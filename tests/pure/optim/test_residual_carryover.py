@@ -18,28 +18,34 @@ network(0)  # drawn before there are threads
 
 # -- every gradient counts once ------------------------------------------------------------------
 
+
 def pull(rank, step):
     """Return the gradient of a rank in a step, wherever the model is."""
-    return torch.randn(24, 32, generator=torch.Generator().manual_seed(97 * step + rank),
-                       dtype=torch.float64)
+    return torch.randn(
+        24, 32, generator=torch.Generator().manual_seed(97 * step + rank), dtype=torch.float64
+    )
 
 
-def pulled(size, steps, state=None, scaled=False, closure=False, clip=None, lost=(), first=None,
-           **options):
+def pulled(
+    size, steps, state=None, scaled=False, closure=False, clip=None, lost=(), first=None, **options
+):
     """Let all ranks pull at a matrix; return how far it is from where it was, and what is kept.
 
     lost: steps whose gradients overflow; the program saves right after them. first(loss, net): what
     it does with a loss before the backward that counts.
     """
+
     def program(comm):
         net = torch.nn.Linear(32, 24, bias=False).double()
         net.weight.data.fill_(0.0)
-        scaler = torch.amp.GradScaler("cpu", 2.0 ** 4, enabled=scaled)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=RATE), net, comm,
-                                      scaler=scaler, **options)
+        scaler = torch.amp.GradScaler("cpu", 2.0**4, enabled=scaled)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=RATE), net, comm, scaler=scaler, **options
+        )
         if state is not None:
             restore(state, net, opt)
         for step in steps:
+
             def backward(step=step):
                 opt.zero_grad()
                 if first is not None:
@@ -47,6 +53,7 @@ def pulled(size, steps, state=None, scaled=False, closure=False, clip=None, lost
                 loss = (net.weight * pull(comm.rank, step)).sum()
                 scaler.scale(loss * inf if step in lost else loss).backward()
                 return loss
+
             if closure:
                 opt.step(backward)
                 continue
@@ -58,28 +65,39 @@ def pulled(size, steps, state=None, scaled=False, closure=False, clip=None, lost
             if step in lost:
                 saved(net, opt)
         return saved(net, opt)
+
     return run(size, program)[0]
 
 
 def missing(state, *parts):
     """Return what is neither in the model nor kept, as a share; parts: (ranks, steps)."""
     kept = state["communication"]["plan"]["method"]["kept"]
-    total = sum(pull(rank, step) / size for size, steps in parts for rank in range(size)
-                for step in steps)
-    lacks = (total + state["model"]["weight"] / RATE
-             - kept.get("gradients", {}).get("weight", 0)
-             + kept.get("moves", {}).get("weight", 0) / RATE)
+    total = sum(
+        pull(rank, step) / size for size, steps in parts for rank in range(size) for step in steps
+    )
+    lacks = (
+        total
+        + state["model"]["weight"] / RATE
+        - kept.get("gradients", {}).get("weight", 0)
+        + kept.get("moves", {}).get("weight", 0) / RATE
+    )
     return (lacks.norm() / total.norm()).item()
 
 
 LOCAL = mt.LocalSGD(every=2)
 
 
-@pytest.mark.parametrize("options", [
-    {"synchronizer": mt.LocalSGD(every=2, start=4)}, {"synchronizer": mt.Gossip(start=4)},
-    {"synchronizer": mt.LocalSGD(every=2, start=4), "scaled": True},
-    {"synchronizer": mt.LocalSGD(every=2, start=4), "closure": True},
-    {"synchronizer": mt.Stale(start=4)}], ids=repr)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"synchronizer": mt.LocalSGD(every=2, start=4)},
+        {"synchronizer": mt.Gossip(start=4)},
+        {"synchronizer": mt.LocalSGD(every=2, start=4), "scaled": True},
+        {"synchronizer": mt.LocalSGD(every=2, start=4), "closure": True},
+        {"synchronizer": mt.Stale(start=4)},
+    ],
+    ids=repr,
+)
 def test_nothing_is_lost_where_local_steps_begin(options):
     code = mt.Int4() if isinstance(options["synchronizer"], mt.Gossip) else TOP
     state = pulled(3, range(9), compressor=code, **options)
@@ -88,11 +106,20 @@ def test_nothing_is_lost_where_local_steps_begin(options):
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("before", [{}, {"synchronizer": LOCAL}, {"synchronizer": mt.Stale()}],
-                         ids=repr)
-@pytest.mark.parametrize("after", [
-    {}, {"compressor": TOP}, {"compressor": "ef_sign"}, {"synchronizer": LOCAL},
-    {"synchronizer": LOCAL, "compressor": TOP}], ids=repr)
+@pytest.mark.parametrize(
+    "before", [{}, {"synchronizer": LOCAL}, {"synchronizer": mt.Stale()}], ids=repr
+)
+@pytest.mark.parametrize(
+    "after",
+    [
+        {},
+        {"compressor": TOP},
+        {"compressor": "ef_sign"},
+        {"synchronizer": LOCAL},
+        {"synchronizer": LOCAL, "compressor": TOP},
+    ],
+    ids=repr,
+)
 @pytest.mark.parametrize("size", [1, 2])
 def test_another_method_pays_what_is_owed(before, after, size):
     state = pulled(3, range(5), compressor=TOP, **before)
@@ -125,25 +152,36 @@ def asked(loss, net):
 @pytest.mark.parametrize("after", [{}, {"synchronizer": LOCAL}], ids=repr)
 def test_what_is_owed_is_paid_in_the_backward_that_counts(first, after):
     state = pulled(3, range(5), compressor=TOP)
-    assert missing(pulled(2, range(5, 8), state, first=first, **after),
-                   (3, range(5)), (2, range(5, 8))) < 1e-6
+    assert (
+        missing(
+            pulled(2, range(5, 8), state, first=first, **after), (3, range(5)), (2, range(5, 8))
+        )
+        < 1e-6
+    )
 
 
 def test_what_is_owed_waits_for_a_gradient():
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.0), net, comm,
-                                      compressor=TOP, synchronizer=mt.LocalSGD(start=2))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.0),
+            net,
+            comm,
+            compressor=TOP,
+            synchronizer=mt.LocalSGD(start=2),
+        )
         found = []
         for step in range(5):
             opt.zero_grad()
             data = batch(comm.rank, step)
-            (net(data) if step < 2 or step == 4 else net[2](data[:, :1].expand(8, 32))).sum(
-                ).backward()
+            (
+                net(data) if step < 2 or step == 4 else net[2](data[:, :1].expand(8, 32))
+            ).sum().backward()
             opt.step()
             kept = opt.communication_state()["plan"]["method"]["kept"]["gradients"]
             found.append(bool("0.weight" in kept and kept["0.weight"].any()))
         return found
+
     assert run(2, program) == [[True, True, True, True, False]] * 2
 
 
@@ -156,22 +194,35 @@ DILOCO = {"synchronizer": mt.DiLoCo(every=2)}
 
 
 @pytest.mark.few(4)
-@pytest.mark.parametrize("before, after, dropped", [
-    (DILOCO, DILOCO, []), (DILOCO, {}, [MOMENTUM]), (DILOCO, {"synchronizer": LOCAL}, [MOMENTUM]),
-    (DILOCO, {"synchronizer": mt.DiLoCo(momentum=0)}, [MOMENTUM]),
-    ({"compressor": mt.PowerSGD(1, warmup=2)}, {"compressor": mt.PowerSGD(2)}, []),
-    ({"compressor": mt.PowerSGD(1, warmup=2)}, {"compressor": "int8"}, [FACTORS]),
-    ({"compressor": mt.DGC(0.05, warmup=0)}, {"compressor": TOP},
-     ["momentum of gradients (compressor='dgc' keeps it)"]),
-    ({"compressor": TOP}, {}, []), ({"compressor": "int8"}, {}, []),
-    ({"compressor": TOP}, {"schedule": "dear"}, [RESIDUALS]),
-    ({"compressor": TOP}, {"synchronizer": mt.Backup(), "compressor": "int8"}, [RESIDUALS]),
-    ({"synchronizer": LOCAL}, {}, []), ({}, DILOCO, [])], ids=repr)
+@pytest.mark.parametrize(
+    "before, after, dropped",
+    [
+        (DILOCO, DILOCO, []),
+        (DILOCO, {}, [MOMENTUM]),
+        (DILOCO, {"synchronizer": LOCAL}, [MOMENTUM]),
+        (DILOCO, {"synchronizer": mt.DiLoCo(momentum=0)}, [MOMENTUM]),
+        ({"compressor": mt.PowerSGD(1, warmup=2)}, {"compressor": mt.PowerSGD(2)}, []),
+        ({"compressor": mt.PowerSGD(1, warmup=2)}, {"compressor": "int8"}, [FACTORS]),
+        (
+            {"compressor": mt.DGC(0.05, warmup=0)},
+            {"compressor": TOP},
+            ["momentum of gradients (compressor='dgc' keeps it)"],
+        ),
+        ({"compressor": TOP}, {}, []),
+        ({"compressor": "int8"}, {}, []),
+        ({"compressor": TOP}, {"schedule": "dear"}, [RESIDUALS]),
+        ({"compressor": TOP}, {"synchronizer": mt.Backup(), "compressor": "int8"}, [RESIDUALS]),
+        ({"synchronizer": LOCAL}, {}, []),
+        ({}, DILOCO, []),
+    ],
+    ids=repr,
+)
 def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplog):
     def program(comm, options, loads):
         net = network()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net, comm,
-                                      **options)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.1), net, comm, **options
+        )
         checkpoints = mt.Checkpoints(tmp_path, comm=comm)
         if loads:
             assert checkpoints.load(model=net, optimizer=opt) == 4
@@ -181,12 +232,15 @@ def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplo
             opt.step()
         if not loads:
             checkpoints.save(4, model=net, optimizer=opt)
+
     run(2, lambda comm: program(comm, before, False))
     with caplog.at_level(logging.WARNING, "mpitrain.checkpoint"):
         run(2, lambda comm: program(comm, after, True))
     told = [record.getMessage() for record in caplog.records]
-    assert told == ["step-00000004.h5 holds state that this run does not use, so it is dropped: "
-                    + "; ".join(dropped)] * bool(dropped)
+    assert told == [
+        "step-00000004.h5 holds state that this run does not use, so it is dropped: "
+        + "; ".join(dropped)
+    ] * bool(dropped)
 
 
 @pytest.mark.parametrize("code, tells", [(TOP, 1), ("int8", 0)])
@@ -201,23 +255,34 @@ def test_a_plain_optimizer_says_that_it_takes_nothing(code, tells, tmp_path, cap
     def load(comm):
         net = network()
         mt.Checkpoints(tmp_path, comm=comm).load(model=net, optimizer=sgd(net.parameters()))
+
     run(2, save)
     run(2, load)
-    assert ["state (gradients), which this optimizer cannot load" in record.getMessage()
-            for record in caplog.records] == [True] * tells
+    assert [
+        "state (gradients), which this optimizer cannot load" in record.getMessage()
+        for record in caplog.records
+    ] == [True] * tells
 
 
 # -- back to before local steps ------------------------------------------------------------------
 
+
 @pytest.mark.few(3)
-@pytest.mark.parametrize("options", [
-    {"synchronizer": mt.LocalSGD(every=2, start=3), "compressor": TOP},
-    {"synchronizer": mt.DiLoCo(every=2, start=3)}, {"synchronizer": mt.Gossip(start=3)},
-    {"synchronizer": mt.CoCoD(every=2, start=3)}, {"synchronizer": mt.EASGD(every=2, start=3)},
-    {"synchronizer": mt.Stale(start=3), "compressor": TOP},
-    {"synchronizer": mt.SSP(0, start=3), "compressor": "int8"},
-    {"synchronizer": mt.Backup(grace=1e9, start=3), "compressor": TOP},
-    {"schedule": "dear", "compressor": "int8", "bucket_bytes": 1 << 20}], ids=repr)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"synchronizer": mt.LocalSGD(every=2, start=3), "compressor": TOP},
+        {"synchronizer": mt.DiLoCo(every=2, start=3)},
+        {"synchronizer": mt.Gossip(start=3)},
+        {"synchronizer": mt.CoCoD(every=2, start=3)},
+        {"synchronizer": mt.EASGD(every=2, start=3)},
+        {"synchronizer": mt.Stale(start=3), "compressor": TOP},
+        {"synchronizer": mt.SSP(0, start=3), "compressor": "int8"},
+        {"synchronizer": mt.Backup(grace=1e9, start=3), "compressor": TOP},
+        {"schedule": "dear", "compressor": "int8", "bucket_bytes": 1 << 20},
+    ],
+    ids=repr,
+)
 def test_a_load_in_the_same_process_goes_back_to_the_first_steps(options):
     kept, ends = {}, {}
 
@@ -235,6 +300,7 @@ def test_a_load_in_the_same_process_goes_back_to_the_first_steps(options):
                 opt.step()
             opt.synchronize()
             ends[mine].append(values(net))
+
     trained(3, 9, between=between, **options)
     for first, second in ends.values():
         assert torch.equal(first, second)
@@ -249,5 +315,6 @@ def test_a_load_between_two_meetings_is_not_taken_for_a_save(tmp_path, recwarn):
         checkpoints.save(1, model=net, optimizer=opt)
         opt.step()
         assert checkpoints.load(model=net, optimizer=opt) == 1
+
     run(2, program)
     assert not [one for one in recwarn if "the model of one rank" in str(one.message)]

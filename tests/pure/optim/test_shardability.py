@@ -47,17 +47,23 @@ def test_every_kind_of_optimizer_gives_one_process(mode, make):
 def test_an_optimizer_that_may_be_updated_in_parts_is(mode, make):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert all(trained(mode, usual, make=make, build=Shapes,
-                           finish=lambda model, opt: on_the_way(model)))
+        assert all(
+            trained(
+                mode, usual, make=make, build=Shapes, finish=lambda model, opt: on_the_way(model)
+            )
+        )
 
 
 @pytest.mark.parametrize("make", AS_A_WHOLE)
 def test_any_other_is_updated_as_a_whole_and_named_once(make):
     def finish(model, opt):
         return on_the_way(model), opt.sharded, opt.layout["schedule"]
+
     with pytest.warns(UserWarning) as caught:
-        assert trained("dear", usual, make=make, build=Shapes,
-                       finish=finish) == [(0, False, "wait_free")] * SIZE
+        assert (
+            trained("dear", usual, make=make, build=Shapes, finish=finish)
+            == [(0, False, "wait_free")] * SIZE
+        )
     told = [str(one.message) for one in caught if "schedule=" in str(one.message)]
     assert len(told) == 1 and told[0].startswith(f"{make.__name__} ")
 
@@ -67,6 +73,7 @@ def test_a_counter_of_the_first_step_is_in_the_group_when_step_returns(mode):
     def one_step(model, opt, step, x):
         usual(model, opt, step, x)
         assert opt.param_groups[0]["step"] == step + 1
+
     check(mode, one_step, make=CountsInGroup)
 
 
@@ -80,12 +87,14 @@ def test_methods_of_the_wrapped_optimizer_do_what_they_do_in_one_process(mode, t
         called.eval()
         vars(model).setdefault("seen", []).append(model(x[:1]).detach())
         called.train()
+
     check(mode, one_step, make=Averaging, build=Shapes)
 
 
 @pytest.mark.parametrize("make", [adamw, NormOfMatrices])
 def test_a_rank_without_any_piece_takes_part(make):
     """One small layer for five ranks, which all have the batch of the one process."""
+
     def build():
         torch.manual_seed(0)
         return torch.nn.Linear(6, 2).double()
@@ -95,6 +104,7 @@ def test_a_rank_without_any_piece_takes_part(make):
         if step == 3:
             state = copy.deepcopy(getattr(opt, "full_state_dict", opt.state_dict)())
             opt.load_state_dict(state)
+
     check("dear", one_step, make=make, build=build, size=5)
 
 
@@ -123,8 +133,11 @@ class ClippingLate(Clipping):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_what_an_optimizer_does_many_steps_later_shows_before_the_first(mode):
-    with pytest.warns(UserWarning, match="ClippingLate .* schedule='[a-z]*' falls back to "
-                                         "'wait_free', which updates all parameters"):
+    with pytest.warns(
+        UserWarning,
+        match="ClippingLate .* schedule='[a-z]*' falls back to "
+        "'wait_free', which updates all parameters",
+    ):
         trained(mode, usual, make=ClippingLate, build=Shapes)
 
 
@@ -133,6 +146,7 @@ def test_a_clipping_that_is_switched_on_later_is_that_of_one_process(mode):
     def one_step(model, opt, step, x):
         opt.param_groups[0]["max_norm"] = int(step >= 4)
         usual(model, opt, step, x)
+
     with pytest.warns(UserWarning, match="Clipping .* from step 5 on"):
         check(mode, one_step, make=Clipping, build=Shapes)
 
@@ -163,6 +177,7 @@ def test_random_numbers_in_a_step_are_no_update_in_parts():
     class Noisy(Plain):
         def _one(self, p, grad, group):
             p.add_(torch.randn_like(p))
+
     param = torch.nn.Parameter(torch.ones(100))
     with pytest.raises(NotShardable, match="random numbers"):
         run_trial(Noisy([param]), [Example(param.detach(), 0, {})], 5)

@@ -51,6 +51,7 @@ def resumed(options, stop, save, steps=STEPS, wrap=lambda net: net):
         train(net, opt, range(stop, steps))
         opt.synchronize()
         return values(net)
+
     return run(SIZE, program)
 
 
@@ -59,6 +60,7 @@ def uninterrupted(options, steps=STEPS, after=lambda step, opt: None):
         after(step + 1, opt)
         if step + 1 == steps:
             opt.synchronize()
+
     return trained(SIZE, steps, between=between, **options)[0][0]
 
 
@@ -95,7 +97,9 @@ def test_a_dict_that_is_loaded_and_saved_again_keeps_the_seed_of_random_rounding
             opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor="qsgd")
             opt.load_state_dict(states[comm.rank][0])
             return opt.state_dict()
+
         return run(SIZE, program)[rank], states[rank][1]
+
     options = {"compressor": "qsgd"}
     assert_all_equal(resumed(options, 5, twice), uninterrupted(options))
 
@@ -107,8 +111,15 @@ def test_loading_its_own_live_dict_changes_nothing():
 
 
 @pytest.mark.filterwarnings("error:.*state_dict")
-@pytest.mark.parametrize("options", [METHODS["top_k"], METHODS["diloco top_k"],
-                                     {"synchronizer": "cocod"}, {"synchronizer": "stale"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        METHODS["top_k"],
+        METHODS["diloco top_k"],
+        {"synchronizer": "cocod"},
+        {"synchronizer": "stale"},
+    ],
+)
 def test_one_full_state_dict_resumes_all_ranks(options):
     states = []
 
@@ -143,6 +154,7 @@ def test_updates_in_flight_are_named(synchronizer):
         if step == 3 and opt.comm.rank == 0:
             with pytest.warns(UserWarning, match="in flight: call optimizer.synchronize"):
                 opt.state_dict()
+
     assert uninterrupted({"synchronizer": synchronizer}, 4, check).isfinite().all()
 
 
@@ -161,5 +173,6 @@ def test_dicts_pass_to_and_from_a_plain_optimizer():
 def test_broadcast_optimizer_state_leaves_each_rank_its_residual():
     options = METHODS["top_k"]
     result = uninterrupted(
-        options, after=lambda _, opt: mt.broadcast_optimizer_state(opt, opt.comm))
+        options, after=lambda _, opt: mt.broadcast_optimizer_state(opt, opt.comm)
+    )
     assert_all_equal([result], uninterrupted(options))

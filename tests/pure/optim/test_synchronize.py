@@ -7,17 +7,22 @@ from hooked import Net, data, grads, mean_of, plain
 from mpitrain.comm.threaded import run
 from mpitrain.optim.optimizer import DistributedOptimizer
 
-MODES = {"at_end": {"schedule": "at_end"}, "wait_free": {"schedule": "wait_free"},
-         "priority": {"schedule": "priority"}, "dear": {"schedule": "dear"},
-         "dear whole": {"schedule": "dear", "shard_state": False}}
+MODES = {
+    "at_end": {"schedule": "at_end"},
+    "wait_free": {"schedule": "wait_free"},
+    "priority": {"schedule": "priority"},
+    "dear": {"schedule": "dear"},
+    "dear whole": {"schedule": "dear", "shard_state": False},
+}
 every_mode = pytest.mark.parametrize("mode", MODES)
 
 
 def stepped(comm, mode):
     """Return a network and its optimizer after two steps, the first of which learns the layout."""
     net = Net()
-    opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1e-6), net, comm,
-                               bucket_bytes=400, **MODES[mode])
+    opt = DistributedOptimizer(
+        torch.optim.SGD(net.parameters(), lr=1e-6), net, comm, bucket_bytes=400, **MODES[mode]
+    )
     for step in range(2):
         plain(net, comm.rank, step)
         opt.step()
@@ -29,8 +34,12 @@ def test_between_step_and_the_next_backward_64_bytes_are_sent_and_no_gradient(mo
     def program(comm):
         net, opt = stepped(comm, mode)
         sent = []
-        for clear in (lambda: None, opt.zero_grad, lambda: opt.zero_grad(set_to_none=False),
-                      net.zero_grad):
+        for clear in (
+            lambda: None,
+            opt.zero_grad,
+            lambda: opt.zero_grad(set_to_none=False),
+            net.zero_grad,
+        ):
             clear()
             comm.sent.clear()
             opt.synchronize(gradients=False)
@@ -64,8 +73,13 @@ def write_in_place(net, opt, rank):
 
 
 # what makes gradients after step(), and on which of three ranks
-LEFT = [(lambda net, opt, rank: plain(net, rank, 5), {0, 2}), (accumulate, {0, 1, 2}),
-        (accumulate, {1}), (make_them_by_hand, {0, 1, 2}), (write_in_place, {0, 1, 2})]
+LEFT = [
+    (lambda net, opt, rank: plain(net, rank, 5), {0, 2}),
+    (accumulate, {0, 1, 2}),
+    (accumulate, {1}),
+    (make_them_by_hand, {0, 1, 2}),
+    (write_in_place, {0, 1, 2}),
+]
 
 
 @every_mode
@@ -92,10 +106,19 @@ def test_what_any_rank_has_left_to_reduce_is_reduced_on_all(mode):
 
     for seen in run(3, program, lazy=True):
         for number, (weights, ranks, found) in enumerate(seen):
-            expected = mean_of([alone(weights, rank) if rank in ranks else [None] * len(found)
-                                for rank in range(3)])
-            torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-9,
-                                       msg=lambda text, number=number: f"case {number}: {text}")
+            expected = mean_of(
+                [
+                    alone(weights, rank) if rank in ranks else [None] * len(found)
+                    for rank in range(3)
+                ]
+            )
+            torch.testing.assert_close(
+                found,
+                expected,
+                rtol=1e-9,
+                atol=1e-9,
+                msg=lambda text, number=number: f"case {number}: {text}",
+            )
 
 
 class Breaks(torch.autograd.Function):
@@ -130,8 +153,9 @@ def test_a_backward_broken_off_is_completed_where_it_had_and_had_not_begun(mode)
         return grads(net)
 
     for weights, found in run(2, program, lazy=True):
-        torch.testing.assert_close(found, mean_of([alone(weights, rank) for rank in range(2)]),
-                                   rtol=1e-9, atol=1e-9)
+        torch.testing.assert_close(
+            found, mean_of([alone(weights, rank) for rank in range(2)]), rtol=1e-9, atol=1e-9
+        )
 
 
 def test_a_rank_without_gradients_joins_the_passes_of_two_optimizers_that_interleave():

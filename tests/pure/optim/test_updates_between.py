@@ -58,8 +58,11 @@ def forget(opt, model):
 def new_moments(opt, model):
     """Give one parameter moments as a whole, which a rank holds a piece of."""
     opt.state[model.first.weight] = {
-        "step": torch.tensor(3.0), **{key: torch.full((30, 6), 0.01, dtype=torch.float64)
-                                      for key in ("exp_avg", "exp_avg_sq")}}
+        "step": torch.tensor(3.0),
+        **{
+            key: torch.full((30, 6), 0.01, dtype=torch.float64) for key in ("exp_avg", "exp_avg_sq")
+        },
+    }
 
 
 STATE = {
@@ -67,7 +70,9 @@ STATE = {
     "dropped in the wrapped one": lambda opt, model: drop(wrapped(opt).state, model.parameters()),
     "one dropped": lambda opt, model: drop(opt.state, [model.first.weight]),
     "replaced": lambda opt, model: setattr(opt, "state", defaultdict(dict)),
-    "replaced in the wrapped one": forget, "halved": halve, "given": new_moments,
+    "replaced in the wrapped one": forget,
+    "halved": halve,
+    "given": new_moments,
 }
 
 
@@ -79,6 +84,7 @@ def test_state_that_a_program_changes(mode, change):
         usual(model, opt, step, x)
         if step % 2:
             STATE[change](opt, model)
+
     check(mode, one_step, build=Shapes)
 
 
@@ -113,6 +119,7 @@ def test_parameters_that_are_given_other_memory(mode, change):
         usual(model, opt, step, x)
         if step != 2:
             change(model)
+
     check(mode, one_step, build=Shapes)
 
 
@@ -122,6 +129,7 @@ def test_a_flat_tensor_of_which_parameters_are_views_follows_them(mode):
         usual(model, opt, step, x)
         getattr(opt, "synchronize", list)()
         model.seen.append(model.flat * 1)
+
     check(mode, one_step, build=Flat, finish=lambda model, opt: model.seen)
 
 
@@ -133,6 +141,7 @@ def test_a_view_taken_before_training_sees_every_step(mode):
         getattr(opt, "synchronize", list)()
         for view, p in zip(views, model.parameters(), strict=True):
             assert torch.equal(view, p)
+
     check(mode, one_step, build=Shapes)
 
 
@@ -144,6 +153,7 @@ def test_a_learning_rate_that_is_a_tensor_changes_after_the_step(mode):
     def one_step(model, opt, step, x):
         usual(model, opt, step, x)
         opt.param_groups[0]["lr"].mul_(0.5)
+
     check(mode, one_step, make=make, build=Shapes)
 
 
@@ -155,6 +165,7 @@ def test_state_loaded_into_the_wrapped_optimizer(mode):
             model.saved = copy.deepcopy(getattr(opt, "full_state_dict", opt.state_dict)())
         if step == 3:
             wrapped(opt).load_state_dict(model.saved)
+
     check(mode, one_step, make=adamw, build=Shapes)
 
 
@@ -164,6 +175,7 @@ def test_state_that_is_broadcast(mode):
         usual(model, opt, step, x)
         if step == 1 and hasattr(opt, "comm"):
             broadcast_optimizer_state(opt, opt.comm)
+
     check(mode, one_step)
 
 
@@ -173,6 +185,7 @@ def test_state_in_pieces_is_broadcast_on_no_rank():
         if step == 4:
             with pytest.raises(UsageError, match="sharded across ranks"):
                 broadcast_optimizer_state(opt, opt.comm)
+
     trained("dear", one_step)
 
 
@@ -183,6 +196,7 @@ def test_weights_that_are_tied_later(mode):
         usual(model, opt, step, x)
         if step == 4:  # the optimizer is not tried before the next step for another reason
             model.second.weight.data = model.first.weight.data.view(6, 30)
+
     check(mode, one_step, build=Shapes)
 
 
@@ -214,8 +228,11 @@ def test_parameters_that_are_put_into_other_groups(mode, change):
 
     def finish(model, opt):
         held = getattr(opt, "full_state_dict", opt.state_dict)()["state"]
-        return [*(p.detach() * 1 for p in model.parameters()),
-                *(held[number]["exp_avg"] for number in sorted(held))]
+        return [
+            *(p.detach() * 1 for p in model.parameters()),
+            *(held[number]["exp_avg"] for number in sorted(held)),
+        ]
+
     check(mode, one_step, make=make, build=Shapes, finish=finish)
 
 
@@ -225,4 +242,5 @@ def test_a_parameter_that_the_optimizer_is_to_leave_alone(mode):
         usual(model, opt, step, x)
         if step == 2:
             opt.state.pop(opt.param_groups[0]["params"].pop(0))
+
     check(mode, one_step, build=Shapes)

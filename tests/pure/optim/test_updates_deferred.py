@@ -15,8 +15,14 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 
 @pytest.mark.few(7)
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("make", [adamw, lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9),
-                                  lambda p: torch.optim.Adafactor(p, lr=0.01)])
+@pytest.mark.parametrize(
+    "make",
+    [
+        adamw,
+        lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9),
+        lambda p: torch.optim.Adafactor(p, lr=0.01),
+    ],
+)
 @pytest.mark.parametrize("bucket_bytes", [1, 400, 10**6])
 def test_training_gives_one_process(mode, make, bucket_bytes):
     check(mode, usual, make=make, bucket_bytes=bucket_bytes)
@@ -26,12 +32,14 @@ def test_training_gives_one_process(mode, make, bucket_bytes):
 def test_step_returns_while_parameters_are_on_their_way(mode):
     def finish(model, opt):
         return on_the_way(model), len(list(model.parameters()))
+
     for waiting, count in trained(mode, usual, finish=finish):
         assert waiting == count
 
 
 READS = {
-    "forward": lambda m, x: m(x), "no_grad": lambda m, x: torch.no_grad()(m)(x),
+    "forward": lambda m, x: m(x),
+    "no_grad": lambda m, x: torch.no_grad()(m)(x),
     "inference": lambda m, x: torch.inference_mode()(m)(x).clone(),
     "layer": lambda m, x: m.layers[2](x),
     "state_dict": lambda m, x: torch.cat([v.flatten() for v in m.state_dict().values()]),
@@ -40,9 +48,11 @@ READS = {
     "index": lambda m, x: m.layers[0].weight[1, 2],
     "foreach": lambda m, x: torch.stack(torch._foreach_norm(list(m.parameters()))),
     "functional_call": lambda m, x: torch.func.functional_call(
-        m, {k: v * 1 for k, v in m.named_parameters()}, (x,)),
-    "func.grad": lambda m, x: torch.func.grad(lambda p: torch.func.functional_call(
-        m.layers[2], p, (x,)).sum())(dict(m.layers[2].named_parameters()))["weight"],
+        m, {k: v * 1 for k, v in m.named_parameters()}, (x,)
+    ),
+    "func.grad": lambda m, x: torch.func.grad(
+        lambda p: torch.func.functional_call(m.layers[2], p, (x,)).sum()
+    )(dict(m.layers[2].named_parameters()))["weight"],
     "vmap": lambda m, x: torch.func.vmap(m)(x.unsqueeze(1)),
 }
 
@@ -55,6 +65,7 @@ def test_every_read_after_step_sees_the_update(mode, read):
         x = batch(77)
         first = READS[read](model, x)
         return [first.detach(), *(p.detach() * 1 for p in model.parameters())]
+
     check(mode, usual, finish=finish)
 
 
@@ -66,18 +77,23 @@ def cached_reads(mode, debug):
     def program(comm):
         comm.debug = debug
         model = models[comm.rank]
-        opt = DistributedOptimizer(adamw(model.parameters()), model, comm, **MODES[mode],
-                                   bucket_bytes=1)
+        opt = DistributedOptimizer(
+            adamw(model.parameters()), model, comm, **MODES[mode], bucket_bytes=1
+        )
         alive.append(opt)
         for step in range(3):
             opt.synchronize()
             cached = [p.detach() for p in model.parameters()]
-            usual(model, opt, step, batch(step)[comm.rank * BATCH:(comm.rank + 1) * BATCH])
+            usual(model, opt, step, batch(step)[comm.rank * BATCH : (comm.rank + 1) * BATCH])
         found = [value.clone() for value in cached]
         opt.synchronize()
         return found, [p.detach() for p in model.parameters()]
-    return [torch.equal(a, b) for ranks in run(SIZE, program, lazy=True)
-            for a, b in zip(*ranks, strict=True)]
+
+    return [
+        torch.equal(a, b)
+        for ranks in run(SIZE, program, lazy=True)
+        for a, b in zip(*ranks, strict=True)
+    ]
 
 
 @pytest.mark.few(3)
@@ -87,8 +103,10 @@ def test_debug_mode_lets_an_operator_on_shared_memory_wait_and_names_it(mode):
         assert all(cached_reads(mode, debug=True))
     told = [str(warning.message) for warning in caught]
     for number in range(4):
-        assert any(text.startswith(f"aten.clone.default touched parameter 'layers.{number}.")
-                   for text in told)
+        assert any(
+            text.startswith(f"aten.clone.default touched parameter 'layers.{number}.")
+            for text in told
+        )
     assert not all(cached_reads(mode, debug=False))  # so there is something to find
 
 
@@ -98,11 +116,12 @@ def test_debug_mode_names_the_function_that_reads_a_weight_directly(mode):
     def program(comm):
         comm.debug = True
         model = models[comm.rank]
-        opt = DistributedOptimizer(adamw(model.parameters()), model, comm, **MODES[mode],
-                                   bucket_bytes=1)
+        opt = DistributedOptimizer(
+            adamw(model.parameters()), model, comm, **MODES[mode], bucket_bytes=1
+        )
         alive.append(opt)
         for step in range(3):
-            usual(model, opt, step, batch(step)[comm.rank * BATCH:(comm.rank + 1) * BATCH])
+            usual(model, opt, step, batch(step)[comm.rank * BATCH : (comm.rank + 1) * BATCH])
         return model.layers[2].weight.norm().item()
 
     models, alive = [Net() for _ in range(SIZE)], []
@@ -120,6 +139,7 @@ def test_a_moving_average_after_each_step(mode):
         mean = vars(model).setdefault("mean", [torch.zeros_like(p) for p in model.parameters()])
         for m, p in zip(mean, model.parameters(), strict=True):
             m.mul_(0.9).add_(p.detach(), alpha=0.1)
+
     check(mode, one_step, finish=lambda model, opt: model.mean)
 
 
@@ -129,6 +149,7 @@ def test_an_update_uses_the_options_as_they_were_at_step(mode):
         usual(model, opt, step, x)
         opt.param_groups[0]["lr"] = 0.1 / (step + 1)
         opt.param_groups[0]["weight_decay"] = 0.01 * step
+
     check(mode, one_step)
 
 
@@ -155,6 +176,7 @@ def test_a_counter_in_the_group_counts_steps_not_buckets(mode):
     def finish(model, opt):
         opt.synchronize()
         return opt.param_groups[0]["count"]
+
     assert trained(mode, usual, make=Counting, finish=finish) == [STEPS] * SIZE
 
 
@@ -167,6 +189,7 @@ def test_step_hooks_run_once_a_step(mode):
         opt.register_step_pre_hook(lambda *_: calls.append("pre"))
         opt.register_step_post_hook(lambda *_: calls.append("post"))
         return opt
+
     trained(mode, usual, make=make)
     assert calls.count("pre") == calls.count("post") == SIZE * STEPS
 
@@ -181,6 +204,7 @@ def test_a_layer_unfrozen_later_keeps_the_state_of_the_others(mode):
         net = Net()
         net.layers[2].requires_grad_(False)
         return net
+
     check(mode, one_step, build=build)
 
 
@@ -189,6 +213,7 @@ def test_the_full_state_is_that_of_one_process_after_step(mode):
     def finish(model, opt):
         state = getattr(opt, "full_state_dict", opt.state_dict)()["state"]
         return [state[i][key] for i in sorted(state) for key in ("step", "exp_avg", "exp_avg_sq")]
+
     check(mode, usual, finish=finish)
 
 
@@ -202,4 +227,5 @@ def test_loading_a_state_dict_between_steps(mode):
             opt.load_state_dict(model.saved[0])
             model.load_state_dict(model.saved[1])
         usual(model, opt, step, x)
+
     check(mode, one_step)

@@ -28,6 +28,7 @@ def test_gradients_accumulate_over_backwards(mode, quiet):
             model(2 * x).square().mean().backward()
         model(-x).square().mean().backward()
         opt.step()
+
     check(mode, one_step)
 
 
@@ -42,6 +43,7 @@ def test_gradients_that_are_not_cleared_accumulate_over_steps(mode, clear):
             opt.zero_grad()
         model(x).square().mean().backward()
         opt.step()
+
     check(mode, one_step)
 
 
@@ -53,6 +55,7 @@ def test_a_forward_and_backward_between_step_and_clearing(mode):
         torch.autograd.grad(model(x).sum(), list(model.parameters()))
         opt.zero_grad()
         assert all(p.grad is None for p in model.parameters())
+
     check(mode, one_step)
 
 
@@ -60,18 +63,20 @@ def test_a_forward_and_backward_between_step_and_clearing(mode):
 def test_layers_used_now_and_then(mode):
     def one_step(model, opt, step, x):
         opt.zero_grad()
-        for layer in model.layers[:1 + step % 4]:
+        for layer in model.layers[: 1 + step % 4]:
             x = layer(x).tanh()
         x.square().mean().backward()
         opt.step()
+
     check(mode, one_step)
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_ranks_that_use_different_layers(mode):
     """Rank r uses layers r and r + 1 of four; the oracle adds up what each would do."""
+
     def output(model, x, rank, step):
-        for layer in model.layers[(rank + step) % 2:(rank + step) % 2 + 2]:
+        for layer in model.layers[(rank + step) % 2 : (rank + step) % 2 + 2]:
             x = layer(x).tanh()
         return x.square().sum()
 
@@ -83,9 +88,11 @@ def test_ranks_that_use_different_layers(mode):
 
     def whole(model, opt, step, x):
         opt.zero_grad()
-        sum(output(model, x[r * BATCH:(r + 1) * BATCH], r, step) / SIZE
-            for r in range(SIZE)).backward()
+        sum(
+            output(model, x[r * BATCH : (r + 1) * BATCH], r, step) / SIZE for r in range(SIZE)
+        ).backward()
         opt.step()
+
     check(mode, one_step, whole, bucket_bytes=1)
 
 
@@ -100,6 +107,7 @@ def test_the_own_clipping_gives_one_process(mode):
             norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)
         assert norm > 0.01
         opt.step()
+
     check(mode, one_step)
 
 
@@ -113,6 +121,7 @@ def test_priority_lets_torch_clip_and_the_user_read_and_write():
         model.layers[0].weight.grad = None
         assert model.layers[1].weight.grad.norm() > 0
         opt.step()
+
     check("priority", one_step)
 
 
@@ -124,13 +133,15 @@ def test_a_gradient_that_the_user_puts_in_place_of_the_mean(mode):
         model.layers[2].bias.grad = torch.full((6,), 0.1 * step, dtype=torch.float64)
         model.layers[0].weight.grad = None
         opt.step()
+
     check(mode, one_step)
 
 
 MEMORY = {
     "a verb": lambda grad: span_of(grad, "all_reduce").address,
     "a verb on its data": lambda grad: span_of(grad.data, "all_reduce").address,
-    "data_ptr": lambda grad: grad.data_ptr(), "numpy": lambda grad: grad.numpy().ctypes.data,
+    "data_ptr": lambda grad: grad.data_ptr(),
+    "numpy": lambda grad: grad.numpy().ctypes.data,
     "storage": lambda grad: grad.storage().data_ptr() and grad.data_ptr(),
     "pickle": lambda grad: pickle.loads(pickle.dumps(grad)).shape == grad.shape and grad.data_ptr(),
     "dlpack": lambda grad: torch.from_dlpack(grad).data_ptr(),
@@ -153,6 +164,7 @@ def test_what_takes_the_memory_of_a_gradient_under_way_waits_for_it_or_raises(ta
         else:
             seen.append(step)
         opt.step()
+
     for mode in MODES:
         seen = []
         trained(mode, one_step)
@@ -164,18 +176,22 @@ def test_code_in_c_that_takes_the_memory_of_a_gradient_under_way_raises():
         opt.zero_grad()
         model(x).square().mean().backward()
         if step:
-            with pytest.raises((RuntimeError, UsageError),  # some versions of torch ask it first
-                               match="Cannot access data pointer|call opt.synchronize"):
+            with pytest.raises(
+                (RuntimeError, UsageError),  # some versions of torch ask it first
+                match="Cannot access data pointer|call opt.synchronize",
+            ):
                 torch.utils.dlpack.to_dlpack(model.layers[0].weight.grad)
         opt.step()
+
     trained("dear", one_step)
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_scaler_skips_alike_and_leaves_nothing_pending(mode):
     def one_step(model, opt, step, x):
-        scaler = vars(model).setdefault("scaler", torch.amp.GradScaler("cpu", 256.0,
-                                                                       growth_interval=2))
+        scaler = vars(model).setdefault(
+            "scaler", torch.amp.GradScaler("cpu", 256.0, growth_interval=2)
+        )
         opt.zero_grad()
         loss = scaler.scale(model(x).square().mean())
         last = torch.equal(x[-BATCH:], batch(step)[-BATCH:])
@@ -188,5 +204,7 @@ def test_a_scaler_skips_alike_and_leaves_nothing_pending(mode):
 
     def finish(model, opt):
         return [p.detach() * 1 for p in model.parameters()] + [
-            torch.tensor(model.scaler.get_scale())]
+            torch.tensor(model.scaler.get_scale())
+        ]
+
     check(mode, one_step, finish=finish)

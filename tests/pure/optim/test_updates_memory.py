@@ -38,8 +38,14 @@ assert not more, more
 
 @pytest.mark.long
 def test_gradients_under_way_load_no_other_kind_of_tensor():
-    done = subprocess.run([sys.executable, "-W", "ignore", "-c", LOOP], cwd=SUPPORT,
-                          capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", LOOP],
+        cwd=SUPPORT,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
 
 
@@ -50,8 +56,10 @@ def test_state_that_moves_between_ranks_is_not_there_twice(monkeypatch):
     def program(comm):
         half = slice(32 * comm.rank, 32 * comm.rank + 32)
         views = [torch.zeros(64) for _ in range(count)]
-        pieces = [shards.Piece(i, 0, half.start, half.stop, view[half], view, object())
-                  for i, view in enumerate(views)]
+        pieces = [
+            shards.Piece(i, 0, half.start, half.stop, view[half], view, object())
+            for i, view in enumerate(views)
+        ]
         state = {i: {"moment": torch.full((32,), float(i))} for i in range(count)}
         old = [weakref.ref(has["moment"]) for has in state.values()]
         left = []
@@ -60,4 +68,5 @@ def test_state_that_moves_between_ranks_is_not_there_twice(monkeypatch):
             state[index] = {}
             left.append(sum(ref() is not None for ref in old))
         return left
+
     assert run(2, program) == [list(range(count - 1, -1, -1))] * 2

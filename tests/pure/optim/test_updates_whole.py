@@ -15,8 +15,9 @@ def test_freed_memory_is_given_back_once_with_and_without_state(monkeypatch, mom
     calls = []
     monkeypatch.setattr(heap, "trim", lambda: calls.append(1))
     param = torch.nn.Parameter(torch.ones(3))
-    update = Whole(torch.optim.SGD([param], lr=0.1, momentum=momentum),
-                   SimpleNamespace(settle=lambda: None))
+    update = Whole(
+        torch.optim.SGD([param], lr=0.1, momentum=momentum), SimpleNamespace(settle=lambda: None)
+    )
     for _ in range(4):
         param.grad = torch.ones(3)
         update.step()

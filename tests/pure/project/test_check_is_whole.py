@@ -27,6 +27,10 @@ def test_the_compiler_has_sanitizers(tmp_path):
     spec.loader.exec_module(build)
     source = tmp_path / "empty.c"
     source.write_text("int main(void) { return 0; }\n")
-    done = subprocess.run([*build.compiler(), *build.SANITIZE, str(source), "-o",
-                           str(tmp_path / "empty")], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*build.compiler(), *build.SANITIZE, str(source), "-o", str(tmp_path / "empty")],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr

@@ -31,15 +31,24 @@ def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
 def test_the_parts_of_pure_are_all_of_it():
     def files(suite):
         return [word for word in run.command(suite, [], Path("report")) if word.endswith(".py")]
-    parts = [file for turn in plans.TEST for suite in turn if suite.name == "pure"
-             for file in files(suite)]
+
+    parts = [
+        file
+        for turn in plans.TEST
+        for suite in turn
+        if suite.name == "pure"
+        for file in files(suite)
+    ]
     assert sorted(parts) == sorted(files(plans.Suite("pure")))
     assert len(parts) > 100
 
 
 def test_a_landing_runs_the_tests_that_are_marked_long():
-    folders = {path.relative_to(ROOT).parts[1] for path in (ROOT / "tests").rglob("test_*.py")
-               if re.search("pytest.mark.(long|few)", path.read_text()) and path != Path(__file__)}
+    folders = {
+        path.relative_to(ROOT).parts[1]
+        for path in (ROOT / "tests").rglob("test_*.py")
+        if re.search("pytest.mark.(long|few)", path.read_text()) and path != Path(__file__)
+    }
     names = {"mpi": "2", "system": "system", "pure": "pure"}
     landing = {suite.name for turn in plans.REST for suite in turn if suite.marks == plans.LONG}
     assert landing == {names[folder] for folder in folders}

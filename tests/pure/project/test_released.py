@@ -53,8 +53,9 @@ def test_a_checkpoint_loads_whole_on_another_number_of_ranks(ranks, tmp_path, mo
 def test_a_run_directory_tells_how_the_run_ended():
     assert outcome.read(RELEASED / "run") == ("done", "all steps are done")
     assert outcome.starts(RELEASED / "run") == [0]
-    kinds = [json.loads(line)["kind"]
-             for line in (RELEASED / "metrics.jsonl").read_text().splitlines()]
+    kinds = [
+        json.loads(line)["kind"] for line in (RELEASED / "metrics.jsonl").read_text().splitlines()
+    ]
     assert kinds.count("step") == 6
 
 

@@ -17,9 +17,15 @@ def test_nothing_of_an_older_installation_is_packed_again(tmp_path):
     (tmp_path / "bin").mkdir()
     environ = {name: value for name, value in os.environ.items() if name not in ("CC", "NVCC")}
     environ |= {"PATH": str(tmp_path / "bin"), "CUDA_HOME": str(tmp_path)}  # without a compiler
-    told = subprocess.run([sys.executable, "setup.py", "build_py", "--build-lib", package.parent],
-                          cwd=ROOT, env=environ, capture_output=True, text=True, timeout=100,
-                          check=True).stderr
+    told = subprocess.run(
+        [sys.executable, "setup.py", "build_py", "--build-lib", package.parent],
+        cwd=ROOT,
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=True,
+    ).stderr
     assert "native part not built: no C compiler" in told
     assert (package / "errors.py").exists() and (package / "jobs" / "train_text.py").exists()
     assert not any(file.exists() for file in old)

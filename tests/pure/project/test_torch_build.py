@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[3]
 @pytest.fixture
 def index():
     """The address of an index that has torch."""
+
     class Index(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(200 if self.path == "/cpu/torch/" else 404)
@@ -36,13 +37,31 @@ def index():
 def asked(folder, *variables, **environ):
     """Return what pip is told to install torch with."""
     (folder / ".created").touch()
-    clean = {name: value for name, value in os.environ.items()
-             if name not in ("TORCH_ARGS", "MAKEFLAGS", "http_proxy", "HTTP_PROXY")}
-    done = subprocess.run(["make", "-s", "-o", f"{folder}/.created", f"{folder}/.packages",
-                           f"VENV={folder}", "PIP=echo pip", f"PATIENCE={PATIENCE}", *variables],
-                          cwd=ROOT, env={**clean, **environ}, capture_output=True, text=True,
-                          timeout=PATIENCE, check=True)
-    last, = (line for line in done.stdout.splitlines() if line.endswith(" torch"))
+    clean = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("TORCH_ARGS", "MAKEFLAGS", "http_proxy", "HTTP_PROXY")
+    }
+    done = subprocess.run(
+        [
+            "make",
+            "-s",
+            "-o",
+            f"{folder}/.created",
+            f"{folder}/.packages",
+            f"VENV={folder}",
+            "PIP=echo pip",
+            f"PATIENCE={PATIENCE}",
+            *variables,
+        ],
+        cwd=ROOT,
+        env={**clean, **environ},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=True,
+    )
+    (last,) = (line for line in done.stdout.splitlines() if line.endswith(" torch"))
     assert last.startswith("pip install -c constraints.txt")
     return last.split()[4:-1]
 

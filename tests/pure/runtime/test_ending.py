@@ -46,6 +46,7 @@ def run(tmp_path, monkeypatch):
         made = ending.Ending(comm or Ranks(), clock=clock, **options)
         made.clock = clock
         return made
+
     yield make
     for number, handler in handlers.items():
         signal.signal(number, handler)
@@ -55,8 +56,10 @@ def test_the_environment_names_the_run_directory(tmp_path, run):
     assert config.environment().run_dir == str(tmp_path)
 
 
-@pytest.mark.parametrize("number, code", [
-    (signal.SIGUSR1, 75), (signal.SIGUSR2, 75), (signal.SIGTERM, 76), (signal.SIGINT, 76)])
+@pytest.mark.parametrize(
+    "number, code",
+    [(signal.SIGUSR1, 75), (signal.SIGUSR2, 75), (signal.SIGTERM, 76), (signal.SIGINT, 76)],
+)
 def test_a_signal_sets_a_flag_and_nothing_else(tmp_path, run, number, code):
     made = run()
     os.kill(os.getpid(), number)
@@ -75,10 +78,18 @@ def test_a_second_signal_of_a_kind_does_what_it_did_before(run):
     assert seen == ["before"]
 
 
-@pytest.mark.parametrize("others, file, code", [
-    (["warned"], None, 75), (["terminated"], None, 76), (["terminated", "limit"], None, 75),
-    (["limit"], "", 76),                                 # a person's wish is stronger than the time
-    ([], "requeue\nthe job is preempted", 75), (["terminated"], "requeue\n", 75), ([], "", 76)])
+@pytest.mark.parametrize(
+    "others, file, code",
+    [
+        (["warned"], None, 75),
+        (["terminated"], None, 76),
+        (["terminated", "limit"], None, 75),
+        (["limit"], "", 76),  # a person's wish is stronger than the time
+        ([], "requeue\nthe job is preempted", 75),
+        (["terminated"], "requeue\n", 75),
+        ([], "", 76),
+    ],
+)
 def test_the_strongest_reason_of_any_rank_or_file_decides(tmp_path, run, others, file, code):
     if file is not None:
         (tmp_path / "stop").write_text(file)
@@ -94,7 +105,7 @@ def test_a_run_stops_when_the_margin_begins_and_not_before(run):
     made.look()
     for seconds in (10, 20, last - 1):
         made.clock.now = 1000 + seconds
-        made._looked = made.clock.now - 10    # steps of 10 s
+        made._looked = made.clock.now - 10  # steps of 10 s
         made.look()
         assert not made.comm.control.stop, seconds
     made.clock.now = 1000 + last + 1

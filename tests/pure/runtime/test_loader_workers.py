@@ -59,8 +59,13 @@ def test_functions_travel_by_value_and_what_has_a_name_by_it():
 
 def test_a_worker_runs_what_a_forked_one_would(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
-    ended = subprocess.run([sys.executable, "-m", "mpitrain.start", tmp_path / "program.py"],
-                           capture_output=True, text=True, timeout=120, check=False)
+    ended = subprocess.run(
+        [sys.executable, "-m", "mpitrain.start", tmp_path / "program.py"],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert ended.stdout == "142\n", ended.stderr
 
 

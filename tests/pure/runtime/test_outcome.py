@@ -55,9 +55,18 @@ def test_a_start_that_loads_another_directorys_checkpoint_begins_there(tmp_path)
     assert outcome.was_idle(tmp_path) == 0, "it has loaded nothing"
 
 
-@pytest.mark.parametrize("began, saved, expected", [
-    ([0], 0, REQUEUE), ([0, 0], 0, REQUEUE), ([0, 0, 0], 0, STOP), ([0, 0, 0], 5, REQUEUE),
-    ([0, 40, 40, 40], 40, STOP), ([0, 40, 40, 40], 41, REQUEUE), ([0, 0, 40], 40, REQUEUE)])
+@pytest.mark.parametrize(
+    "began, saved, expected",
+    [
+        ([0], 0, REQUEUE),
+        ([0, 0], 0, REQUEUE),
+        ([0, 0, 0], 0, STOP),
+        ([0, 0, 0], 5, REQUEUE),
+        ([0, 40, 40, 40], 40, STOP),
+        ([0, 40, 40, 40], 41, REQUEUE),
+        ([0, 0, 40], 40, REQUEUE),
+    ],
+)
 def test_two_restarts_without_a_new_step_are_enough(began, saved, expected):
     result = outcome.worth_another(REQUEUED, began, saved)
     assert result.verdict == expected
@@ -77,37 +86,65 @@ def failure(kind):
     return {1: Failure(1, "node2", 0.0, kind, "words", "", 1)}
 
 
-@pytest.mark.parametrize("how, expected", [
-    ({"left": Outcome(DONE), "code": 0}, DONE),
-    ({"left": Outcome(REQUEUE), "code": 0}, REQUEUE),
-    ({"left": Outcome(REQUEUE), "code": 137, "cause": cause(1, 137)}, REQUEUE),
-    ({"code": 0}, DONE),
-    ({"code": 0, "asked": Outcome(REQUEUE, "warned by SIGUSR1")}, REQUEUE),
-    ({"code": 0, "asked": Outcome(STOP)}, STOP),
-    ({"left": Outcome(DONE), "code": 0, "asked": Outcome(STOP)}, DONE),
-    ({"code": 137, "cause": cause(1, 137)}, REQUEUE),
-    ({"code": 1, "cause": cause(1, 0)}, REQUEUE),
-    ({"code": 9}, REQUEUE),
-    ({"code": 3, "cause": cause(1, 3)}, FAILED),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("ValueError")}, FAILED),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("UsageError")}, FAILED),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("Timeout")}, REQUEUE),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("PeerFailed")}, REQUEUE),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("Disagreement"), "signalled": True,
-      "asked": Outcome(REQUEUE)}, REQUEUE),
-    ({"code": 1, "cause": cause(1, 1), "failures": failure("OSError"),
-      "asked": Outcome(REQUEUE)}, FAILED),
-    ({"code": 130, "ended_by_us": "ended by a second interrupt"}, STOP),
-], ids=str)
+@pytest.mark.parametrize(
+    "how, expected",
+    [
+        ({"left": Outcome(DONE), "code": 0}, DONE),
+        ({"left": Outcome(REQUEUE), "code": 0}, REQUEUE),
+        ({"left": Outcome(REQUEUE), "code": 137, "cause": cause(1, 137)}, REQUEUE),
+        ({"code": 0}, DONE),
+        ({"code": 0, "asked": Outcome(REQUEUE, "warned by SIGUSR1")}, REQUEUE),
+        ({"code": 0, "asked": Outcome(STOP)}, STOP),
+        ({"left": Outcome(DONE), "code": 0, "asked": Outcome(STOP)}, DONE),
+        ({"code": 137, "cause": cause(1, 137)}, REQUEUE),
+        ({"code": 1, "cause": cause(1, 0)}, REQUEUE),
+        ({"code": 9}, REQUEUE),
+        ({"code": 3, "cause": cause(1, 3)}, FAILED),
+        ({"code": 1, "cause": cause(1, 1), "failures": failure("ValueError")}, FAILED),
+        ({"code": 1, "cause": cause(1, 1), "failures": failure("UsageError")}, FAILED),
+        ({"code": 1, "cause": cause(1, 1), "failures": failure("Timeout")}, REQUEUE),
+        ({"code": 1, "cause": cause(1, 1), "failures": failure("PeerFailed")}, REQUEUE),
+        (
+            {
+                "code": 1,
+                "cause": cause(1, 1),
+                "failures": failure("Disagreement"),
+                "signalled": True,
+                "asked": Outcome(REQUEUE),
+            },
+            REQUEUE,
+        ),
+        (
+            {
+                "code": 1,
+                "cause": cause(1, 1),
+                "failures": failure("OSError"),
+                "asked": Outcome(REQUEUE),
+            },
+            FAILED,
+        ),
+        ({"code": 130, "ended_by_us": "ended by a second interrupt"}, STOP),
+    ],
+    ids=str,
+)
 def test_a_fault_of_the_world_is_run_again_and_a_defect_is_not(how, expected):
     given = {"left": None, "cause": None, "failures": {}, "ended_by_us": "", **how}
     assert verdict.decide(**given).verdict == expected
 
 
-@pytest.mark.parametrize("asked, heeded, code, expected", [
-    (None, False, "", None), (REQUEUE, False, "", None), (REQUEUE, True, "", REQUEUE),
-    (None, False, "75", REQUEUE), (None, False, "76", STOP), (REQUEUE, False, "75", REQUEUE),
-    (STOP, True, "75", STOP), (REQUEUE, True, "76", STOP)])
+@pytest.mark.parametrize(
+    "asked, heeded, code, expected",
+    [
+        (None, False, "", None),
+        (REQUEUE, False, "", None),
+        (REQUEUE, True, "", REQUEUE),
+        (None, False, "75", REQUEUE),
+        (None, False, "76", STOP),
+        (REQUEUE, False, "75", REQUEUE),
+        (STOP, True, "75", STOP),
+        (REQUEUE, True, "76", STOP),
+    ],
+)
 def test_a_request_counts_only_if_the_program_acted_on_it(asked, heeded, code, expected):
     result = verdict.acted_on(asked and Outcome(asked), heeded, code)
     assert (result and result.verdict) == expected
@@ -117,8 +154,7 @@ def test_a_request_counts_only_if_the_program_acted_on_it(asked, heeded, code, e
 def squeue(tmp_path, monkeypatch):
     """Slurm's, that knows of a job which ends in an hour, and prints times as it is asked to."""
     program = tmp_path / "squeue"
-    program.write_text("#!/bin/sh\ndate -d '+1 hour' "
-                       "+${SLURM_TIME_FORMAT:-%Y-%m-%dT%H:%M:%S}\n")
+    program.write_text("#!/bin/sh\ndate -d '+1 hour' +${SLURM_TIME_FORMAT:-%Y-%m-%dT%H:%M:%S}\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
@@ -126,9 +162,14 @@ def squeue(tmp_path, monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-@pytest.mark.parametrize("variables", [
-    {}, {"SLURM_TIME_FORMAT": "%H:%M"},
-    {"MPITRAIN_LAUNCH": "a rank that has submitted this job", "MPITRAIN_JOB_END": "1700000000"}])
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        {"SLURM_TIME_FORMAT": "%H:%M"},
+        {"MPITRAIN_LAUNCH": "a rank that has submitted this job", "MPITRAIN_JOB_END": "1700000000"},
+    ],
+)
 def test_the_end_is_that_of_this_job(squeue, monkeypatch, variables):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -137,8 +178,9 @@ def test_the_end_is_that_of_this_job(squeue, monkeypatch, variables):
 
 def test_what_qstat_tells_may_hold_letters_of_an_older_encoding(tmp_path, monkeypatch):
     program = tmp_path / "qstat"
-    program.write_bytes(b"#!/bin/sh\necho 'Job_Name = M\xfcller'\n"
-                        b"echo '    Resource_List.walltime = 01:00:00'\n")
+    program.write_bytes(
+        b"#!/bin/sh\necho 'Job_Name = M\xfcller'\necho '    Resource_List.walltime = 01:00:00'\n"
+    )
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(launch, "batch_job", lambda: ("pbs", "7"))

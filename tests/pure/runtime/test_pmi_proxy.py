@@ -23,8 +23,11 @@ def serve(slurm: socket.socket, values: dict[bytes, bytes], requests: list[bytes
             slurm.sendall(b"cmd=put_result rc=0\n")
         elif words.get(b"cmd") == b"get":
             value = values.get(words[b"key"])
-            slurm.sendall(b"cmd=get_result rc=1\n" if value is None
-                          else b"cmd=get_result rc=0 value=%b\n" % value)
+            slurm.sendall(
+                b"cmd=get_result rc=1\n"
+                if value is None
+                else b"cmd=get_result rc=0 value=%b\n" % value
+            )
         else:
             slurm.sendall(b"heard\n")
 
@@ -41,8 +44,10 @@ def talk():
         with theirs, ours, contextlib.suppress(OSError):
             pmi_proxy.relay(theirs, ours)
 
-    threads = [threading.Thread(target=pass_on),
-               threading.Thread(target=serve, args=(slurm, {}, requests))]
+    threads = [
+        threading.Thread(target=pass_on),
+        threading.Thread(target=serve, args=(slurm, {}, requests)),
+    ]
     for thread in threads:
         thread.start()
 
@@ -62,22 +67,32 @@ def talk():
 def test_values_of_any_length_come_back(talk):
     say, requests = talk
     draw = random.Random(7)
-    values = {b"-allgather-shm-%d-0-seg-1/9" % length: b"".join(
-        draw.choice([b"5F", b"00", b"[34]"]) for _ in range(length))[:length]
-        for length in [1, 900, *range(940, 1030, 3), 1022, 5000]}
+    values = {
+        b"-allgather-shm-%d-0-seg-1/9" % length: b"".join(
+            draw.choice([b"5F", b"00", b"[34]"]) for _ in range(length)
+        )[:length]
+        for length in [1, 900, *range(940, 1030, 3), 1022, 5000]
+    }
     for key, value in values.items():
-        assert say(b"cmd=put kvsname=5.0 key=%b value=%b\n" % (key, value)) == \
-            b"cmd=put_result rc=0\n"
+        assert (
+            say(b"cmd=put kvsname=5.0 key=%b value=%b\n" % (key, value)) == b"cmd=put_result rc=0\n"
+        )
     for key, value in values.items():
-        assert say(b"cmd=get kvsname=5.0 key=%b\n" % key) == \
-            b"cmd=get_result rc=0 value=%b\n" % value
+        assert (
+            say(b"cmd=get kvsname=5.0 key=%b\n" % key) == b"cmd=get_result rc=0 value=%b\n" % value
+        )
     assert say(b"cmd=get kvsname=5.0 key=nobody's\n") == b"cmd=get_result rc=1\n"
     assert all(request.endswith(b"\n") for request in requests)
 
 
-@pytest.mark.parametrize("request_", [
-    b"cmd=init pmi_version=1 pmi_subversion=1\n", b"    33cmd=kvs-put;key=a;value=parts:2:b;",
-    b"mcmd=spawn\nnprocs=1\nexecname=a\nendcmd\n"])
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"cmd=init pmi_version=1 pmi_subversion=1\n",
+        b"    33cmd=kvs-put;key=a;value=parts:2:b;",
+        b"mcmd=spawn\nnprocs=1\nexecname=a\nendcmd\n",
+    ],
+)
 def test_all_else_passes_as_it_is(talk, request_):
     say, requests = talk
     assert say(request_) == b"heard\n"
@@ -89,8 +104,9 @@ def test_only_a_rank_of_slurm_gets_one(tmp_path):
         pmi_proxy.install({})
         pmi_proxy.install({"PMI_FD": "3"})
         pmi_proxy.install({"PMI_FD": str(file.fileno()), "PMI_JOBID": "5.0"})
-        assert not pmi_proxy._installed and os.path.samestat(os.fstat(file.fileno()),
-                                                         os.stat(file.name))
+        assert not pmi_proxy._installed and os.path.samestat(
+            os.fstat(file.fileno()), os.stat(file.name)
+        )
 
 
 def test_a_rank_speaks_to_its_server_through_a_process_that_ends_with_it(monkeypatch):
@@ -101,7 +117,7 @@ def test_a_rank_speaks_to_its_server_through_a_process_that_ends_with_it(monkeyp
     server.start()
     pmi_proxy.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
     pmi_proxy.install({"PMI_FD": str(rank.fileno()), "PMI_JOBID": "5.0"})
-    process, = pmi_proxy._installed
+    (process,) = pmi_proxy._installed
     rank.settimeout(30)
     rank.sendall(b"cmd=put kvsname=5.0 key=a value=%b\n" % (b"5F" * 511))
     assert rank.recv(65536) == b"cmd=put_result rc=0\n" and len(values) == 2

@@ -61,8 +61,9 @@ def test_a_line_tells_rate_waiting_and_time_to_go():
     progress, clock, stream = started(live=False, interval=0.0, first=50)
     clock.now += 2.0
     progress.line(60, 1.25, count=5000, exposed=0.2)
-    assert stream.getvalue() == ("step  60/100  loss 1.250  2.5k tokens/s  "
-                                 "exposed 20.0 ms (10%)  eta 0:08\n")
+    assert stream.getvalue() == (
+        "step  60/100  loss 1.250  2.5k tokens/s  exposed 20.0 ms (10%)  eta 0:08\n"
+    )
 
 
 def test_other_ranks_say_and_write_nothing(tmp_path):
@@ -95,13 +96,17 @@ def test_a_path_that_cannot_be_written_is_refused_by_name(tmp_path):
         Progress(1, path=str(tmp_path / "file" / "metrics.jsonl"))
 
 
-@pytest.mark.parametrize("number, text", [
-    (0, "0"), (999, "999"), (999.6, "1k"), (24_130, "24.1k"), (1_234_000, "1.23M"), (2e9, "2G")])
+@pytest.mark.parametrize(
+    "number, text",
+    [(0, "0"), (999, "999"), (999.6, "1k"), (24_130, "24.1k"), (1_234_000, "1.23M"), (2e9, "2G")],
+)
 def test_metric_has_three_digits(number, text):
     assert metric(number) == text
 
 
-@pytest.mark.parametrize("seconds, text", [
-    (-1, "0:00"), (59.6, "1:00"), (75, "1:15"), (3600, "1:00:00"), (90_061, "25:01:01")])
+@pytest.mark.parametrize(
+    "seconds, text",
+    [(-1, "0:00"), (59.6, "1:00"), (75, "1:15"), (3600, "1:00:00"), (90_061, "25:01:01")],
+)
 def test_duration_is_minutes_and_seconds(seconds, text):
     assert duration(seconds) == text

@@ -25,10 +25,12 @@ def test_the_share_of_an_update_and_the_correction_are_as_published():
 
 def moved(moves, calls, pauses=(), **options):
     """Let rank r move its only parameter by moves[r] in each of calls[r] steps."""
+
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=mt.ASP(**options))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer=mt.ASP(**options)
+        )
         net.weight.data.fill_(0.0)
         for _ in range(calls[comm.rank]):
             net.weight.grad = torch.full((1, 1), -float(moves[comm.rank]), dtype=torch.float64)
@@ -37,6 +39,7 @@ def moved(moves, calls, pauses=(), **options):
                 time.sleep(0.01)
         opt.synchronize()
         return net.weight.item(), opt.steps
+
     return run(len(moves), program)
 
 
@@ -68,6 +71,7 @@ def test_the_fast_do_not_wait_for_the_slow():
             made[comm.rank] += 1
         opt.synchronize()
         return values(net), loss_of(net, batch(7, 7)).item()
+
     first, *others = run(3, program)
     assert all(torch.equal(first[0], other[0]) for other in others)
     assert first[1] < 0.5 * loss_of(network(), batch(7, 7)).item()
@@ -86,10 +90,12 @@ def test_ranks_without_a_batch_leave_nobody_waiting(counts):
                 opt.step()
                 schedule.step()
         return values(net), opt.steps, schedule.get_last_lr()
+
     found = run(3, program)
     assert all(torch.equal(each[0], found[0][0]) for each in found)
     assert [each[1:] for each in found] == [
-        (sum(counts) // 3, [pytest.approx(0.3 * 0.9 ** max(counts))])] * 3
+        (sum(counts) // 3, [pytest.approx(0.3 * 0.9 ** max(counts))])
+    ] * 3
 
 
 def test_a_checkpoint_is_where_a_run_goes_on():
@@ -98,6 +104,7 @@ def test_a_checkpoint_is_where_a_run_goes_on():
     def keep(step, net, opt):
         if step in (3, 7):
             kept[step, opt.comm.rank] = copy.deepcopy(saved(net, opt))
+
     options = {"synchronizer": mt.ASP(compensation=0.04), "compressor": "int8"}
     trained(2, 8, between=keep, **options)
     for name, value in kept[7, 0]["model"].items():
@@ -114,6 +121,7 @@ def test_ranks_that_know_of_other_numbers_of_steps_save_together(tmp_path):
         opt.steps = comm.rank  # the second has heard of a step of all, the first not yet
         with mt.Checkpoints(str(tmp_path), comm=comm) as checkpoints:
             return checkpoints.save(1, model=net, optimizer=opt)
+
     assert len(set(run(2, program, seconds=20))) == 1
 
 
@@ -127,17 +135,26 @@ def test_one_rank_alone_is_the_plain_optimizer():
     assert torch.equal(plain, mine)
 
 
-@pytest.mark.parametrize("options, said", [({"age": 0}, "at least 1"),
-                                           ({"servers": -1}, "a number of ranks"),
-                                           ({"compensation": -1}, "compensation")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"age": 0}, "at least 1"),
+        ({"servers": -1}, "a number of ranks"),
+        ({"compensation": -1}, "compensation"),
+    ],
+)
 def test_what_cannot_be_is_refused(options, said):
     with pytest.raises(UsageError, match=said):
         mt.ASP(**options)
 
 
-@pytest.mark.parametrize("options, said", [
-    ({"synchronizer": mt.ASP(servers=3)}, "choose at most 2"),
-    ({"synchronizer": mt.ASP(servers=1), "compressor": "int8"}, "leave out servers")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"synchronizer": mt.ASP(servers=3)}, "choose at most 2"),
+        ({"synchronizer": mt.ASP(servers=1), "compressor": "int8"}, "leave out servers"),
+    ],
+)
 def test_servers_that_cannot_serve_are_refused(options, said):
     with pytest.raises(UsageError, match=said):
         trained(2, 1, **options)

@@ -22,13 +22,16 @@ def finish_at(last):
     def finish(step, net, opt):
         if step == last:
             opt.synchronize()
+
     return finish
 
 
 @pytest.mark.parametrize("size", [2, 5])
 def test_where_nobody_is_late_it_is_bulk_synchronous(size):
-    plain, mine = (trained(size, 7, between=finish_at(6), synchronizer=how)[0][0] for how in (
-        "bsp", mt.Backup(grace=PATIENT)))
+    plain, mine = (
+        trained(size, 7, between=finish_at(6), synchronizer=how)[0][0]
+        for how in ("bsp", mt.Backup(grace=PATIENT))
+    )
     torch.testing.assert_close(mine, plain, rtol=0, atol=EXACT)
 
 
@@ -39,6 +42,7 @@ def test_a_mean_that_comes_just_before_a_rank_sleeps_is_used(monkeypatch):
         use(method)
         if method._submitted is not None:
             until(lambda: method._means)  # the system runs the background thread first
+
     monkeypatch.setattr(backup.PartialAllReduce, "_consume", use_and_stall)
     first, second = trained(2, 3, between=finish_at(2), synchronizer=mt.Backup(grace=PATIENT))
     assert torch.equal(first[0], second[0])
@@ -55,8 +59,12 @@ def moved(moves, calls, others, **options):
 
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=mt.Backup(grace=0.0, **options))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0),
+            net,
+            comm,
+            synchronizer=mt.Backup(grace=0.0, **options),
+        )
         net.weight.data.fill_(0.0)
         seen, last = [], comm.rank == len(moves) - 1
         for call in range(calls[comm.rank]):
@@ -68,6 +76,7 @@ def moved(moves, calls, others, **options):
             seen.append((opt.steps, net.weight.item()))
         opt.synchronize()
         return seen, net.weight.item(), opt.steps, opt.traffic.late
+
     return run(len(moves), program)
 
 
@@ -96,12 +105,14 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
         if acts and not table[2].pending and any(row.grace_over for row in table):
             vain.append(table)
         return acts
+
     monkeypatch.setattr(backup.PartialAllReduce, "_serve", counted)
 
     def program(comm):
         net = torch.nn.Linear(1, 1)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=mt.Backup(grace=0.0))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer=mt.Backup(grace=0.0)
+        )
         while opt.steps < 3 * times:
             net.weight.grad = torch.ones(1, 1)
             if comm.rank == 2:
@@ -109,6 +120,7 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
             opt.step()
             made[comm.rank] = opt.steps
         opt.synchronize()
+
     run(3, program)
     assert len(vain) == 3 * backup.LATE_LIMIT  # each rank's thread has seen them
 
@@ -118,8 +130,9 @@ def test_ranks_that_were_late_step_with_the_rates_of_the_others():
 
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.Backup(grace=0.0))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.Backup(grace=0.0)
+        )
         schedule = torch.optim.lr_scheduler.ExponentialLR(opt, 0.7)
         for step in range(9 if comm.rank else 3):
             opt.zero_grad()
@@ -131,10 +144,12 @@ def test_ranks_that_were_late_step_with_the_rates_of_the_others():
             made[comm.rank] += 1
         opt.synchronize()
         return values(net), schedule.get_last_lr(), opt.state_dict()["state"][0]["momentum_buffer"]
+
     first, *others = run(3, program)
-    assert all(torch.equal(first[0], other[0]) and torch.equal(first[2], other[2])
-               for other in others)
-    assert [rate for _, rate, _ in (first, *others)] == [pytest.approx([0.3 * 0.7 ** 9])] * 3
+    assert all(
+        torch.equal(first[0], other[0]) and torch.equal(first[2], other[2]) for other in others
+    )
+    assert [rate for _, rate, _ in (first, *others)] == [pytest.approx([0.3 * 0.7**9])] * 3
 
 
 @pytest.mark.few(2)
@@ -152,6 +167,7 @@ def test_loops_end_by_the_steps_of_the_common_model(synchronizer):
                 calls += 1
             opt.synchronize()
         return values(net), opt.steps
+
     found = run(3, program)
     assert all(torch.equal(each[0], found[0][0]) for each in found)
     # beyond 140 is what ranks have made before they know: twice what `age` lets them keep at most
@@ -166,21 +182,30 @@ def test_a_checkpoint_goes_on_to_the_bit():
             kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
         if step == 9:
             opt.synchronize()
+
     options = {"synchronizer": mt.Backup(grace=PATIENT), "compressor": mt.TopK(0.05)}
     whole = trained(3, 10, between=keep, **options)
     again = trained(3, 4, first=6, state=kept[1], between=keep, **options)
     assert torch.equal(whole[0][0], again[0][0])
 
 
-@pytest.mark.parametrize("options, said", [
-    ({"ranks": 0}, "at least 1"), ({"grace": -1}, "grace"), ({"late": "soon"}, "next"),
-    ({"ranks": 2}, "at most 1")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"ranks": 0}, "at least 1"),
+        ({"grace": -1}, "grace"),
+        ({"late": "soon"}, "next"),
+        ({"ranks": 2}, "at most 1"),
+    ],
+)
 def test_what_cannot_be_is_refused(options, said):
     def program(comm):
         net = network()
         with pytest.raises(UsageError, match=said):
-            mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                    synchronizer=mt.Backup(**options))
+            mt.DistributedOptimizer(
+                sgd(net.parameters()), net, comm, synchronizer=mt.Backup(**options)
+            )
+
     run(2, program)
 
 
@@ -188,8 +213,9 @@ def test_parameters_are_unfrozen_where_all_ranks_meet():
     def program(comm):
         net = network()
         net[0].requires_grad_(False)
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.Backup(grace=PATIENT))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.Backup(grace=PATIENT)
+        )
         for step in range(4):
             if step == 2:
                 opt.synchronize()
@@ -199,5 +225,6 @@ def test_parameters_are_unfrozen_where_all_ranks_meet():
         opt.synchronize()
         assert not torch.equal(net[0].weight, network()[0].weight)
         return values(net)
+
     first, second = run(2, program)
     assert torch.equal(first, second)

@@ -15,8 +15,9 @@ NODES = (0, 0, 1, 1, 1)
 def trained(synchronizer, steps, nodes=NODES, **options):
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=synchronizer,
-                                      **options)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=synchronizer, **options
+        )
         seen = []
         for step in range(steps):
             opt.zero_grad()
@@ -25,13 +26,15 @@ def trained(synchronizer, steps, nodes=NODES, **options):
             seen.append(values(net))
         opt.synchronize()
         return torch.stack([*seen, values(net)]), opt.traffic
+
     return run(len(nodes), program, nodes=nodes)
 
 
 @pytest.mark.parametrize("outer", [False, True])
 def test_ranks_of_a_node_stay_equal_and_nodes_meet(outer):
-    found = trained(mt.DiLoCo(every=4, between="nodes") if outer else
-                    mt.LocalSGD(every=4, between="nodes"), 6)
+    found = trained(
+        mt.DiLoCo(every=4, between="nodes") if outer else mt.LocalSGD(every=4, between="nodes"), 6
+    )
     ranks = [seen for seen, _ in found]
     assert torch.equal(ranks[0], ranks[1]) and torch.equal(ranks[2], ranks[4])
     assert not torch.equal(ranks[0][2], ranks[2][2])
@@ -60,16 +63,23 @@ def test_each_node_is_one_process_with_the_batches_of_its_ranks():
 
 
 def test_on_one_node_it_is_bulk_synchronous():
-    plain, local, outer = (trained(one, 5, (0, 0, 0))[0][0][-1] for one in (
-        "bsp", mt.LocalSGD(every=4, between="nodes"),
-        mt.DiLoCo(every=5, lr=1, momentum=0, between="nodes")))
+    plain, local, outer = (
+        trained(one, 5, (0, 0, 0))[0][0][-1]
+        for one in (
+            "bsp",
+            mt.LocalSGD(every=4, between="nodes"),
+            mt.DiLoCo(every=5, lr=1, momentum=0, between="nodes"),
+        )
+    )
     assert torch.equal(plain, local)
     torch.testing.assert_close(plain, outer, rtol=0, atol=1e-12)
 
 
 def test_what_travels_between_nodes_may_be_compressed():
-    wide, narrow = (trained(mt.LocalSGD(every=4, between="nodes"), 8, **options)[0]
-                    for options in ({}, {"compressor": "int8"}))
+    wide, narrow = (
+        trained(mt.LocalSGD(every=4, between="nodes"), 8, **options)[0]
+        for options in ({}, {"compressor": "int8"})
+    )
     assert 0 < (wide[0][-1] - narrow[0][-1]).abs().max() < 0.01
     assert narrow[1].sent < 0.2 * wide[1].sent < 0.2 * wide[1].dense / 3  # float64 to 8 bits
 
@@ -82,8 +92,10 @@ def test_what_it_cannot_do_is_refused():
 
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(between="nodes"))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(between="nodes")
+        )
         with pytest.raises(UsageError, match="the same number of batches"), opt.join():
             pass
+
     run(4, program, nodes=(0, 0, 1, 1))

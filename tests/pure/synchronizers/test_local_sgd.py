@@ -22,13 +22,16 @@ network(0)  # drawn before there are threads
 
 # -- in numbers ----------------------------------------------------------------------------------
 
+
 def moved(moves, steps, synchronizer, first=1.0, finish=True):
     """Let rank r move its only parameter by moves[r] in each step; return where all are."""
+
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
         net.weight.data.fill_(first)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=synchronizer)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer=synchronizer
+        )
         seen = []
         for _ in range(steps):
             net.weight.grad = torch.full((1, 1), -float(moves[comm.rank]), dtype=torch.float64)
@@ -38,6 +41,7 @@ def moved(moves, steps, synchronizer, first=1.0, finish=True):
             opt.synchronize()
             seen.append(net.weight.item())
         return seen
+
     return run(len(moves), program)
 
 
@@ -72,15 +76,21 @@ def test_weights_that_share_their_memory_are_pulled_once():
     def program(comm):
         net = torch.nn.ModuleList(torch.nn.Linear(1, 1, bias=False) for _ in range(2))
         net[0].weight.data = net[1].weight.data = torch.zeros(1, 1)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=mt.EASGD(every=1, pull=0.5))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0),
+            net,
+            comm,
+            synchronizer=mt.EASGD(every=1, pull=0.5),
+        )
         net[0].weight.grad = torch.full((1, 1), -1.0 - 2 * comm.rank)
         opt.step()
         return net[1].weight.item()
+
     assert run(2, program) == [0.75, 2.25]
 
 
 # -- twins ---------------------------------------------------------------------------------------
+
 
 def twin(steps, size, every, meet):
     """Train a model for each rank; meet(rows, common) after every so many steps and at the end.
@@ -106,6 +116,7 @@ def finished(size, steps, **options):
     def finish(step, net, opt):
         if step == steps - 1:
             opt.synchronize()
+
     found = trained(size, steps, between=finish, **options)
     assert all(torch.equal(each[0], found[0][0]) for each in found)
     return found[0][0]
@@ -120,22 +131,28 @@ def test_diloco_is_sgd_with_nesterov_on_the_mean_move(size):
         outer.grad = common - rows.mean(0)
         optimizer.step()
         return outer.detach().clone().expand_as(rows), outer.detach().clone()
+
     mine = finished(size, 10, synchronizer=mt.DiLoCo(every=4))
     torch.testing.assert_close(mine, twin(10, size, 4, meet), rtol=0, atol=EXACT)
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_diloco_without_an_outer_optimizer_is_local_sgd_to_the_bit(size):
-    assert torch.equal(finished(size, 10, synchronizer=mt.DiLoCo(every=4, lr=1, momentum=0)),
-                       finished(size, 10, synchronizer=mt.LocalSGD(every=4)))
+    assert torch.equal(
+        finished(size, 10, synchronizer=mt.DiLoCo(every=4, lr=1, momentum=0)),
+        finished(size, 10, synchronizer=mt.LocalSGD(every=4)),
+    )
 
 
 def test_each_fragment_has_its_turn_once_a_round():
     def program(comm):
         net = torch.nn.Sequential(*(torch.nn.Linear(1, 1, bias=False) for _ in range(2)))
         opt = mt.DistributedOptimizer(
-            torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-            synchronizer=mt.DiLoCo(every=4, fragments=2, lr=1, momentum=0))
+            torch.optim.SGD(net.parameters(), lr=1.0),
+            net,
+            comm,
+            synchronizer=mt.DiLoCo(every=4, fragments=2, lr=1, momentum=0),
+        )
         for param in net.parameters():
             param.data.fill_(0.0)
         seen = []
@@ -145,6 +162,7 @@ def test_each_fragment_has_its_turn_once_a_round():
             opt.step()
             seen.append([param.item() for param in net.parameters()])
         return seen
+
     first, second = run(2, program)
     assert first == [[1, 1], [3, 2], [4, 3], [5, 6], [6, 7], [9, 8]]
     assert second == [[2, 2], [3, 4], [5, 6], [7, 6], [9, 8], [9, 10]]
@@ -152,17 +170,20 @@ def test_each_fragment_has_its_turn_once_a_round():
 
 # -- how long a round is -------------------------------------------------------------------------
 
+
 def test_rounds_that_grow_by_one_step():
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(every=1, grow=1))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=1, grow=1)
+        )
         before = rounds = 0
         for _ in range(55):
             opt.step()
             rounds += opt.traffic.sent > before
             before = opt.traffic.sent
         return rounds
+
     assert run(2, program) == [10, 10]
 
 
@@ -178,8 +199,12 @@ def test_rounds_get_shorter_as_the_loss_falls():
 def test_rounds_are_as_long_as_it_takes_to_wait_for_a_tenth_of_the_time():
     period = Period(8, waiting=0.1)
     for exchange in (99.0, 9.0, 2.0):  # the last that was told is that of the round before
-        period.end_round([RankStatus(step_seconds=0.5, exchange_seconds=exchange + 5),
-                          RankStatus(step_seconds=1.0, exchange_seconds=exchange)])
+        period.end_round(
+            [
+                RankStatus(step_seconds=0.5, exchange_seconds=exchange + 5),
+                RankStatus(step_seconds=1.0, exchange_seconds=exchange),
+            ]
+        )
     assert period.every == 18
     steps, exchange = period.every * 1.0, 2.0
     assert exchange / (steps + exchange) <= 0.1
@@ -188,24 +213,38 @@ def test_rounds_are_as_long_as_it_takes_to_wait_for_a_tenth_of_the_time():
 def test_the_loss_comes_from_the_program():
     def program(comm):
         net, last = network(), [4.0]
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(every=4, loss=lambda: last[0]))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()),
+            net,
+            comm,
+            synchronizer=mt.LocalSGD(every=4, loss=lambda: last[0]),
+        )
         sent = []
         for step in range(10):
             last[0] = 4.0 if step < 4 else 1.0 + comm.rank - 0.5
             opt.step()
             sent.append(opt.traffic.sent)
         return [step for step in range(1, 10) if sent[step] > sent[step - 1]]
+
     assert run(2, program) == [[3, 7, 9]] * 2
 
 
 # -- bytes ---------------------------------------------------------------------------------------
 
+
 @pytest.mark.few(3)
 @pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("synchronizer", [
-    mt.LocalSGD(every=4), mt.DiLoCo(every=4), mt.DiLoCo(every=4, fragments=2, delay=1),
-    mt.CoCoD(every=4), mt.EASGD(every=4)], ids=repr)
+@pytest.mark.parametrize(
+    "synchronizer",
+    [
+        mt.LocalSGD(every=4),
+        mt.DiLoCo(every=4),
+        mt.DiLoCo(every=4, fragments=2, delay=1),
+        mt.CoCoD(every=4),
+        mt.EASGD(every=4),
+    ],
+    ids=repr,
+)
 def test_one_in_every_so_many_bytes_is_sent(size, synchronizer):
     traffic = trained(size, 12, synchronizer=synchronizer)[0][1].traffic
     nbytes = 8 * values(network()).numel()
@@ -215,12 +254,14 @@ def test_one_in_every_so_many_bytes_is_sent(size, synchronizer):
 
 # -- one rank has an overflow --------------------------------------------------------------------
 
+
 def test_a_rank_that_overflows_skips_alone_and_all_go_on_with_one_scale():
     def program(comm, unscales):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(every=4))
-        scaler = torch.amp.GradScaler("cpu", 2.0 ** 10, growth_interval=1000)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=4)
+        )
+        scaler = torch.amp.GradScaler("cpu", 2.0**10, growth_interval=1000)
         scales = []
         for step in range(8):
             opt.zero_grad()
@@ -234,7 +275,7 @@ def test_a_rank_that_overflows_skips_alone_and_all_go_on_with_one_scale():
             if overflows and step < 7:
                 assert torch.equal(values(net), before)
             scaler.update()
-            scales.append(scaler.get_scale() / 2 ** 10)
+            scales.append(scaler.get_scale() / 2**10)
         return values(net), scales
 
     def expected():
@@ -251,6 +292,7 @@ def test_a_rank_that_overflows_skips_alone_and_all_go_on_with_one_scale():
                 for net in nets:
                     torch.nn.utils.vector_to_parameters(mean.clone(), net.parameters())
         return mean
+
     for unscales in (False, True):
         (mine, first), (other, second) = run(2, lambda comm, u=unscales: program(comm, u))
         assert torch.equal(mine, other)
@@ -263,8 +305,15 @@ def test_a_rank_that_overflows_skips_alone_and_all_go_on_with_one_scale():
 def test_optimizers_step_with_the_scale_of_their_losses_wherever_ranks_meet(between):
     def program(comm):
         nets = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
-        opts = [mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                        synchronizer=mt.LocalSGD(every=2)) for net in nets]
+        opts = [
+            mt.DistributedOptimizer(
+                torch.optim.SGD(net.parameters(), lr=1.0),
+                net,
+                comm,
+                synchronizer=mt.LocalSGD(every=2),
+            )
+            for net in nets
+        ]
         scaler = torch.amp.GradScaler("cpu", 2.0 ** (8 + comm.rank))
         before = [net.weight.item() for net in nets]
         for _ in range(2):
@@ -277,35 +326,51 @@ def test_optimizers_step_with_the_scale_of_their_losses_wherever_ranks_meet(betw
             if between:
                 opts[0].synchronize()
         return [first - net.weight.item() for first, net in zip(before, nets, strict=True)]
+
     assert run(2, program) == [pytest.approx([2.0, 2.0], abs=1e-6)] * 2
 
 
 def test_a_closure_is_each_ranks_own():
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(torch.optim.LBFGS(net.parameters(), lr=0.1, max_iter=2), net,
-                                      comm, synchronizer=mt.LocalSGD(every=4))
+        opt = mt.DistributedOptimizer(
+            torch.optim.LBFGS(net.parameters(), lr=0.1, max_iter=2),
+            net,
+            comm,
+            synchronizer=mt.LocalSGD(every=4),
+        )
 
         def closure():
             opt.zero_grad()
             loss = loss_of(net, batch(comm.rank, 0))
             loss.backward()
             return loss
+
         losses = []
         with opt.join():
             for _ in range(3 + comm.rank):
                 losses.append(float(opt.step(closure)))
         return losses, values(net)
+
     (first, mine), (second, other) = run(2, program)
     assert torch.equal(mine, other) and first[-1] < first[0] != second[0]
 
 
 # -- other numbers of batches --------------------------------------------------------------------
 
-SYNCHRONIZERS = [mt.LocalSGD(every=4), mt.DiLoCo(every=4), mt.CoCoD(every=2), mt.EASGD(every=3),
-                 mt.DiLoCo(every=4, fragments=2, delay=1), mt.LocalSGD(every=3, start=4),
-                 mt.Gossip(), mt.Gossip("ring", every=2, overlap=False),
-                 mt.Stale(), mt.Stale(steps=2, start=3), mt.SSP()]
+SYNCHRONIZERS = [
+    mt.LocalSGD(every=4),
+    mt.DiLoCo(every=4),
+    mt.CoCoD(every=2),
+    mt.EASGD(every=3),
+    mt.DiLoCo(every=4, fragments=2, delay=1),
+    mt.LocalSGD(every=3, start=4),
+    mt.Gossip(),
+    mt.Gossip("ring", every=2, overlap=False),
+    mt.Stale(),
+    mt.Stale(steps=2, start=3),
+    mt.SSP(),
+]
 
 
 @pytest.mark.few(9)
@@ -326,6 +391,7 @@ def test_ranks_without_a_batch_take_part_until_all_are_done(synchronizer, counts
                     if step == 1 and min(counts) > 1:
                         opt.synchronize()
         return values(net), opt.steps, schedule.get_last_lr()
+
     found = run(3, program)
     assert all(torch.equal(each[0], found[0][0]) for each in found)
     assert [each[1] for each in found] == [2 * max(counts)] * 3
@@ -336,17 +402,20 @@ def test_the_mean_is_over_the_ranks_that_have_trained_in_the_round():
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
         net.weight.data.fill_(0.0)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=mt.LocalSGD(every=2))
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer=mt.LocalSGD(every=2)
+        )
         with opt.join():
             for _ in range((4, 2)[comm.rank]):
                 net.weight.grad = torch.full((1, 1), -1.0 - comm.rank, dtype=torch.float64)
                 opt.step()
         return net.weight.item()
+
     assert run(2, program) == [3 + 2, 3 + 2]  # both: mean of 2 and 4; then rank 0 alone: 2
 
 
 # -- frozen and unfrozen -------------------------------------------------------------------------
+
 
 @pytest.mark.few(4)
 @pytest.mark.parametrize("synchronizer", SYNCHRONIZERS, ids=repr)
@@ -366,20 +435,23 @@ def test_frozen_parameters_do_not_travel_until_they_are_trained(synchronizer):
                 opt.synchronize()
                 sent.append(opt.traffic.sent)
         return values(net), sent
+
     (mine, sent), (other, _) = run(2, program)
     assert torch.equal(mine, other)
-    assert not torch.equal(mine[:24 * 32], values(network())[:24 * 32])
+    assert not torch.equal(mine[: 24 * 32], values(network())[: 24 * 32])
     assert sent[1] - sent[0] > 1.5 * sent[0]
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("synchronizer", [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0),
-                                                                     (0, 2)])], ids=repr)
+@pytest.mark.parametrize(
+    "synchronizer", [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)])], ids=repr
+)
 def test_models_of_16_bits_end_equal(synchronizer):
     def program(comm):
         net = network().to(torch.bfloat16)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.05), net, comm,
-                                      synchronizer=synchronizer)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=0.05), net, comm, synchronizer=synchronizer
+        )
         losses = []
         for step in range(30):
             opt.zero_grad()
@@ -389,6 +461,7 @@ def test_models_of_16_bits_end_equal(synchronizer):
             losses.append(loss.item())
         opt.synchronize()
         return values(net), losses
+
     found = run(3, program)
     assert all(torch.equal(mine, found[0][0]) for mine, _ in found)
     assert all(sum(losses[-5:]) < sum(losses[:5]) for _, losses in found)
@@ -399,11 +472,13 @@ def test_who_waits_for_a_long_round_excuses_the_others():
         told = []
         comm.timeout, comm.announce = 1e-9, lambda what: told.append(what) or nullcontext()
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(every=4))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=4)
+        )
         for _ in range(9):
             opt.step()
         return told.count("a round of local steps")
+
     assert run(2, program) == [2, 2]
 
 
@@ -417,11 +492,13 @@ def test_rounds_longer_than_a_batch_systems_notice_are_told_of(monkeypatch):
 
 # -- one model for evaluations and saves ---------------------------------------------------------
 
+
 def test_a_model_that_is_one_ranks_own_is_not_used_in_silence():
     def program(comm):
         net, said = network(), []
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.LocalSGD(every=4))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=4)
+        )
         for use in (lambda: net.eval()(batch(0, 0)), net.state_dict):
             for wait in (True, False):
                 opt.step()
@@ -435,6 +512,7 @@ def test_a_model_that_is_one_ranks_own_is_not_used_in_silence():
         pickle.loads(pickle.dumps(net)).state_dict()
         copy.deepcopy(net)(batch(0, 0))
         return said
+
     silent, warned, *rest = run(2, program)[0]
     assert silent == [] and "call opt.synchronize() on all ranks" in warned[0]
     assert rest == [[], []]  # once is enough
@@ -443,13 +521,15 @@ def test_a_model_that_is_one_ranks_own_is_not_used_in_silence():
 def test_a_wish_to_stop_reaches_all_ranks_at_the_end_of_a_round():
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm,
-                                      synchronizer=mt.DiLoCo(every=4))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.DiLoCo(every=4)
+        )
         for step in range(1, 20):
             comm.control.stop |= comm.rank == 1 and step == 6
             opt.step()
             if opt.stop_requested:
                 return step, values(net)
+
     (first, mine), (second, other) = run(2, program)
     assert first == second == 8 and torch.equal(mine, other)
 
@@ -457,27 +537,34 @@ def test_a_wish_to_stop_reaches_all_ranks_at_the_end_of_a_round():
 def test_bits_are_compared_when_all_have_one_model():
     def program(comm):
         net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, check_every=3,
-                                      synchronizer=mt.LocalSGD(every=4))
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, check_every=3, synchronizer=mt.LocalSGD(every=4)
+        )
         for step in range(8):
             opt.zero_grad()
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
+
     run(2, program)
 
 
 # -- what cannot be ------------------------------------------------------------------------------
 
-@pytest.mark.parametrize("make, said", [
-    (lambda: mt.DiLoCo(every=100, fragments=37), "such as 111"),
-    (lambda: mt.DiLoCo(every=10, fragments=5, delay=2), "give less than 2,"),
-    (lambda: mt.DiLoCo(momentum=1.0), "from 0 to below 1"),
-    (lambda: mt.DiLoCo(mixing=0.5), "give delay"),
-    (lambda: mt.CoCoD(every=4, delay=5), "give at most 4,"),
-    (lambda: mt.EASGD(pull=0), "pull=0"),
-    (lambda: mt.LocalSGD(waiting=10), "waiting=10"),
-    (lambda: mt.LocalSGD(loss=3.0), "function without arguments"),
-    (lambda: mt.LocalSGD(grow=1, waiting=0.1), "give one of them")])
+
+@pytest.mark.parametrize(
+    "make, said",
+    [
+        (lambda: mt.DiLoCo(every=100, fragments=37), "such as 111"),
+        (lambda: mt.DiLoCo(every=10, fragments=5, delay=2), "give less than 2,"),
+        (lambda: mt.DiLoCo(momentum=1.0), "from 0 to below 1"),
+        (lambda: mt.DiLoCo(mixing=0.5), "give delay"),
+        (lambda: mt.CoCoD(every=4, delay=5), "give at most 4,"),
+        (lambda: mt.EASGD(pull=0), "pull=0"),
+        (lambda: mt.LocalSGD(waiting=10), "waiting=10"),
+        (lambda: mt.LocalSGD(loss=3.0), "function without arguments"),
+        (lambda: mt.LocalSGD(grow=1, waiting=0.1), "give one of them"),
+    ],
+)
 def test_numbers_that_cannot_be_are_refused(make, said):
     with pytest.raises(UsageError, match=said):
         make()

@@ -22,8 +22,10 @@ def late_sgd(size, steps, late, ends=(), optimizer=sgd, code=None):
     net = network()
     optimizer, waiting = optimizer(net.parameters()), []
     for step in range(steps):
-        grads = [torch.autograd.grad(loss_of(net, batch(rank, step)), list(net.parameters()))
-                 for rank in range(size)]
+        grads = [
+            torch.autograd.grad(loss_of(net, batch(rank, step)), list(net.parameters()))
+            for rank in range(size)
+        ]
         waiting.append([sum(each) / size for each in zip(*grads, strict=True)])
         while len(waiting) > (0 if step in (*ends, steps - 1) else late):
             for param, grad in zip(net.parameters(), waiting.pop(0), strict=True):
@@ -36,6 +38,7 @@ def finish_at(*steps):
     def finish(step, net, opt):
         if step in steps:
             opt.synchronize()
+
     return finish
 
 
@@ -44,16 +47,17 @@ def finish_at(*steps):
 def test_a_step_uses_the_mean_gradients_of_an_earlier_one(size, late):
     found = trained(size, 12, between=finish_at(4, 11), synchronizer=mt.Stale(steps=late))
     assert all(torch.equal(mine, found[0][0]) for mine, *_ in found)
-    torch.testing.assert_close(found[0][0], late_sgd(size, 12, late, ends=(4,)),
-                               rtol=0, atol=EXACT)
+    torch.testing.assert_close(found[0][0], late_sgd(size, 12, late, ends=(4,)), rtol=0, atol=EXACT)
 
 
 def moved(moves, steps, synchronizer, first=0.0):
     """Let rank r move its only parameter by moves[r] in each step; return where all are."""
+
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer=synchronizer)
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer=synchronizer
+        )
         net.weight.data.fill_(first)
         seen = []
         for _ in range(steps):
@@ -63,6 +67,7 @@ def moved(moves, steps, synchronizer, first=0.0):
             assert net.weight.grad.item() == -moves[comm.rank]  # the program's own stays
         opt.synchronize()
         return [*seen, net.weight.item()]
+
     return run(len(moves), program)
 
 
@@ -77,34 +82,60 @@ def still(params):
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("compressor", ["int8", "sign", mt.TopK(0.05),
-                                        mt.DGC(0.05, momentum=0.0, warmup=4)], ids=repr)
+@pytest.mark.parametrize(
+    "compressor", ["int8", "sign", mt.TopK(0.05), mt.DGC(0.05, momentum=0.0, warmup=4)], ids=repr
+)
 def test_late_gradients_are_packed_like_others(compressor):
-    early, late = (trained(3, 8, still, between=finish_at(7), compressor=compressor, **options)
-                   for options in ({}, {"synchronizer": "stale"}))
+    early, late = (
+        trained(3, 8, still, between=finish_at(7), compressor=compressor, **options)
+        for options in ({}, {"synchronizer": "stale"})
+    )
     change = (early[0][0] - values(network())) / STILL
-    torch.testing.assert_close((late[0][0] - values(network())) / STILL, change, rtol=0,
-                               atol=1e-3 * float(change.abs().max()))
+    torch.testing.assert_close(
+        (late[0][0] - values(network())) / STILL,
+        change,
+        rtol=0,
+        atol=1e-3 * float(change.abs().max()),
+    )
 
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize("start", [0, 4])
-@pytest.mark.parametrize("compressor", [mt.TopK(0.05), mt.PowerSGD(1, warmup=2), "ef_sign"],
-                         ids=repr)
+@pytest.mark.parametrize(
+    "compressor", [mt.TopK(0.05), mt.PowerSGD(1, warmup=2), "ef_sign"], ids=repr
+)
 def test_what_is_used_and_what_is_left_behind_is_all_there_was(compressor, start):
     kept = {}
 
     def keep(step, net, opt):
         if step == 7:
             kept[opt.comm.rank] = saved(net, opt)["communication"]["plan"]["method"]["kept"]
-    found = trained(2, 8, still, between=keep, compressor=compressor,
-                    synchronizer=mt.Stale(start=start))
+
+    found = trained(
+        2, 8, still, between=keep, compressor=compressor, synchronizer=mt.Stale(start=start)
+    )
     net, used = network(), (values(network()) - found[0][0]) / STILL
-    left = torch.cat([kept[0]["gradients"].get(name, torch.zeros_like(param)).reshape(-1)
-                      for name, param in net.named_parameters()])
-    total = sum(torch.cat([grad.reshape(-1) for grad in torch.autograd.grad(
-        loss_of(net, batch(rank, step)), list(net.parameters()))])
-        for rank in range(2) for step in range(8)) / 2
+    left = torch.cat(
+        [
+            kept[0]["gradients"].get(name, torch.zeros_like(param)).reshape(-1)
+            for name, param in net.named_parameters()
+        ]
+    )
+    total = (
+        sum(
+            torch.cat(
+                [
+                    grad.reshape(-1)
+                    for grad in torch.autograd.grad(
+                        loss_of(net, batch(rank, step)), list(net.parameters())
+                    )
+                ]
+            )
+            for rank in range(2)
+            for step in range(8)
+        )
+        / 2
+    )
     assert left.norm() > 0.01 * total.norm()
     torch.testing.assert_close(used + left, total, rtol=0, atol=1e-4 * float(total.abs().max()))
 
@@ -123,8 +154,11 @@ def test_without_a_step_ahead_it_is_bulk_synchronous(size):
     torch.testing.assert_close(mine, plain, rtol=0, atol=EXACT)
 
 
-@pytest.mark.parametrize("synchronizer, bound", [
-    (mt.SSP(bound=3), 3), (mt.SSP(bound=1), 1), (mt.Stale(steps=2), 2)], ids=repr)
+@pytest.mark.parametrize(
+    "synchronizer, bound",
+    [(mt.SSP(bound=3), 3), (mt.SSP(bound=1), 1), (mt.Stale(steps=2), 2)],
+    ids=repr,
+)
 def test_with_one_slow_rank_the_fastest_stops_exactly_at_the_bound(synchronizer, bound):
     made, ahead = [0, 0, 0], []
 
@@ -142,16 +176,23 @@ def test_with_one_slow_rank_the_fastest_stops_exactly_at_the_bound(synchronizer,
             made[comm.rank] += 1
         opt.synchronize()
         return values(net)
+
     first, *others = run(3, program)
-    assert ahead[:11 - bound] == [(bound, bound)] * min(10, 11 - bound)
+    assert ahead[: 11 - bound] == [(bound, bound)] * min(10, 11 - bound)
     assert all(torch.equal(first, other) for other in others)
 
 
 @pytest.mark.few(3)
-@pytest.mark.parametrize("options", [
-    {"synchronizer": mt.Stale()}, {"synchronizer": mt.Stale(steps=3), "compressor": "int8"},
-    {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},
-    {"synchronizer": mt.SSP(bound=0), "compressor": "int8"}], ids=repr)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"synchronizer": mt.Stale()},
+        {"synchronizer": mt.Stale(steps=3), "compressor": "int8"},
+        {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},
+        {"synchronizer": mt.SSP(bound=0), "compressor": "int8"},
+    ],
+    ids=repr,
+)
 def test_a_checkpoint_goes_on_to_the_bit(options):
     kept = {}
 
@@ -160,6 +201,7 @@ def test_a_checkpoint_goes_on_to_the_bit(options):
             kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
         if step == 11:
             opt.synchronize()
+
     whole = trained(3, 12, between=keep, **options)
     again = trained(3, 6, first=6, state=kept[1], between=finish_at(11), **options)
     assert torch.equal(whole[0][0], again[0][0])
@@ -177,6 +219,7 @@ def test_what_is_loaded_is_not_touched_by_what_was_under_way(synchronizer):
             kept["then"] = values(net)
             opt.synchronize()
             assert torch.equal(values(net), kept["then"])
+
     trained(2, 6, between=load, synchronizer=synchronizer)
     for name, value in kept[0]["model"].items():
         assert not torch.equal(value, network().state_dict()[name])
@@ -186,8 +229,9 @@ def test_an_overflow_is_left_out_of_the_mean():
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False)
         net.weight.data.fill_(0.0)
-        opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1.0), net, comm,
-                                      synchronizer="stale")
+        opt = mt.DistributedOptimizer(
+            torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer="stale"
+        )
         scaler = torch.amp.GradScaler("cpu", 4.0)
         for step in range(3):
             opt.zero_grad()
@@ -197,6 +241,7 @@ def test_an_overflow_is_left_out_of_the_mean():
             scaler.update()
         opt.synchronize()
         return net.weight.item()
+
     assert run(2, program) == [2 + 1 + 2] * 2
 
 
@@ -211,23 +256,30 @@ def test_a_closure_is_evaluated_once_a_step():
             loss = loss_of(net, batch(comm.rank, len(calls) - 1))
             loss.backward()
             return loss.detach()
+
         losses = [float(opt.step(closure)) for _ in range(5)]
         opt.synchronize()
         return values(net), len(calls), losses[0] > 0
+
     (mine, *rest), _ = run(2, program)
     assert rest == [5, True]
     torch.testing.assert_close(mine, late_sgd(2, 5, 1), rtol=0, atol=EXACT)
 
 
-@pytest.mark.parametrize("options, said", [
-    ({"synchronizer": mt.Stale(steps=2), "compressor": "top_k"}, r"Stale\(steps=1\)"),
-    ({"synchronizer": mt.SSP(), "compressor": "top_k"}, "int8"),
-    ({"synchronizer": mt.SSP(), "compressor": "sign"}, "it is for gradients")])
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ({"synchronizer": mt.Stale(steps=2), "compressor": "top_k"}, r"Stale\(steps=1\)"),
+        ({"synchronizer": mt.SSP(), "compressor": "top_k"}, "int8"),
+        ({"synchronizer": mt.SSP(), "compressor": "sign"}, "it is for gradients"),
+    ],
+)
 def test_compressors_that_cannot_be_late_are_refused(options, said):
     def program(comm):
         net = network()
         with pytest.raises(UsageError, match=said):
             mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **options)
+
     run(2, program)
 
 
@@ -235,13 +287,16 @@ def test_optimizers_that_need_more_than_a_gradient_are_refused():
     def program(comm):
         net = network()
         with pytest.raises(UsageError, match="LBFGS"):
-            mt.DistributedOptimizer(torch.optim.LBFGS(net.parameters()), net, comm,
-                                    synchronizer="stale")
+            mt.DistributedOptimizer(
+                torch.optim.LBFGS(net.parameters()), net, comm, synchronizer="stale"
+            )
+
     run(2, program)
 
 
-@pytest.mark.parametrize("make", [lambda: mt.Stale(steps=0), lambda: mt.SSP(bound=-1),
-                                  lambda: mt.SSP(bound=1.5)])
+@pytest.mark.parametrize(
+    "make", [lambda: mt.Stale(steps=0), lambda: mt.SSP(bound=-1), lambda: mt.SSP(bound=1.5)]
+)
 def test_bounds_that_cannot_be_are_refused(make):
     with pytest.raises(UsageError, match="number of steps"):
         make()

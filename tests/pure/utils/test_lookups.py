@@ -66,8 +66,9 @@ def test_the_launcher_reads_the_outcome_that_a_rank_of_another_node_left(nfs):
 
 def test_a_request_to_stop_from_another_node_is_heeded(nfs, monkeypatch):
     monkeypatch.setattr(control, "LOOK_EVERY", 0.0)
-    lane = SimpleNamespace(all_reduce=lambda flat, op, what: SimpleNamespace(wait=lambda: None),
-                           digest=0)
+    lane = SimpleNamespace(
+        all_reduce=lambda flat, op, what: SimpleNamespace(wait=lambda: None), digest=0
+    )
     asked = control.Control(lane, [lane], str(nfs))
     assert not asked.finish().stop and outcome.asked(str(nfs)) is None
     elsewhere(nfs / "stop", "requeue\nwhy\n")

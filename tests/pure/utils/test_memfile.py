@@ -25,7 +25,12 @@ def test_a_file_holds_what_was_mapped_and_ends_with_an_exec():
 
 
 def test_nothing_is_used_that_such_a_python_lacks():
-    assert [(path.name, node.lineno) for path in PACKAGE.rglob("*.py")
-            for node in ast.walk(ast.parse(path.read_text()))
-            if isinstance(node, ast.Attribute) and node.attr in MISSING
-            and isinstance(node.value, ast.Name) and node.value.id in ("os", "signal")] == []
+    assert [
+        (path.name, node.lineno)
+        for path in PACKAGE.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute)
+        and node.attr in MISSING
+        and isinstance(node.value, ast.Name)
+        and node.value.id in ("os", "signal")
+    ] == []

@@ -36,11 +36,18 @@ act,0,0.0003,0.0002
 out,2097152,0.0023,0.0045
 """
 NODES = "# für Köln\nn7\nn[12-15]\n"
-MEASURED = table.text({
-    "measured": {"when": "today", "where": "in Jena", "how": "by hand"}, "best": {
-        "all_reduce": [[2, 1, None, next(iter(TABLE["all_reduce"]))]]},
-    "machine": {"intra": list(DEFAULT.intra), "inter": list(DEFAULT.inter), "gamma": 0.0,
-                "adapters": 1}})
+MEASURED = table.text(
+    {
+        "measured": {"when": "today", "where": "in Jena", "how": "by hand"},
+        "best": {"all_reduce": [[2, 1, None, next(iter(TABLE["all_reduce"]))]]},
+        "machine": {
+            "intra": list(DEFAULT.intra),
+            "inter": list(DEFAULT.inter),
+            "gamma": 0.0,
+            "adapters": 1,
+        },
+    }
+)
 BASELINE = json.dumps({"rows": [{"nbytes": 8, "name": "auto", "seconds": 1e-6}]}, indent=1)
 READERS = {  # what users give us: its text, and who reads it
     "configuration": (RUN, lambda path: plan.made(plan.Run, toml.read(path), "run.toml")),
@@ -76,11 +83,14 @@ def test_letters_of_an_older_encoding_are_refused_where_they_matter(tmp_path):
         toml.read(path)
 
 
-@pytest.mark.parametrize("line, said", [
-    ("name = \u201ca\u201d", "'name = \u201ca\u201d'; write straight quotes"),
-    ("name =\u00a0'a'", "write plain spaces"),
-    ("name = 'a'\nmost_restarts = '3'", "most_restarts='3' is not of type int; give a whole"),
-])
+@pytest.mark.parametrize(
+    "line, said",
+    [
+        ("name = \u201ca\u201d", "'name = \u201ca\u201d'; write straight quotes"),
+        ("name =\u00a0'a'", "write plain spaces"),
+        ("name = 'a'\nmost_restarts = '3'", "most_restarts='3' is not of type int; give a whole"),
+    ],
+)
 def test_a_line_that_toml_does_not_know_is_shown_with_the_remedy(tmp_path, line, said):
     path = tmp_path / "run.toml"
     path.write_text(f"program = ['x.py']\n{line}\n")
@@ -91,8 +101,10 @@ def test_a_line_that_toml_does_not_know_is_shown_with_the_remedy(tmp_path, line,
 def test_a_site_may_write_its_scheduler_in_capitals_and_a_wrong_one_is_named(tmp_path, capsys):
     path = tmp_path / "MINE.TOML"
     for scheduler, code, said in (("SLURM ", 0, "sbatch"), ("slrm", 2, "did you mean 'slurm'")):
-        path.write_text(f"title = 'a'\nsource = 'b'\ntested = false\nscheduler = '{scheduler}'\n"
-                        "ranks_per_node = 1\ncpus_per_rank = 1\n")
+        path.write_text(
+            f"title = 'a'\nsource = 'b'\ntested = false\nscheduler = '{scheduler}'\n"
+            "ranks_per_node = 1\ncpus_per_rank = 1\n"
+        )
         assert main(["submit", "jobs/train_text.toml", "--site", str(path), "--dry-run"]) == code
         assert said in "".join(capsys.readouterr())
 
@@ -101,19 +113,26 @@ SHEETS = {  # the profile above as spreadsheets write it
     "semicolons": lambda text: text.replace(",", ";"),
     "tabs": lambda text: text.replace(",", "\t"),
     "decimal commas": lambda text: text.replace(",", ";").replace(".", ","),
-    "thousands": lambda text: text.replace(",", ";").replace(".", ",").replace(
-        "1048576", "1.048.576").replace("2097152", "2.097.152"),
-    "thousands in quotes": lambda text: text.replace(
-        "1048576", '"1,048,576"').replace("2097152", '"2 097 152"'),
+    "thousands": lambda text: (
+        text.replace(",", ";")
+        .replace(".", ",")
+        .replace("1048576", "1.048.576")
+        .replace("2097152", "2.097.152")
+    ),
+    "thousands in quotes": lambda text: text.replace("1048576", '"1,048,576"').replace(
+        "2097152", '"2 097 152"'
+    ),
     "whole numbers with a point": lambda text: text.replace("76,", "76.0,"),
     "exponents": lambda text: text.replace("0.0012", "1.2E-3"),
     "spaces": lambda text: text.replace(",", " , "),
     "capitals": lambda text: text.replace("nbytes", "NBytes ").replace("name", "Name"),
     "a title": lambda text: text.replace("name,", "My profile,,,\n,,,\nname,"),
     "another column": lambda text: text.replace("ward\n", "ward,Remark\n").replace(
-        "0.002\n", "0.002,seen\n"),
-    "another order": lambda text: "\n".join(",".join(line.split(",")[::-1])
-                                            for line in text.split("\n")),
+        "0.002\n", "0.002,seen\n"
+    ),
+    "another order": lambda text: "\n".join(
+        ",".join(line.split(",")[::-1]) for line in text.split("\n")
+    ),
     "separators at the end": lambda text: text.replace("\n", ",\n") + ",,,,\n",
     "a sum below": lambda text: text + "Total,3145728,0.0038,0.0067\n",
 }
@@ -128,14 +147,17 @@ def test_a_profile_from_a_spreadsheet_is_the_same_profile(tmp_path, how):
     assert profiles.read(str(path)).layers == profiles.read(str(clean)).layers
 
 
-@pytest.mark.parametrize("row, said", [
-    ("a,1048576,0,0012,0,0020", "row 1, line 2 has 6 cells for 4 columns; separate"),
-    ("a,,1,1", "row 1, line 2: nbytes='' is no number"),
-    ("a,1.5,1,1", "nbytes='1.5': give whole bytes"),
-    ("a,8,#DIV/0!,1", "forward='#DIV/0!' is no number"),
-    ('a,8,"1,234",1', "'1,234' may be 1.234 or 1234; write one of these"),
-    ('a,8,"0,5",1.5', "'0,5' and '1.5' have different decimal signs"),
-])
+@pytest.mark.parametrize(
+    "row, said",
+    [
+        ("a,1048576,0,0012,0,0020", "row 1, line 2 has 6 cells for 4 columns; separate"),
+        ("a,,1,1", "row 1, line 2: nbytes='' is no number"),
+        ("a,1.5,1,1", "nbytes='1.5': give whole bytes"),
+        ("a,8,#DIV/0!,1", "forward='#DIV/0!' is no number"),
+        ('a,8,"1,234",1', "'1,234' may be 1.234 or 1234; write one of these"),
+        ('a,8,"0,5",1.5', "'0,5' and '1.5' have different decimal signs"),
+    ],
+)
 def test_a_cell_that_could_mean_something_else_is_refused(tmp_path, row, said):
     path = tmp_path / "p.csv"
     path.write_text(f"name,nbytes,forward,backward\n{row}\n")
@@ -143,9 +165,15 @@ def test_a_cell_that_could_mean_something_else_is_refused(tmp_path, row, said):
         profiles.read(str(path))
 
 
-@pytest.mark.parametrize("text", [
-    "HOSTNAMES\nn7\nn[12-15]\n", "n7; n[12-15]", " n7 ,\n'n[12-15]'\n",
-    "# slow ones\nn7 # seen twice\nn[12-15]"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "HOSTNAMES\nn7\nn[12-15]\n",
+        "n7; n[12-15]",
+        " n7 ,\n'n[12-15]'\n",
+        "# slow ones\nn7 # seen twice\nn[12-15]",
+    ],
+)
 def test_a_list_of_nodes_may_have_a_heading_notes_and_separators(tmp_path, text):
     path = tmp_path / "exclude"
     path.write_text(text)

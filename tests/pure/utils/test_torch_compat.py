@@ -63,8 +63,15 @@ def exists(name):
 def found_in(path):
     """Return {private name: its line} of a source; those of operators on lists are documented."""
     text = path.read_text()
-    return {name: line for line, name in used(ast.parse(text))
-            if is_private(name) and "._foreach_" not in name} if "torch" in text else {}
+    return (
+        {
+            name: line
+            for line, name in used(ast.parse(text))
+            if is_private(name) and "._foreach_" not in name
+        }
+        if "torch" in text
+        else {}
+    )
 
 
 def test_every_private_name_of_a_module_is_there():
@@ -75,8 +82,11 @@ def test_every_private_name_of_a_module_is_there():
 
 
 def test_one_file_holds_them():
-    elsewhere = {str(path.relative_to(PACKAGE)): names for path in PACKAGE.rglob("*.py")
-                 if path.name != "torch_compat.py" and (names := found_in(path))}
+    elsewhere = {
+        str(path.relative_to(PACKAGE)): names
+        for path in PACKAGE.rglob("*.py")
+        if path.name != "torch_compat.py" and (names := found_in(path))
+    }
     assert not elsewhere, "take them from mpitrain.utils.torch_compat"
 
 
@@ -112,7 +122,8 @@ MAKE = {
     "step of an optimizer with a scheduler": scheduled,
     "optimizer": stepped,
     "chain of schedulers": lambda: torch.optim.lr_scheduler.ChainedScheduler(
-        [torch.optim.lr_scheduler.ConstantLR(stepped())]),
+        [torch.optim.lr_scheduler.ConstantLR(stepped())]
+    ),
     "loop over a DataLoader": loader,
     "compiled module": compiled,
     "module": lambda: torch.nn.Linear(1, 1),
@@ -131,8 +142,11 @@ def test_every_private_name_of_an_object_is_there(what):
 
 
 def test_an_iterator_of_a_loader_is_known_by_the_name_of_its_class():
-    kinds = [kind for name, kind in vars(torch.utils.data.dataloader).items()
-             if inspect.isclass(kind) and "_next_data" in vars(kind)]
+    kinds = [
+        kind
+        for name, kind in vars(torch.utils.data.dataloader).items()
+        if inspect.isclass(kind) and "_next_data" in vars(kind)
+    ]
     assert type(loader()) in kinds and len(kinds) >= 2
     assert all(kind.__name__.endswith("DataLoaderIter") for kind in kinds)
 

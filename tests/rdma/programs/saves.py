@@ -21,7 +21,8 @@ def model_of(case, step):
     dtypes = [torch.float32] if step == 1 else [torch.float32, torch.float16, torch.float64]
     return torch.nn.ParameterList(
         ((torch.arange(count) + chance.randrange(997)) % 997 + 1).to(chance.choice(dtypes))
-        for count in counts)
+        for count in counts
+    )
 
 
 def name_of(case):

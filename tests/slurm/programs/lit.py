@@ -36,7 +36,15 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-trainer = lightning.Trainer(accelerator="cpu", devices=devices, num_nodes=nodes, strategy="ddp",
-                            max_epochs=3, default_root_dir=out, logger=False,
-                            enable_progress_bar=False, enable_model_summary=False)
+trainer = lightning.Trainer(
+    accelerator="cpu",
+    devices=devices,
+    num_nodes=nodes,
+    strategy="ddp",
+    max_epochs=3,
+    default_root_dir=out,
+    logger=False,
+    enable_progress_bar=False,
+    enable_model_summary=False,
+)
 trainer.fit(Module(), torch.utils.data.DataLoader(torch.arange(12.0)[:, None], batch_size=2))

@@ -23,6 +23,7 @@ LONG = 150  # seconds
 def leaving(text=""):
     Path(os.environ["LEAVING"]).write_text(text)
 
+
 how = sys.argv[1]
 if "mpi4py" in sys.argv[2:]:
     importlib.import_module("mpi4py.MPI")  # as many programs do: then mpi4py ends MPI itself
@@ -44,6 +45,7 @@ elif how == "shutdown":
     time.sleep(LONG)
 elif how == "interrupt":
     if comm.rank == 0:
+
         def interrupt():
             while not comm._verbs.active:
                 time.sleep(0.001)

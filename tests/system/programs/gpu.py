@@ -22,6 +22,6 @@ torch.cuda.set_device = lambda device: taken.append((device, begun()))
 import mpitrain  # noqa: E402
 
 comm = mpitrain.init()
-(device, late), = taken
+((device, late),) = taken
 assert comm.split(0).device == comm.device == device
 os.write(1, f"rank {comm.rank} {device} {'after' if late else 'before'} MPI\n".encode())

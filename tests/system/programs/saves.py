@@ -1,10 +1,10 @@
 """Save checkpoints, be killed while saving, load: see test_checkpoints.
 
-    saves.py DIRECTORY MODE many FIRST LAST  save each of these steps; each number in it is the step
-    saves.py DIRECTORY MODE kill RANK K      save step 1, and 2, where RANK dies by SIGKILL at its
-                                             K-th write
-    saves.py DIRECTORY MODE go_on            load; print the step and the numbers found; save the
-                                             next step
+saves.py DIRECTORY MODE many FIRST LAST  save each of these steps; each number in it is the step
+saves.py DIRECTORY MODE kill RANK K      save step 1, and 2, where RANK dies by SIGKILL at its
+                                         K-th write
+saves.py DIRECTORY MODE go_on            load; print the step and the numbers found; save the
+                                         next step
 """
 
 import os
@@ -20,8 +20,9 @@ directory, mode, what, *numbers = sys.argv[1:]
 numbers = [int(number) for number in numbers]
 comm = mt.init()
 model = torch.nn.ParameterList(torch.zeros(700_000) for _ in range(3))  # some written directly
-optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9),
-                                    model)
+optimizer = mt.DistributedOptimizer(
+    torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9), model
+)
 checkpoints = mt.Checkpoints(directory, mode=mode, keep=3)
 parts = {"model": model, "optimizer": optimizer}
 
@@ -43,14 +44,18 @@ def die(count):
         if left[0] == 0:
             os.kill(os.getpid(), signal.SIGKILL)
         real(descriptor, data, offset)
+
     files.write_at = write_at
 
 
 def load():
     extra = {}
     step = checkpoints.load(**parts, extra=extra)
-    found = {float(value) for parameter in model for value in (
-        *parameter.unique(), *optimizer.state[parameter]["momentum_buffer"].unique())}
+    found = {
+        float(value)
+        for parameter in model
+        for value in (*parameter.unique(), *optimizer.state[parameter]["momentum_buffer"].unique())
+    }
     if comm.rank == 0:
         print(f"loaded {step} {extra['step']} {sorted(found)}", flush=True)
     return step

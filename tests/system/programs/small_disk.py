@@ -1,7 +1,7 @@
 """Save in file systems of 8 MiB until they are full, or read-only: see test_checkpoints.
 
-    small_disk.py DIRECTORY    in a mount namespace of its own; it prints, below the name of each
-                               place where it meets the lack of space, what it is told there
+small_disk.py DIRECTORY    in a mount namespace of its own; it prints, below the name of each
+                           place where it meets the lack of space, what it is told there
 """
 
 import os

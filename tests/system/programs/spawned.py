@@ -22,8 +22,9 @@ def check(expected_rank, *backend, **options):
 def work(rank, ports, folder):
     check(rank, init_method=f"file://{folder}/store", rank=rank, world_size=SIZE)
     # The parent serves the stores, so that no other test can take their ports.
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=ports[0],
-                      TORCHELASTIC_USE_AGENT_STORE="True")
+    os.environ.update(
+        MASTER_ADDR="127.0.0.1", MASTER_PORT=ports[0], TORCHELASTIC_USE_AGENT_STORE="True"
+    )
     check(rank, dist.get_default_backend_for_device("cpu"), rank=rank, world_size=SIZE)
     os.environ.update(MASTER_PORT=ports[1])
     check(rank, rank=rank, world_size=SIZE)
@@ -35,6 +36,7 @@ if __name__ == "__main__":
     for method in ("fork", "spawn"):
         stores = [dist.TCPStore("127.0.0.1", 0, is_master=True) for _ in range(3)]
         with tempfile.TemporaryDirectory() as folder:
-            mp.start_processes(work, ([str(store.port) for store in stores], folder), SIZE,
-                               start_method=method)
+            mp.start_processes(
+                work, ([str(store.port) for store in stores], folder), SIZE, start_method=method
+            )
     print("spawned ok")

@@ -18,7 +18,8 @@ polling.read(False)  # as `optimizer.stop_requested` does, without the seconds t
 print("stepping", flush=True)
 for _ in range(100000):
     asked = MPI.COMM_WORLD.allreduce(
-        int(stop.exists() and go.exists() and "deaf" not in sys.argv), MPI.MAX)
+        int(stop.exists() and go.exists() and "deaf" not in sys.argv), MPI.MAX
+    )
     if polling.read(bool(asked)):
         print("saved", flush=True)
         break

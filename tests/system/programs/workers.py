@@ -25,8 +25,9 @@ class Stream(IterableDataset):
 
 if __name__ == "__main__":
     dist.init_process_group()
-    loader = DataLoader(Stream(lambda x: x + offset), batch_size=None, num_workers=2,
-                        worker_init_fn=set_offset)
+    loader = DataLoader(
+        Stream(lambda x: x + offset), batch_size=None, num_workers=2, worker_init_fn=set_offset
+    )
     read = [None] * dist.get_world_size()
     dist.all_gather_object(read, list(loader))
     if dist.get_rank() == 0:
