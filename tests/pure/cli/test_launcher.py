@@ -118,7 +118,8 @@ def test_an_error_that_all_raise_because_of_one_names_that_one_only():
     "said",
     [
         "lr of parameter group 0 is 0.1 on rank 0 and 0.2 on rank 2: make them the same",
-        "rank 0 is in comm.barrier() at a.py:7, rank 2 in all_reduce sum float32 x 3 at a.py:3; every",
+        "rank 0 is in comm.barrier() at a.py:7, rank 2 in all_reduce sum float32 x 3 "
+        "at a.py:3; every",
     ],
 )
 def test_where_ranks_have_compared_something_the_odd_one_is_named(said):

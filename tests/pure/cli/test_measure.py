@@ -1,4 +1,4 @@
-"""`mpitrain simulate measure` finds the times of each layer of a program that knows nothing of it."""
+"""`mpitrain simulate measure` times each layer of an unmodified program."""
 
 import sys
 import types
