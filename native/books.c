@@ -4,7 +4,7 @@
 #include <stddef.h>
 #include <structmember.h>
 
-#define LAST 32 /* of books.py */
+#define LAST 32 /* HISTORY of call_log.py */
 
 struct books {
     PyObject_HEAD

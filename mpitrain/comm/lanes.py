@@ -134,7 +134,7 @@ class GroupLane:
         """Return a Bound, for what is done to `flat` many times: its `start` is the verb. Local."""
         span = span_of(flat, collective)
         if span.device is not None:
-            span.owner = flat  # what is kept is no further tensor of this memory: `lent` counts
+            span.owner = flat  # what is kept is no further tensor of this memory: `AliasTracker`
         call = self._caller.call_of(self.lane, collective, span, op, algorithm, bounds=bounds)
         return Bound(self._caller, self.lane, call, span, flat, what=what)
 

@@ -75,7 +75,7 @@ class Sampler(torch.utils.data.Sampler):
     _catches_up = True  # whether the scheduler may count epochs
     _step_due = False   # whether the next batch makes up a missing step of the scheduler
     _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
-    _noted = False      # whether `datasets` knows the dataset
+    _noted = False      # whether `checks` knows the dataset
 
     def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None):
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),

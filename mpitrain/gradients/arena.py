@@ -2,7 +2,8 @@
 
 Gradients lie in the order in which they become ready, so a bucket (tensor fusion) is a contiguous
 span: moving the bounds of buckets moves no data. Each slice starts on a 64-byte boundary; the gaps
-hold zeros. `p.grad` is lent (`lent`): a tensor of the arena's memory, as strided as its parameter.
+hold zeros. `p.grad` is lent (`AliasTracker`): a tensor of the arena's memory, as strided as its
+parameter.
 
     flat    | fc2.bias | fc2.weight   | fc1.bias | fc1.weight            | flags |
     buckets |        bucket 0         |        bucket 1                          |

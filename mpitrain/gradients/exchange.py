@@ -6,10 +6,10 @@ It begins with the first gradient of a backward and ends before `backward()` ret
     hook: into the arena --> bucket full --> schedule: start? --> transport: submit
         ... end of backward: start the rest, wait for all, hand out the means
 
-Each piece of state has one owner: where gradients lie is that of `places`, what p.grad is that of
-`standing`, what came too late that of `late`, and which ranks train that of `attendance`. The flags
-behind the last bucket tell all ranks of the last two. The first pass learns the order in which
-gradients become ready; it runs at the end.
+Each piece of state has one owner: where gradients lie is that of `BufferLayout`, what p.grad is
+that of `GradState`, what came too late that of `LateGrads`, and which ranks train that of
+`JoinState`. The flags behind the last bucket tell all ranks of the last two. The first pass learns
+the order in which gradients become ready; it runs at the end.
 
 It is not concerned with what becomes of a bucket, see `synchronizers`, or with the update.
 """

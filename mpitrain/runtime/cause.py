@@ -35,7 +35,7 @@ _ABORTED = re.compile(r"^(?:Abort\(\d+\) on node|MPI_ABORT was invoked on rank)"
 # what an error begins with that every rank raises because of one: see `checkpoint.agree`
 _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 # and where they have compared something: named last is the one that differs from most; see
-# `replicas.compare` and `executors.watch.blame`
+# `replicas.compare` and `executors.watchdog.blame`
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
 # a rank can see that a process of its node is dying before the launcher does
 _GONE = re.compile(r"\brank (\d+)'s process is gone")

@@ -1,7 +1,8 @@
 """Who am I: what the launcher of this job told this process, before any MPI call.
 
-The launcher's variables are read here, but for MPITRAIN_* options (`config`) and PMI's (`relay`).
-Starting ranks is not done here: see `launcher`; what runs first inside a rank: see `start`.
+The launcher's variables are read here, but for MPITRAIN_* options (`config`) and PMI's
+(`pmi_proxy`). Starting ranks is not done here: see `cli.launcher`; what runs first inside a rank:
+see `start`.
 """
 
 import multiprocessing

@@ -3,7 +3,7 @@
     rank.R     at its start: its host and process id
     failed.R   at an uncaught exception: what, where, when
     ended.R    at its regular end
-    made.R     files that only its regular end removes: see `leftovers`
+    made.R     files that only its regular end removes: see `cleanup`
     alive.R    a FIFO of the launcher's that the rank holds open: it shows the moment of a death
     stop       not by a rank: asks the job to save and to end (any step's boundary)
 

@@ -47,7 +47,7 @@ def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
 
 
 def test_what_is_bound_on_a_device_is_no_further_user_of_its_memory(comm, device):
-    """Else the arena takes itself for kept by the program, and moves in each step: see `lent`."""
+    """Else the arena takes itself for kept by the program, and moves each step: `AliasTracker`."""
     x = on_device(torch.ones(1000))
     users = storage_use_count(place_of(x))
     bound = comm.lane("bound").bind("all_reduce", x, "sum")

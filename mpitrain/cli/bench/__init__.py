@@ -6,6 +6,5 @@
     pattern      what the ranks put in, and what must come out
     measure      all of one size in one interleaved run
     limits       the bound: copying and crossing between cores, measured in the same run
-    statistics   median, quartiles, intervals of paired ratios
-    report       table, osu, nccl, csv, json; `plot` a picture
+        report       table, osu, nccl, csv, json; `plot` a picture
 """

@@ -6,7 +6,7 @@
     checks   what that means; pure
     finding  what a check returns
 
-    installation, pointers   facts of one process, for `doctor` as well
+    installation, pointers   facts of one process, for `main` as well
 
-What one process can find out by itself: see `doctor`.
+What one process can find out by itself: see `main`.
 """

@@ -1,4 +1,4 @@
-"""Finding: what a check has found, here and in `doctor`."""
+"""Finding: what a check has found, here and in `main`."""
 
 from typing import NamedTuple
 

@@ -2,7 +2,7 @@
 
 `gather` looks at the installation, once, in a child process where that can crash or hang; each
 check is then a function of those Facts. So every check can be shown to fail: tests hand it others.
-What needs several ranks is in `doctor_ranks`: mpirun -n N mpitrain doctor --mpi.
+What needs several ranks is in `checks`: mpirun -n N mpitrain doctor --mpi.
 """
 
 import argparse

@@ -5,9 +5,8 @@
     output    puts the ranks' lines together again
     terminal  gives the ranks of this host the terminal
     hosts     reads -H and --hostfile
-    records   what each rank leaves in the run directory
-    cause     decides which rank failed first, and why
     tree      the processes of one launch, wherever they went
 
 Inside a rank `mpitrain.start` runs first; what it finds out about itself is `runtime.launch`.
+What it leaves in the run directory is `runtime.records`; which rank failed first, `runtime.cause`.
 """

@@ -1,4 +1,4 @@
-"""`mpitrain launch -n 8 -m mpitrain.preflight ...`: the command `mpitrain preflight`, in ranks."""
+"""`mpitrain launch -n 8 -m mpitrain.cli.preflight ...`: `mpitrain preflight`, in ranks."""
 
 import sys
 

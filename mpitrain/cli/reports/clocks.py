@@ -1,7 +1,7 @@
 """From every rank's clock to rank 0's: a straight line through two measured offsets. Pure.
 
 Clocks of different hosts count from different moments and run at slightly different speed. Their
-offset is measured when the trace begins and when it ends (`executors.clocks`), each with a bound of
+offset is measured when the trace begins and when it ends (`watchdog.clocks`), each with a bound of
 its error; between them the line is wrong by no more than the worse bound, as long as the drift is
 steady. A run that died has no second offset: then the drift is unknown, and the bound grows.
 """

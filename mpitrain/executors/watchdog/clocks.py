@@ -3,7 +3,7 @@
 Rank 0 answers every ping with its own time. The answer was written some time between ping and
 answer, so the offset is that time against the middle of the two, and half of the time between is
 the most by which it can be wrong. The quickest of many counts.
-What becomes of it: `reports.clocks`.
+What becomes of it: `cli.reports.clocks`.
 """
 
 import struct

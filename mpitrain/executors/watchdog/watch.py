@@ -234,7 +234,7 @@ class Watch:
                 publish_page(page_path(target, rank), content)
 
     def _judge(self):
-        """Let the program's wait end if it never will by itself: see `standstill`."""
+        """Let the program's wait end if it never will by itself: see `deadlock`."""
         looks = self._standstill.count_polls(self.engine.seat.awaited)
         if looks and self.engine.verdict is None:
             pages = self._read()

@@ -6,8 +6,8 @@
 
 An update that is deferred uses the hyper-parameters as they were at step(), and what a step changes
 in the param groups (a counter) is there when step() returns: an optimizer of no parameters leaves
-the same there as one of all (`proof`). Whatever touches a parameter of a bucket that has not been
-updated waits for the mean, updates, and goes on.
+the same there as one of all (`shardability`). Whatever touches a parameter of a bucket that has not
+been updated waits for the mean, updates, and goes on.
 """
 
 from collections import defaultdict

@@ -9,7 +9,7 @@ from mpitrain.optim.updates.clipping import clip
 class Whole:
     """The wrapped optimizer's own step, once every gradient is the mean."""
 
-    sharded = replaced = False  # see `proven`
+    sharded = replaced = False  # see `checked`
 
     def __init__(self, inner, gradients):
         self.inner = inner
