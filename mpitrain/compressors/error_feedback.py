@@ -52,7 +52,7 @@ class ErrorFeedback:
     ) -> ExchangeSteps:
         """Compress and average `values`. `spans` is the result of `ResidualBuffer.spans`."""
         (previous, residual), step = spans, context.turn
-        unused = [slice(each.begin, each.end) for each in segments if not each.used]
+        unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
         postponed = [previous[where].clone() for where in unused]
         values.add_(previous, alpha=context.scale)
         for where in unused:  # the optimizer may skip this parameter, which would lose its residual

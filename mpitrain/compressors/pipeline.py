@@ -89,7 +89,7 @@ class Pipeline:
         while not exchange.ended:
             self.advance()
             if not exchange.ended:  # the exchange in the earliest phase holds up the others
-                min(self._in_flight, key=lambda each: each.phase).work.wait(timeout, block=block)
+                min(self._in_flight, key=lambda other: other.phase).work.wait(timeout, block=block)
 
     def wait_all(self) -> None:
         for exchange in list(self._in_flight):

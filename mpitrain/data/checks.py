@@ -1,12 +1,12 @@
 """Warns if the ranks divide different datasets among themselves, or all read the same batches.
 
-If each rank splits off its validation data with random numbers of its own, one rank validates on
+If each rank splits off its validation data with a different random seed, one rank validates on
 what another trains on. Nothing fails, and the validation looks better than it is. The ranks compare
 a digest of the indices of each Subset and of some rows of the tensors and arrays that the dataset
 holds. A dataset that holds neither is not compared.
 
-A loader over `mt.Sampler` is checked in the optimizer's first step, through the control word;
-`check_data` checks any loader. Neither raises.
+A loader over `mt.Sampler` is checked in the optimizer's first step, through the control
+all-reduce; `check_data` checks any loader. Neither raises.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 from zlib import crc32
 
@@ -28,32 +29,35 @@ from torch.utils.data import (
 )
 
 from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
-ROWS = 64  # compared of each tensor or array
-_latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of what a Sampler started last
+ROWS = 64  # sampled from each tensor or array
+_latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of the latest dataset
 
 
-def check_data(loader: Any, comm: Any = None) -> None:
-    """Warn if the ranks read different datasets, or the same batches. Collective.
+def check_data(loader: Any, comm: Group | None = None) -> None:
+    """Warn if the ranks read different datasets, or the same batches.
 
-    Call it right before the training loop, for a DataLoader with DistributedSampler or with no
-    sampler. It reads no batch, and compares only Subset indices and the dataset's own tensors.
+    All ranks must call it, right before the training loop. It reads no batch, and compares only
+    Subset indices and the dataset's own tensors and arrays.
 
-    loader: a torch DataLoader. comm: a Communicator, default that of `mpitrain.init`.
+    Args:
+        loader: A torch DataLoader, with DistributedSampler or without a sampler.
+        comm: The Communicator; by default that of `mpitrain.init`, or a single process.
     """
-    comm = communicator_or_alone(comm)
+    group: Group = communicator_or_alone(comm)
     data = digest(getattr(loader, "dataset", None))
     sampler = getattr(loader, "batch_sampler", None)
     sampler = getattr(loader if sampler is None else sampler, "sampler", sampler)
     if type(sampler) is SequentialSampler:
-        _compare(comm, "", data and f"{data} in order")
+        _compare(group, "", data and f"{data} in order")
     elif type(sampler) is RandomSampler:
         state = (sampler.generator or torch.default_generator).get_state()
-        _compare(comm, "", data and f"{data} {crc32(state.numpy().tobytes())}")
+        _compare(group, "", data and f"{data} {crc32(state.numpy().tobytes())}")
     else:  # with any other sampler, each rank may hold a shard of its own
         divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
-        _compare(comm, data if divides else "", "")
+        _compare(group, data if divides else "", "")
 
 
 def note(dataset: Any, rank: int, size: int) -> None:
@@ -62,13 +66,13 @@ def note(dataset: Any, rank: int, size: int) -> None:
         _latest[rank, size] = digest(dataset)
 
 
-def take_noted(comm: Any) -> tuple[int, Callable[[], None]]:
+def take_noted(comm: Group) -> tuple[int, Callable[[], None]]:
     """Return a checksum of the dataset noted last, and a collective that reports a mismatch."""
     data = _latest.pop((comm.rank, comm.size), "")
     return crc32(data.encode()), partial(_compare, comm, data, "")
 
 
-def _compare(comm: Any, divided: str, whole: str) -> None:
+def _compare(comm: Group, divided: str, whole: str) -> None:
     """Warn if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
     all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
     if comm.rank == 0 and comm.size > 1 and whole and len(set(all_whole)) == 1:
@@ -77,14 +81,9 @@ def _compare(comm: Any, divided: str, whole: str) -> None:
             "its part by DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), "
             "batch_size))"
         )
-    other = next(
-        (
-            rank
-            for rank, theirs in enumerate(all_divided)
-            if theirs and all_divided[0] and theirs != all_divided[0]
-        ),
-        None,
-    )
+    first = all_divided[0]
+    differing = (rank for rank, data in enumerate(all_divided) if data and first and data != first)
+    other = next(differing, None)
     if other is not None and comm.rank in (0, other):
         warn(
             f"rank {other} does not train on the data of rank 0, of which each rank is to have a "
@@ -95,20 +94,20 @@ def _compare(comm: Any, divided: str, whole: str) -> None:
 
 
 def digest(dataset: Any) -> str:
-    """Return a digest that is the same for the same data, '' where that cannot be told. Local."""
-    seen = hashlib.sha1()
+    """Return a digest of the data, or '' if it has nothing to compare. Local."""
+    hasher = hashlib.sha1()
     known = False
     try:
         for table in _tables(dataset):
             rows = numpy.linspace(0, len(table) - 1, min(ROWS, len(table))).astype(int)
             table = table.detach() if isinstance(table, torch.Tensor) else table
             values = numpy.stack([numpy.asarray(table[row]) for row in rows.tolist()])
-            seen.update(f"{len(table)} {values.dtype} {values.shape}".encode())
-            seen.update(values.tobytes())
+            hasher.update(f"{len(table)} {values.dtype} {values.shape}".encode())
+            hasher.update(values.tobytes())
             known = True
     except Exception:  # a dataset may hold anything, and a diagnostic must not end the run
         return ""
-    return seen.hexdigest() if known else ""
+    return hasher.hexdigest() if known else ""
 
 
 def _tables(dataset: Any) -> Iterator[Any]:
@@ -120,16 +119,13 @@ def _tables(dataset: Any) -> Iterator[Any]:
         for part in dataset.datasets:
             yield from _tables(part)
     else:
-        held = [dataset, *getattr(dataset, "__dict__", {}).values()]
-        for value in held + [
-            item for one in held if type(one) in (tuple, list) and len(one) < 9 for item in one
-        ]:
-            if _is_table(value):
-                yield value
+        values = [dataset, *getattr(dataset, "__dict__", {}).values()]
+        short_lists = [value for value in values if type(value) in (tuple, list) and len(value) < 9]
+        yield from filter(_is_table, chain(values, *short_lists))
 
 
 def _is_table(value: Any) -> bool:
-    """Say whether `value` is a tensor or an array of numbers in host memory, with rows."""
+    """Return whether `value` is a tensor or an array of numbers in host memory, with rows."""
     if isinstance(value, torch.Tensor):
         return bool(
             value.dim()

@@ -171,7 +171,7 @@ class EpochIterator:
     def analyze(self, scheduler: Any) -> Verdict:
         """Return what the code of the loop says about a resume after its last batch."""
         if not self.sites:
-            return Verdict(can_replay=self.empty)  # which it has just shown
+            return Verdict(can_replay=self.empty)  # an empty loop has just been replayed
         running = {
             (id(frame), frame.f_code): frame for frame, _ in traceback.walk_stack(sys._getframe())
         }
@@ -360,7 +360,7 @@ def analyze(
         outer = [loop for loop in _for_loops(site.code) if loop[0] < site.offset < loop[1]]
         first, last = outer[-1] if outer else (0, len(site.code.co_code))
         # the call that leads to the loop names the function with the loop: leave that out
-        top += program.operations(site.code, first, site.offset, [each.code for each in sites])
+        top += program.operations(site.code, first, site.offset, [call.code for call in sites])
         tail += program.operations(site.code, after, last)
         if outer:
             break
@@ -433,7 +433,7 @@ class Program:
     ) -> list[Operation]:
         """Return the operations in a range of `code`, then those of the functions it names."""
         found, seen = _operations(code, begin, end, False), {code, *skip}
-        for op in found:  # it grows
+        for op in found:  # the loop appends to it
             for called in self._functions(op.name) if op.kind in ("LOAD", "CALL") else ():
                 if called not in seen:
                     seen.add(called)

@@ -1,4 +1,4 @@
-"""The position of a training loop that marks its epochs and batches, and `Loop` for streams.
+"""Tracks the position of a training loop through its epochs and batches, for an exact resume.
 
     for epoch in sampler.epochs(n):                 READY
         ...                                         runs again on resume; its effects are undone
@@ -21,6 +21,7 @@ import torch
 
 from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.protocols import Group
 
 LOG = logging.getLogger("mpitrain.data")
 Batch = TypeVar("Batch")
@@ -49,17 +50,17 @@ class TrainingState(Protocol):
 
 
 class Position:
-    """The epoch, and how much of it was yielded. rank: only rank 0 logs."""
+    """The epoch, and how much of it was yielded. Only `rank` 0 logs."""
 
     def __init__(self, rank: int) -> None:
         self.epoch = self.consumed = 0
         self.phase = Phase.OUTSIDE
         self.unmarked = False  # whether batches were read in this epoch, but none by `batches`
         self.state: TrainingState | None = None
-        self.generator: torch.Tensor | None = None  # torch's, as the next batch must find it
-        self._visit = 0  # changes with each epoch and each load, which end older iterators
+        self.generator: torch.Tensor | None = None  # torch's random state for the next batch
+        self._visit = 0  # each epoch and each load increments it, invalidating older iterators
         self._rollback: Callable[[], None] | None = None
-        self._saved: tuple[Phase, Any] | None = None  # at the last save after the last batch
+        self._saved: tuple[Phase, Any] | None = None  # phase and schedule at the latest save
         self._rank = rank
         self._warned: set[str] = set()
 
@@ -175,25 +176,28 @@ def draw_loader_seed() -> None:
 
 
 class Loop:
-    """The epochs and batches of a training loop over data that keeps its own position. Local.
+    """Make a training loop over a stream or torchdata's StatefulDataLoader resumable.
 
-    It is `Sampler.epochs` and `Sampler.batches` for a stream or torchdata's StatefulDataLoader.
-    Give it to `Checkpoints` as `data`. It resumes only on the same number of ranks.
+    Use `epochs` and `batches` like those of `Sampler`, and pass the Loop to `Checkpoints` as
+    `data`. It does not communicate, and resumes only on the same number of ranks.
 
-    data: an iterable of batches whose state_dict() is the position after the last batch that it
-    yielded. comm: a Communicator (default: that of mpitrain.init, or a single process).
+    Args:
+        data: An iterable of batches whose `state_dict()` is the position after the last batch.
+        comm: The Communicator; by default that of `mpitrain.init`, or a single process.
+
+    Raises:
+        UsageError: `data` lacks `state_dict` or `load_state_dict`.
     """
 
-    def __init__(self, data: Any, comm: Any = None) -> None:
+    def __init__(self, data: Any, comm: Group | None = None) -> None:
         if not (hasattr(data, "state_dict") and hasattr(data, "load_state_dict")):
             raise UsageError(
                 f"data={type(data).__name__}: it has no state_dict and "
                 "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler"
             )
-        comm = communicator_or_alone(comm)
-        self._data, self._size = data, comm.size
-        self._position = Position(comm.rank)
-        self._loaded: Any = None  # given to `data` when training starts: a peek would use it up
+        group: Group = communicator_or_alone(comm)
+        self._data, self._size, self._position = data, group.size, Position(group.rank)
+        self._loaded: Any = None  # applied when training starts: a peek would consume it
 
     def epochs(self, count: int | None = None) -> Iterator[int]:
         """Yield the remaining epochs below `count`, as `Sampler.epochs` does."""
@@ -220,25 +224,25 @@ class Loop:
             )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take the `state` that this rank has saved; `data` gets it when training starts."""
+        """Load the `state` that this rank has saved; `data` gets it when training starts."""
         self.check_state_dict(state)
         self._position.seek(state["epoch"], state["batches"])
         self._loaded = copy.deepcopy(state["data"])
 
     def follow_state(self, state: TrainingState) -> None:
-        """Take the other objects of a checkpoint; `Checkpoints.load` calls it."""
+        """Register the other objects of a checkpoint; `Checkpoints.load` calls it."""
         self._position.state = state
 
     def _epochs(self, epochs: Iterator[int]) -> Iterator[int]:
         for epoch in epochs:
-            if not self._position.consumed:  # the top of a new epoch may change it: set_epoch
+            if not self._position.consumed:  # the program may call set_epoch before `batches`
                 self._load_data()
             yield epoch
 
     def _batches(self) -> Iterator[Any]:
         self._load_data()
         before, position = torch.get_rng_state(), self._position
-        # After loading the end of an epoch, some samplers first yield its empty rest.
+        # After loading the end of an epoch, some samplers first yield an empty pass.
         for _ in range(2):
             iterator = iter(self._data)
             torch.set_rng_state(before)  # a loader that has loaded a state draws more seeds

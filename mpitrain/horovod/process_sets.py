@@ -123,17 +123,17 @@ def init(*args: Any, comm: Any = None, process_sets: Any = None) -> None:
         expected = "an mpi4py communicator, a list of ranks or a list of ProcessSets"
         raise UsageError(f"init({process_sets!r}): give {expected}")
     if _is_rank_list(comm):
-        world.init_ranks([int(each) for each in comm])
+        world.init_ranks([int(member) for member in comm])
     else:
         world.init(None if comm in ([], ()) else comm)
-    for each in process_sets:
-        add_process_set(each)
+    for process_set in process_sets:
+        add_process_set(process_set)
 
 
 def shutdown() -> None:
     """Shut down mpitrain. All ranks must call it."""
-    for each in (global_process_set, *_registered):
-        each.close()
+    for process_set in (global_process_set, *_registered):
+        process_set.close()
     _registered.clear()
     world.shutdown()
 

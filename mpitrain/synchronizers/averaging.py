@@ -132,7 +132,7 @@ class Averaging(LocalMethod):
     `outer` creates the update of each fragment. `moments` is as in `LocalSGD`.
     """
 
-    drift = property(lambda self: max((each.drift for each in self._fragments), default=0.0))
+    drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
 
     def __init__(
         self,
@@ -218,7 +218,7 @@ class Averaging(LocalMethod):
         if not self.in_sync:
             state["age"] = self._age
             state["anchors"] = self._loaded_anchors or dict(
-                item for each in self._fragments for item in each.replica.anchors_by_index().items()
+                item for part in self._fragments for item in part.replica.anchors_by_index().items()
             )
         return state
 

@@ -176,7 +176,7 @@ class PartialAllReduce(AsyncMethod):
         self._queue.send(buffer)
         self._queue.receive()
         leader = reports[max(ready, key=lambda rank: (reports[rank].steps, -rank))]
-        trained, active = float(buffer.counts[0]), sum(each.phase != DONE for each in reports)
+        trained, active = float(buffer.counts[0]), sum(report.phase != DONE for report in reports)
         # A rank that is alone because the others wait to synchronize must not get their weight.
         factor = size / max(trained, min(active, size - self._options.ranks)) if trained else 0.0
         now = time.monotonic()

@@ -169,10 +169,10 @@ class PipelinedMethod(LocalMethod):
 
 
 def check_no_feedback(options: object, compressor: CompressorOption) -> None:
-    for each in list_compressors(compressor):
-        if each.feedback:
+    for codec in list_compressors(compressor):
+        if codec.feedback:
             raise UsageError(
-                f"synchronizer={options!r} with compressor={each!r}: error feedback needs each "
+                f"synchronizer={options!r} with compressor={codec!r}: error feedback needs each "
                 "all-reduce to complete before the next is launched; choose compressor='int8', or "
                 "synchronizer=Stale(steps=1)"
             )

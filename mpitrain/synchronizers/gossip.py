@@ -98,15 +98,15 @@ class Gossip:
                 advice = f"add links until there is a path from each of the {size} ranks to each"
                 raise checks.option_error(self, "graph", advice)
         prefix = f"Gossip(graph={self.graph!r}) with compressor="
-        each: Any
-        for each in list_compressors(compressor):
-            if not all(hasattr(each, name) for name in ("length", "encode", "sum")):
+        codec: Any
+        for codec in list_compressors(compressor):
+            if not all(hasattr(codec, name) for name in ("length", "encode", "sum")):
                 raise UsageError(
-                    f"{prefix}{each!r}: it needs all ranks at once; choose 'int8' or 'top_k'"
+                    f"{prefix}{codec!r}: it needs all ranks at once; choose 'int8' or 'top_k'"
                 )
-            if relative_error(each) >= 1:
+            if relative_error(codec) >= 1:
                 raise UsageError(
-                    f"{prefix}{each!r}: its error is larger than its input, so the replicas would "
+                    f"{prefix}{codec!r}: its error is larger than its input, so the replicas would "
                     "not converge; choose compressor='int8' or 'ef_sign'"
                 )
         if compressor is not None and (

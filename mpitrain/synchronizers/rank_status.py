@@ -37,7 +37,7 @@ class StatusExchange:
     def gather(self, own: RankStatus, asynchronous: bool = False) -> list[RankStatus]:
         """Collective. `asynchronous`: some ranks may end their loop while others still train."""
         statuses = [RankStatus(*row) for row in self.gather_rows(own, "what comes next")]
-        events = {each.event: rank for rank, each in enumerate(statuses) if each.event != IDLE}
+        events = {row.event: rank for rank, row in enumerate(statuses) if row.event != IDLE}
         if len(events) > 1 and not (asynchronous and partly_finished(statuses)):
             raise UsageError(
                 f"ranks {sorted(events.values())} are at different points of a round: all ranks "

@@ -114,7 +114,7 @@ class Replica:
     def norm(self) -> float:
         """Return the L2 norm of `flats`."""
         chunks = [flat.split(NORM_CHUNK) for flat in self.flats.values() if flat.numel()]
-        norms = [torch.stack(torch._foreach_norm(each)).double().norm().item() for each in chunks]
+        norms = [torch.stack(torch._foreach_norm(flat)).double().norm().item() for flat in chunks]
         return sum(norm**2 for norm in norms) ** 0.5
 
 

@@ -139,7 +139,7 @@ def _search_heap(optimizer: torch.optim.Optimizer) -> list[Any]:
     """
     kinds = LRScheduler, GradScaler
     classes: list[type] = list(kinds)
-    for kind in classes:  # it grows
+    for kind in classes:  # the loop appends to it
         subclasses: list[type] = kind.__subclasses__()
         classes += [subclass for subclass in subclasses if subclass not in classes]
     found = [item for item in gc.get_referrers(*classes) if issubclass(type(item), kinds)]

@@ -92,7 +92,7 @@ def matchings(edges: Iterable[Edge], size: int) -> list[Matching]:
     """Divide `edges` into matchings, greedily and by distance."""
     found: list[tuple[list[int], list[int], list[float]]] = []
     for a, b, weight in sorted(edges, key=lambda e: ((e.receiver - e.sender) % size, e)):
-        free = next((each for each in found if each[0][a] == a and each[1][b] == b), None)
+        free = next((pairs for pairs in found if pairs[0][a] == a and pairs[1][b] == b), None)
         if free is None:
             found.append(free := (list(range(size)), list(range(size)), [0.0] * size))
         to, source, weights = free

@@ -97,7 +97,7 @@ def fork_hazard() -> str:
     """Return why a fork after MPI_Init is unsafe on this node; "" if it is safe.
 
     A fork makes pages copy-on-write. The parent's next write then moves it to a new page while the
-    network card goes on using the pinned old one, which corrupts data silently. RDMAV_FORK_SAFE and
+    network card keeps using the pinned old one, which corrupts data silently. RDMAV_FORK_SAFE and
     CXI_FORK_SAFE protect only the parent: the child cannot read what was ever sent or received.
     """
     if any(SLINGSHOT_DEVICES.glob("cxi*")):

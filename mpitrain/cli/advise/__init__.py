@@ -1,1 +1,1 @@
-"""The command `mpitrain advise`: which schedule, compressor or synchronizer pays, or none."""
+"""The command `mpitrain advise`: recommends a schedule, compressor or synchronizer."""

@@ -1,4 +1,4 @@
-"""Read the hosts of `-H` and `--hostfile`, in the notations of horovodrun and mpiexec."""
+"""Reads the hosts of `-H` and `--hostfile`, in the notations of horovodrun and mpiexec."""
 
 import os
 import re
@@ -35,7 +35,7 @@ def read(path: str) -> Hosts:
 
 
 def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
-    """Add up the slots of (where, entry); an entry without a count is one slot."""
+    """Sum the slots by host. `entries` are (location for errors, text); the default is 1 slot."""
     hosts: Hosts = {}
     for where, entry in entries:
         match = _ENTRY.fullmatch(entry.strip())
@@ -53,7 +53,7 @@ def _is_local(name: str) -> bool:
 
 
 def fill(hosts: Hosts, ranks: int) -> Hosts:
-    """Return the ranks of each host that gets some, filled in order. Raises UsageError."""
+    """Return the number of ranks by host, filling hosts in order. Raises UsageError."""
     if ranks > sum(hosts.values()):
         raise UsageError(
             f"-n {ranks}: the hosts have only {sum(hosts.values())} slots; give more, "

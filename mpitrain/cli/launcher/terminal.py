@@ -1,8 +1,8 @@
-"""Give the ranks on this host the launcher's terminal, for debuggers and progress bars.
+"""Gives the ranks on this host the launcher's terminal, for debuggers and progress bars.
 
 All of them read the terminal itself, as under torchrun. Rank 0 writes to a pseudo terminal, whose
 output is passed on at once, with the rank's prefix; the other ranks' output goes through mpiexec.
-A rank connects to both in `launch.attach_terminal`.
+A rank connects to both in `runtime.launch.attach_terminal`.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ import struct
 import sys
 import termios
 from collections.abc import Callable
-from typing import Any
+from typing import BinaryIO
 
 from mpitrain.cli.launcher.output import Screen
 
@@ -27,26 +27,25 @@ HIDE_CURSOR, SHOW_CURSOR = b"\x1b[?25l", b"\x1b[?25h"
 class Passthrough:
     """Shows rank 0's output as it comes, and inserts `prefix` where a row's text begins.
 
-    Args:
-        saw: called with each finished line, in its last state and without escape sequences.
+    `on_line` gets each finished line, in its last state and without escape sequences.
     """
 
     def __init__(
-        self, screen: Screen, stream: Any, prefix: bytes, saw: Callable[[str], None]
+        self, screen: Screen, stream: BinaryIO, prefix: bytes, on_line: Callable[[str], None]
     ) -> None:
-        self._screen, self._stream, self._prefix, self._saw = screen, stream, prefix, saw
-        self._held = b""  # the beginning of an escape sequence
+        self._screen, self._stream, self._prefix, self._on_line = screen, stream, prefix, on_line
+        self._partial = b""  # the beginning of an escape sequence
         self._row = bytearray()  # the text last written to the cursor's row
         self._at_start = True  # whether the cursor is in the first column
         self._hidden = False  # whether the program has hidden the cursor
 
     def feed(self, data: bytes) -> None:
         """Take bytes as read from the pseudo terminal."""
-        data = self._held + data
+        data = self._partial + data
         incomplete = _INCOMPLETE.search(data)
-        self._held = incomplete[0] if incomplete else b""
+        self._partial = incomplete[0] if incomplete else b""
         shown = bytearray()
-        for match in _TOKEN.finditer(data.removesuffix(self._held)):
+        for match in _TOKEN.finditer(data.removesuffix(self._partial)):
             token = match[0]
             if match["text"]:
                 if self._at_start:
@@ -54,7 +53,7 @@ class Passthrough:
                     self._row, self._at_start = bytearray(), False
                 self._row += token
             elif token == b"\n":
-                self._saw(re.sub(_ESCAPE, b"", self._row).decode(errors="replace"))
+                self._on_line(re.sub(_ESCAPE, b"", self._row).decode(errors="replace"))
                 self._row, self._at_start = bytearray(), True
             elif token == b"\r":
                 self._at_start = True
@@ -76,7 +75,7 @@ class Passthrough:
 class Terminal:
     """The launcher's terminal, if it has one. `close` it at the end of the launch."""
 
-    def __init__(self, screen: Screen, prefix: bytes, saw: Callable[[str], None]) -> None:
+    def __init__(self, screen: Screen, prefix: bytes, on_line: Callable[[str], None]) -> None:
         self.master: int | None = None  # of rank 0's pseudo terminal
         self._margin = len(prefix)
         self._paths = ["", "", ""]  # that a rank opens as its stdin, stdout and stderr
@@ -84,8 +83,8 @@ class Terminal:
         with contextlib.suppress(OSError, termios.error):
             if os.isatty(0) and _is_foreground():
                 self._paths[0], self._modes = os.ttyname(0), termios.tcgetattr(0)
-        self._shown = [fd for fd in (1, 2) if os.isatty(fd)]
-        if not self._shown:
+        self._tty_fds = [fd for fd in (1, 2) if os.isatty(fd)]
+        if not self._tty_fds:
             return
         with contextlib.suppress(OSError):  # without /dev/pts the output goes through mpiexec
             self.master, self._slave = os.openpty()
@@ -93,11 +92,11 @@ class Terminal:
             modes = termios.tcgetattr(self._slave)
             modes[1] &= ~termios.OPOST  # the real terminal turns \n into \r\n
             termios.tcsetattr(self._slave, termios.TCSANOW, modes)
-            for fd in self._shown:
+            for fd in self._tty_fds:
                 self._paths[fd] = os.ttyname(self._slave)
             self._resize()
-        stream = sys.stdout if 1 in self._shown else sys.stderr
-        self._output = Passthrough(screen, stream.buffer, prefix, saw)
+        stream = sys.stdout if 1 in self._tty_fds else sys.stderr
+        self._output = Passthrough(screen, stream.buffer, prefix, on_line)
 
     def address(self) -> str:
         """Return the value of MPITRAIN_TTY, '' if there is no terminal."""
@@ -118,7 +117,7 @@ class Terminal:
     def finish(self) -> None:
         """Show the rest of rank 0's output."""
         if self.master is not None:
-            for _ in range(64):  # more than a pseudo terminal holds; a stray process may write on
+            for _ in range(64):  # more than it can hold; a stray process may keep writing
                 if not self.forward():
                     break
             self._output.close()
@@ -135,7 +134,7 @@ class Terminal:
     def _resize(self) -> None:
         """Give the pseudo terminal the real one's size, less the prefix."""
         with contextlib.suppress(OSError):  # the terminal is gone
-            size = os.get_terminal_size(self._shown[0])
+            size = os.get_terminal_size(self._tty_fds[0])
             columns, lines = size if all(size) else shutil.get_terminal_size()
             fcntl.ioctl(
                 self._slave,

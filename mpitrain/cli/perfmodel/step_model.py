@@ -270,7 +270,7 @@ def _gossip_step(
     size, count = cluster.size, gossip.period(cluster.size) or RANDOM_EXCHANGES
     nbytes = profile.nbytes if compressor is None else compressor.length(profile.nbytes // 4)
     matchings = [topology.matchings(gossip.edges(size, index), size) for index in range(count)]
-    exchanges = [[cluster.sendrecv(nbytes, pairs.to) for pairs in each] for each in matchings]
+    exchanges = [[cluster.sendrecv(nbytes, pairs.to) for pairs in turn] for turn in matchings]
     local, work = profile.forward + profile.backward, profile.nbytes / speed
     every, overlap = gossip.every, gossip.overlap
     seconds = gossip_seconds(local, every, overlap, exchanges, profile.nbytes, work, cluster)

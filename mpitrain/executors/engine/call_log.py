@@ -6,7 +6,7 @@ HISTORY = 32
 
 
 class CallLog:
-    """The count, checksum and latest calls of one channel. native/books.c is its twin in C."""
+    """The count, checksum and latest calls of one channel. native/books.c is the C version."""
 
     def __init__(self) -> None:
         self.place = 0  # the sequence number of the next operation

@@ -3,7 +3,10 @@
 import json
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 MAX_PEERS = 64  # asking more ranks would flood the straggler with requests
 REQUEST_TAG, REPLY_TAG = 1, 2
@@ -12,11 +15,11 @@ REQUEST_TAG, REPLY_TAG = 1, 2
 class RemoteStatus:
     """Requests and serves pages on the watchdog's own communicator, from one thread at a time."""
 
-    def __init__(self, comm: Any, own_page: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, comm: "MPI.Comm", own_page: Callable[[], dict[str, Any]]) -> None:
         self.answers: dict[int, dict[str, Any]] = {}  # by rank, for the latest request
         self._comm, self._own_page = comm, own_page
         self._request_id = self._missing_replies = 0
-        self._sends: list[tuple[Any, bytes]] = []  # (MPI request, buffer)
+        self._sends: list[tuple[MPI.Request, bytes]] = []  # keeps each buffer alive
 
     def ask(self, patience: float) -> None:
         """Request the other ranks' pages, and collect replies for up to `patience` seconds."""

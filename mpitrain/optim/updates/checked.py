@@ -97,7 +97,7 @@ class CheckedUpdate:
         except NotShardable as error:
             result = str(error)
         results: list[Any] = self._comm.all_gather_object(result)
-        reason = next((each for each in results if isinstance(each, str)), None)
+        reason = next((item for item in results if isinstance(item, str)), None)
         if reason := reason or parts.accept(Traits(*map(all, zip(*results, strict=True)))):
             self._fall_back(reason)
 
