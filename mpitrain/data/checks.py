@@ -77,19 +77,18 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
     all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
     if comm.rank == 0 and comm.size > 1 and whole and len(set(all_whole)) == 1:
         warn(
-            f"all {comm.size} ranks train on the same batches, and do the work of one: give each "
-            "its part by DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), "
-            "batch_size))"
+            f"all {comm.size} ranks train on the same batches: divide the data with "
+            "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size))"
         )
     first = all_divided[0]
     differing = (rank for rank, data in enumerate(all_divided) if data and first and data != first)
     other = next(differing, None)
     if other is not None and comm.rank in (0, other):
         warn(
-            f"rank {other} does not train on the data of rank 0, of which each rank is to have a "
-            "part: if both were split at random, what one validates on the other has learnt. Split "
-            "alike: random_split(dataset, lengths, torch.Generator().manual_seed(0)), or call "
-            "torch.manual_seed(0), and numpy's and Python's own, before"
+            f"rank {other} does not train on the data of rank 0: if each rank made its own random "
+            "split, one validates on what another trains on. Use the same seed on all ranks: "
+            "random_split(dataset, lengths, torch.Generator().manual_seed(0)), or seed torch, "
+            "numpy and Python's random before splitting"
         )
 
 

@@ -155,7 +155,7 @@ class Position:
         phase = self._saved and self._saved[0]
         if phase is Phase.RUNNING and self.phase is Phase.RUNNING:
             self.warn(
-                "the loop over batches() was left early after a save, or before one, and a "
+                "the loop over batches() was left early in an epoch with a save, and a "
                 "resume would enter it again: let it run to its end; batches(loader, "
                 "limit=n) shortens an epoch"
             )

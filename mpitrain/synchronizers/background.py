@@ -103,7 +103,7 @@ class BackgroundThread:
         """Wait until the threads of all ranks end. `done`: this rank is out of batches."""
         thread = self.start()
         # In flight until the last rank calls this, so that the watchdog notices a missing rank.
-        arrived = self._arrivals.all_reduce(torch.zeros(1, device="cpu"), what="who comes to meet")
+        arrived = self._arrivals.all_reduce(torch.zeros(1, device="cpu"), what="final barrier")
         with self.lock:
             self._phase = DONE if done else WAITING
         self.wake_thread()

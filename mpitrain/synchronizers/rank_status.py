@@ -36,7 +36,7 @@ class StatusExchange:
 
     def gather(self, own: RankStatus, asynchronous: bool = False) -> list[RankStatus]:
         """Collective. `asynchronous`: some ranks may end their loop while others still train."""
-        statuses = [RankStatus(*row) for row in self.gather_rows(own, "what comes next")]
+        statuses = [RankStatus(*row) for row in self.gather_rows(own, "rank status")]
         events = {row.event: rank for rank, row in enumerate(statuses) if row.event != IDLE}
         if len(events) > 1 and not (asynchronous and partly_finished(statuses)):
             raise UsageError(

@@ -37,7 +37,7 @@ def read(path: str | None) -> list[str]:
         if invalid or (len(names) > 1 and any(name.lower() in SMALL_WORDS for name in names)):
             raise UsageError(
                 f"--exclude={path!r}, line {number}: {line.strip()!r} does not name "
-                "nodes; give one name a line, and begin a note with #"
+                "nodes; give one name per line, and begin a note with #"
             )
         nodes += names
     return nodes or heading  # a node may have such a name

@@ -27,10 +27,10 @@ def read(path: str) -> Hosts:
             for number, line in enumerate(lines, 1)
             if line.strip()
         ],
-        "one host a line, as HOST slots=N or HOST:N",
+        "one host per line, as HOST slots=N or HOST:N",
     )
     if not hosts:
-        raise UsageError(f"--hostfile={path!r} names no host; give one a line, as HOST slots=N")
+        raise UsageError(f"--hostfile={path!r} names no host; give one per line, as HOST slots=N")
     return hosts
 
 
