@@ -27,7 +27,7 @@ SHM_NEEDED = 64 << 20  # bytes: the slots of a node's ranks, and the MPI's own
 # Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
 PROBE = """
 import json, multiprocessing, re, sys
-from mpitrain import launch
+from mpitrain.runtime import launch
 MPI = launch.load_mpi()
 facts = {"start_method": multiprocessing.get_start_method(),
          "vendor": MPI.get_vendor()[0], "version": ".".join(map(str, MPI.get_vendor()[1])),
