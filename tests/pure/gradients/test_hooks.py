@@ -1,6 +1,6 @@
 """The hooks, on ranks that are threads: what p.grad is after every kind of backward.
 
-Checkpointed, frozen, broken off and sparse: see test_gradients_unusual.
+Checkpointed, frozen, broken off and sparse: see test_unusual.
 """
 
 import pytest
