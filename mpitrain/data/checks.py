@@ -1,7 +1,7 @@
 """Warns if the ranks divide different datasets among themselves, or all read the same batches.
 
 If each rank splits off its validation data with a different random seed, one rank validates on
-what another trains on. Nothing fails, and the validation looks better than it is. The ranks compare
+what another trains on. Nothing fails, but validation looks too good. The ranks compare
 a digest of the indices of each Subset and of some rows of the tensors and arrays that the dataset
 holds. A dataset that holds neither is not compared.
 
@@ -61,7 +61,7 @@ def check_data(loader: Any, comm: Group | None = None) -> None:
 
 
 def note(dataset: Any, rank: int, size: int) -> None:
-    """Record the dataset of a Sampler for the next optimizer that makes its first step. Local."""
+    """Record a Sampler's dataset for the next optimizer's first step. Local."""
     if size > 1:
         _latest[rank, size] = digest(dataset)
 
@@ -124,18 +124,9 @@ def _tables(dataset: Any) -> Iterator[Any]:
 
 
 def _is_table(value: Any) -> bool:
-    """Return whether `value` is a tensor or an array of numbers in host memory, with rows."""
+    """Return whether `value` is a numeric tensor or array in host memory, with rows."""
     if isinstance(value, torch.Tensor):
-        return bool(
-            value.dim()
-            and len(value)
-            and value.is_cpu
-            and not value.is_sparse
-            and value.dtype != torch.bfloat16
-        )
-    return (
-        isinstance(value, numpy.ndarray)
-        and value.dtype.kind in "biuf"
-        and value.size > 0
-        and value.ndim > 0
-    )
+        readable = value.is_cpu and not value.is_sparse and value.dtype != torch.bfloat16
+        return bool(value.dim() and len(value) and readable)
+    numeric = isinstance(value, numpy.ndarray) and value.dtype.kind in "biuf"
+    return numeric and value.size > 0 and value.ndim > 0

@@ -1,4 +1,4 @@
-"""Tracks the position of a training loop through its epochs and batches, for an exact resume.
+"""Tracks the epoch and batch of a training loop, for an exact resume.
 
     for epoch in sampler.epochs(n):                 READY
         ...                                         runs again on resume; its effects are undone
@@ -90,7 +90,7 @@ class Position:
         return self.current()
 
     def epochs(self, count: int | None) -> Iterator[int]:
-        """Check `count` now, and return an iterator over the remaining epochs."""
+        """Check `count`, and return an iterator over the remaining epochs."""
         if count is not None and (type(count) is not int or count < 0):
             raise UsageError(
                 f"epochs({count!r}): give the number of epochs of the whole run, or None for no end"

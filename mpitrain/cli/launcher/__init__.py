@@ -8,5 +8,5 @@
     tree      the processes of one launch, wherever they went
 
 Inside a rank `mpitrain.start` runs first; what it finds out about itself is `runtime.launch`.
-What it leaves in the run directory is `runtime.records`; which rank failed first, `runtime.cause`.
+See also `runtime.records` (the run directory) and `runtime.cause` (the first failure).
 """

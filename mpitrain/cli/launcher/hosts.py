@@ -21,21 +21,16 @@ def read(path: str) -> Hosts:
         lines = [line.partition("#")[0] for line in textfile.read(path).split("\n")]
     except OSError as error:
         raise UsageError(f"--hostfile={path!r}: {error.strerror}") from None
-    hosts = _collect(
-        [
-            (f"--hostfile={path!r}, line {number}", line)
-            for number, line in enumerate(lines, 1)
-            if line.strip()
-        ],
-        "one host per line, as HOST slots=N or HOST:N",
-    )
+    where = f"--hostfile={path!r}, line"
+    entries = [(f"{where} {number}", line) for number, line in enumerate(lines, 1) if line.strip()]
+    hosts = _collect(entries, "one host per line, as HOST slots=N or HOST:N")
     if not hosts:
         raise UsageError(f"--hostfile={path!r} names no host; give one per line, as HOST slots=N")
     return hosts
 
 
 def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
-    """Sum the slots by host. `entries` are (location for errors, text); the default is 1 slot."""
+    """Sum the slots of (location, entry) by host; the default is one slot."""
     hosts: Hosts = {}
     for where, entry in entries:
         match = _ENTRY.fullmatch(entry.strip())

@@ -40,7 +40,6 @@ class Passthrough:
         self._hidden = False  # whether the program has hidden the cursor
 
     def feed(self, data: bytes) -> None:
-        """Take bytes as read from the pseudo terminal."""
         data = self._partial + data
         incomplete = _INCOMPLETE.search(data)
         self._partial = incomplete[0] if incomplete else b""
@@ -68,7 +67,7 @@ class Passthrough:
         self._screen.raw(self._stream, bytes(shown), row)
 
     def close(self) -> None:
-        """Finish the last line, and show the cursor of a program that was killed."""
+        """Finish the last line, and show the cursor of a killed program."""
         self.feed(SHOW_CURSOR * self._hidden + b"\n" * bool(self._row))
 
 
@@ -123,7 +122,7 @@ class Terminal:
             self._output.close()
 
     def close(self) -> None:
-        """Restore the terminal's modes: a debugger that is killed leaves the echo off."""
+        """Restore the terminal's modes: a killed debugger leaves the echo off."""
         if self.master is not None:
             os.close(self.master)
             os.close(self._slave)
@@ -136,15 +135,12 @@ class Terminal:
         with contextlib.suppress(OSError):  # the terminal is gone
             size = os.get_terminal_size(self._tty_fds[0])
             columns, lines = size if all(size) else shutil.get_terminal_size()
-            fcntl.ioctl(
-                self._slave,
-                termios.TIOCSWINSZ,
-                struct.pack("4H", lines, max(1, columns - self._margin), 0, 0),
-            )
+            window = struct.pack("4H", lines, max(1, columns - self._margin), 0, 0)
+            fcntl.ioctl(self._slave, termios.TIOCSWINSZ, window)
 
 
 def _is_foreground() -> bool:
-    """Return False for a shell's background job, which must leave the terminal's input alone."""
+    """Return False for a background job, which must not touch the terminal's input."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:  # not the controlling terminal: there is no job control

@@ -19,7 +19,7 @@ class RemoteStatus:
         self.answers: dict[int, dict[str, Any]] = {}  # by rank, for the latest request
         self._comm, self._own_page = comm, own_page
         self._request_id = self._missing_replies = 0
-        self._sends: list[tuple[MPI.Request, bytes]] = []  # keeps each buffer alive
+        self._sends: list[tuple[MPI.Request, bytes]] = []  # keeps buffers alive
 
     def ask(self, patience: float) -> None:
         """Request the other ranks' pages, and collect replies for up to `patience` seconds."""
