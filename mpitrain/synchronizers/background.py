@@ -132,7 +132,7 @@ class BackgroundThread:
             self._poll_now.clear()
             with self.lock:
                 own = self._report(self._phase)
-            rows = self._status.gather_rows([*own[:-1], *own.hyperparameters], "who is there")
+            rows = self._status.gather_rows([*own[:-1], *own.hyperparameters], "status poll")
             reports = [Report._make([*row[:5], tuple(row[5:])]) for row in rows]
             if not any(report.phase == TRAINING or report.pending for report in reports):
                 return
