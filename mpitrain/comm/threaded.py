@@ -90,11 +90,11 @@ class Comm:
 
     def __init__(self, rendezvous: Rendezvous, rank: int, nodes: Sequence[int] = ()) -> None:
         self.rendezvous, self.rank, self.size = rendezvous, rank, rendezvous.size
-        self.nodes = tuple(nodes or [0] * self.size)
+        self.nodes: Sequence[int] = tuple(nodes or [0] * self.size)
         self.node, self.node_count = self.nodes[rank], len(set(self.nodes))
         self.local_size = self.nodes.count(self.node)
         self.local_rank = self.nodes[:rank].count(self.node)
-        self.timeout = rendezvous.seconds
+        self.timeout: float = rendezvous.seconds
         self.sent: list[tuple[Label, int]] = []  # (label, bytes) of the calls on all channels
         self.control = UntimedControl(ControlChannel(self, "control"), [])
         self._default = Channel(self, "objects")

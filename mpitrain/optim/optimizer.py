@@ -28,6 +28,7 @@ from mpitrain.optim.coordinator import Coordinator, Replica
 from mpitrain.optim.options import check_options
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.protocols import Comm
 
 _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
 
@@ -86,7 +87,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self,
         optimizer: torch.optim.Optimizer,
         model: torch.nn.Module,
-        comm: Any = None,
+        comm: Comm | None = None,
         schedule: str = "auto",
         algorithm: str = "auto",
         bucket_bytes: int | str = "auto",
