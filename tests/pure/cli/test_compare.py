@@ -137,6 +137,7 @@ def test_what_is_done_for_speed_changes_no_bit(method):
     assert run.sent == plain[0][1]
 
 
+@pytest.mark.long
 def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
     words = [
         "compare",

@@ -126,6 +126,7 @@ def test_a_break_is_believed_where_loops_are_usually_told_of_their_end():
 
 @pytest.mark.parametrize("program", [of_the_readme, left_by_break])
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.long
 def test_the_same_with_workers_that_read_ahead(program, persistent):
     workers = {
         "num_workers": 1,
@@ -193,6 +194,7 @@ def before_the_scheduler(run):
 
 
 @pytest.mark.parametrize("program", [by_next, by_islice, by_zip, by_a_count, before_the_scheduler])
+@pytest.mark.long
 def test_an_epoch_that_was_left_is_not_ended_again(program):
     whole = done(program)
     assert len(whole.did) == STEPS + EPOCHS

@@ -178,6 +178,7 @@ def test_a_trace_has_no_call_of_a_step_that_is_left_out(ranks, tmp_path):
 
 
 @each_way
+@pytest.mark.long
 def test_an_interrupt_anywhere_leaves_the_lock_to_others(way, monkeypatch):
     monkeypatch.setattr(Prepared, "moment", 0.002)
     for place in itertools.count():
