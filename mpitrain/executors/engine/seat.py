@@ -64,7 +64,7 @@ class Seat:
 
     def catch_up(self):
         """Call what was put off. Without the lock."""
-        while self.put_off:
+        for _ in range(len(self.put_off)):  # a function may put itself off again
             try:
                 function = self.put_off.popleft()
             except IndexError:  # another thread has it

@@ -5,12 +5,12 @@ turns them into signals, which works on any node and with any mpiexec. The mpiex
 is unsuitable: it also hits DataLoader workers, and a SIGTERM is followed by SIGKILL in seconds.
 """
 
-import contextlib
 import os
 import signal
 import threading
 import time
 import weakref
+from functools import partial
 from typing import Any
 
 from mpitrain.errors import PeerFailed
@@ -110,49 +110,66 @@ class Forwarder:
         """
         if _choose_signal(number) is not None:
             outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
-            if self._wait_for_others() and (chosen := _choose_signal(number)) is not None:
+            if self._send(number, self._due()):
                 self._done.add((index, number))
-                self._send(chosen)
         elif (
             index is not None
             and number not in WARNINGS
             and signal.getsignal(number) == signal.SIG_DFL
-            and self._wait_for_others()
+            and not self._closed.wait(max(self._due() - time.time(), 0.0))
             and not (polling.possible or polling.active)
         ):
             # The launcher ends the job, unless another rank has recorded that it has a handler.
             outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
 
-    def _send(self, number: int) -> None:
-        """Send the signal between two collectives, where a handler runs with gloo.
+    def _send(self, number: int, due: float) -> bool:
+        """Send the signal at `due`, between two collectives; return whether it was sent.
 
         Inside one, a handler that communicates would wait for its own thread. A long wait is
-        interrupted nevertheless: the rank that it waits for may have stopped.
+        interrupted nevertheless: the rank that it waits for may have stopped. Each collective
+        checks the time before it starts, because this thread may be scheduled late, when the
+        handlers of other ranks already communicate.
         """
-        locks = [engine.seat for engine in list(_engines)]
-        main, once = threading.main_thread().ident, threading.Lock()
-        interrupts = signal.getsignal(number) is signal.default_int_handler
-        deadline = time.monotonic() + (0.0 if interrupts else DEFER_SECONDS)
+        seats = [engine.seat for engine in list(_engines)]
+        main, sending = threading.main_thread().ident, threading.RLock()
+        signals: list[int | None] = []  # once decided: the signal, or None for no handler
 
         def attempt() -> None:
-            inside = time.monotonic() < deadline and any(lock.is_inside(main) for lock in locks)
-            if not inside and not self._closed.is_set() and once.acquire(blocking=False):
-                os.kill(os.getpid(), number)
+            if signals or not sending.acquire(blocking=False):
+                return
+            try:
+                chosen = None if self._closed.is_set() else _choose_signal(number)
+                self.sent = self.sent or chosen is not None
+                defers = chosen and signal.getsignal(chosen) is not signal.default_int_handler
+                inside = defers and any(seat.is_inside(main) for seat in seats)
+                if not signals and not (inside and time.time() < due + DEFER_SECONDS):
+                    signals.append(chosen)
+                    if chosen is not None:
+                        os.kill(os.getpid(), chosen)
+            finally:
+                sending.release()
 
-        self.sent = True
-        attempt()
-        for lock in locks:
-            lock.put_off.append(attempt)  # which the next collective calls before it begins
-        while not once.locked() and not self._closed.wait(0.001):
+        def before_collective(seat: Any) -> None:
+            if time.time() >= due:
+                with sending:  # the other thread may be about to send
+                    attempt()
+            if not signals:
+                seat.put_off.append(partial(before_collective, seat))
+
+        for seat in seats:
+            seat.put_off.append(partial(before_collective, seat))
+        while not signals and not self._closed.wait(max(due - time.time(), 0.001)):
             attempt()
+        return any(signals)
 
-    def _wait_for_others(self) -> bool:
-        """Wait until all ranks have seen the request; return False if the program has ended.
+    def _due(self) -> float:
+        """Return the time by which all ranks have seen the request.
 
         Handlers call collectives (Lightning's do), so all ranks must get the signal at one moment.
         """
-        delay = 0.0
-        with contextlib.suppress(OSError):
-            age = time.time() - os.stat(os.path.join(self._run_dir, "stop")).st_mtime
-            delay = 2 * self._period - max(age, 0.0)  # the file server's clock may be ahead
-        return not self._closed.wait(max(delay, 0.0))
+        try:
+            written = os.stat(os.path.join(self._run_dir, "stop")).st_mtime
+        except OSError:
+            return time.time()
+        now = time.time()  # the file server's clock may be ahead or behind
+        return max(min(written, now) + 2 * self._period, now)
