@@ -94,10 +94,11 @@ static PyObject *begin(Again *self, int which, void *address, PyObject *owner, P
     PyObject *place = PyLong_FromVoidPtr(address), *waits = which == BRIEFLY ? Py_True : Py_False;
     PyObject *type, *value, *traceback, *work = PyObject_CallMethodObjArgs(
         engine, s_begun, held[LANE], held[OPERATION], waits, place, owner, what, NULL);
-    if (!work && no(engine, s_broken)) { /* interrupted before its first line: it must know */
-        PyErr_Fetch(&type, &value, &traceback);
-        Py_XDECREF(PyObject_CallMethodObjArgs(engine, s_begun, held[LANE], held[OPERATION], waits,
-                                              place, owner, what, NULL));
+    if (!work) {
+        PyErr_Fetch(&type, &value, &traceback); /* first: reading an attribute may clear it */
+        if (no(engine, s_broken)) /* interrupted before its first line: the engine must know */
+            Py_XDECREF(PyObject_CallMethodObjArgs(engine, s_begun, held[LANE], held[OPERATION],
+                                                  waits, place, owner, what, NULL));
         PyErr_Restore(type, value, traceback);
     }
     Py_XDECREF(place);

@@ -179,6 +179,9 @@ def interrupt(number, function):
             and "/executors/engine/" in frame.f_code.co_filename
             and next(places) == number
         ):
+            # A miss in the attribute cache clears a pending exception. Force the miss, so that C
+            # code that reads an attribute with the interrupt pending fails every time.
+            sys._clear_type_cache()
             raise KeyboardInterrupt
 
     sys.setprofile(look)
