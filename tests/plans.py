@@ -62,7 +62,6 @@ TEST = [
     ],
     [Suite("2", marks="not long")],
     [Suite("3", ODD, "not long", note="(what an odd number changes)")],
-    [Suite("4", "test_stages", "not long", note="(algorithms by stages)")],
 ]
 REST = [  # of a landing; what finds most comes first
     [

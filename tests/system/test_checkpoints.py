@@ -90,6 +90,7 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
     assert "step-00000006.h5" in names(directory)
 
 
+@pytest.mark.long
 def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
     program = Path(__file__).parent / "programs" / "small_disk.py"
     mounting = subprocess.run(

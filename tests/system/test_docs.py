@@ -138,6 +138,7 @@ def test_the_drawing_is_what_the_command_prints(environ):
     assert printed == drawing
 
 
+@pytest.mark.long
 def test_the_snippets_of_the_schedules_run():
     """In one process: each schedule is made as the page makes it."""
     program = [

@@ -20,6 +20,7 @@ TRAIN = [
 ]
 
 
+@pytest.mark.long
 def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     start_launch, environ, tmp_path
 ):

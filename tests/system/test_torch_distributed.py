@@ -66,6 +66,7 @@ def result(ended):
     return next(line for line in ended.stdout.splitlines() if "result" in line).split()[-2:]
 
 
+@pytest.mark.long
 def test_under_mpitrain_launch_every_way_works_and_a_rank_that_does_not_come_is_named(
     environ, program
 ):

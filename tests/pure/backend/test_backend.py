@@ -40,6 +40,7 @@ def test_the_variable_takes_two_values():
         config.backend_wanted({"MPITRAIN_BACKEND": "no"})
 
 
+@pytest.mark.long
 def test_registering_loads_no_mpi():
     code = (
         "import sys, torch, mpitrain.backend; mpitrain.backend.register(); "

@@ -102,6 +102,7 @@ together({size}, program)
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.long
 def test_the_checkpoint_comes_to_be_when_all_ranks_are_killed_right_after_the_call(tmp_path, mode):
     text = PROGRAM.format(path=sys.path, directory=str(tmp_path), mode=mode, size=2)
     done = subprocess.run([sys.executable, "-c", text], timeout=PATIENCE, check=False)

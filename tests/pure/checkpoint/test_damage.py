@@ -42,6 +42,7 @@ def sound(tmp_path_factory):
 
 
 @pytest.mark.parametrize("mode", ["shared", "sharded"])
+@pytest.mark.long
 def test_a_flipped_bit_anywhere_is_detected_or_changes_nothing(tmp_path, lister, mode):
     whole = sample(tmp_path, mode)
     files = parts_of(whole)
@@ -298,6 +299,7 @@ def test_a_file_that_lies_about_its_step_is_damaged(tmp_path, sound):
         ("x = bytearray(1 << 40)", "MemoryError"),
     ],
 )
+@pytest.mark.long
 def test_a_library_that_crashes_runs_away_or_eats_memory_is_only_damage(
     tmp_path, sound, monkeypatch, code, words
 ):

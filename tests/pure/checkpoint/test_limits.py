@@ -25,6 +25,7 @@ def many_shards(tmp_path_factory):
     "limits, code, result",
     [("-n 24 -d 3000000 -t 100", 0, "every byte agrees"), ("-d 20000", 1, "UNREADABLE")],
 )
+@pytest.mark.long
 def test_a_sound_checkpoint_is_not_damaged_under_limits(many_shards, limits, code, result):
     done = subprocess.run(
         [

@@ -70,6 +70,7 @@ def test_a_released_checkpoint_resumes_with_its_method_state(tmp_path, method):
         *(("synchronizer", name) for name in synchronizers.TABLE),
     ],
 )
+@pytest.mark.long
 def test_convert_keeps_the_state_of_every_method(tmp_path, option, method):
     train(tmp_path, lambda: {option: method}, 6)
     saved = verify_file(str(tmp_path / NAME))

@@ -154,6 +154,7 @@ def test_the_position_is_what_the_loop_was_handed_not_what_workers_fetched(worke
     assert (sampler.epoch, sampler.consumed) == (2, 0)
 
 
+@pytest.mark.long
 def test_a_loop_left_by_break_keeps_its_position_and_its_workers_end():
     sampler = Sampler(96, 4, comm=Place())
     loader = DataLoader(
@@ -183,6 +184,7 @@ def test_a_resumed_loader_continues_with_the_next_sample():
 @pytest.mark.few(3)
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("stop", [0, 5, 24, 30])
+@pytest.mark.long
 def test_a_resumed_run_draws_the_same_random_numbers(workers, stop):
     def run(sampler, steps):
         loader = DataLoader(

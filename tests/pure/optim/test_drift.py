@@ -52,6 +52,7 @@ def nothing(net, rank, step):
         (nothing, {}, False),
     ],
 )
+@pytest.mark.long
 def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, parts):
     said = []
     monkeypatch.setattr(consistency, "warn", said.append)
