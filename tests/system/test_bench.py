@@ -74,6 +74,7 @@ def test_plot_without_matplotlib_says_what_to_install(environ, tmp_path):
     assert (ended.returncode, "pip install matplotlib" in ended.stderr) == (2, True)
 
 
+@pytest.mark.long
 def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     environ = {**environ, "XDG_CONFIG_HOME": str(tmp_path)}
     mpitrain(

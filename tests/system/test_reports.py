@@ -22,6 +22,7 @@ def launched(folder, environ, *options):
     return Launch(2, [str(JOB)], words, (), environ, folder)
 
 
+@pytest.mark.long
 def test_a_traced_run_is_merged_and_reported(environ, tmp_path):
     with launched(tmp_path, environ, "--steps=14", "--save-every=7") as started:
         ended = started.finish()

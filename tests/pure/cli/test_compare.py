@@ -89,6 +89,7 @@ def test_the_model_that_is_trained_is_timed():
     assert found.forward > 0 < found.backward
 
 
+@pytest.mark.long
 def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
     pytest.importorskip("matplotlib")
     words = [
@@ -125,6 +126,7 @@ def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
 @pytest.mark.parametrize(
     "method", ["dense", "int8", "dgc", "one_bit", "local_sgd(every=4)", "gossip"]
 )
+@pytest.mark.long
 def test_what_is_done_for_speed_changes_no_bit(method):
     task, options = Digits(8, 3), method_spec.options(method)
     run = train_ranks(task, options, 3, 12, 5, task.rate)

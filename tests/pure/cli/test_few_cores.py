@@ -141,6 +141,7 @@ def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, me
     assert predicted(profile, size, 1, rate, method, update) == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.long
 def test_speeds_of_this_machine_are_those_of_the_codes_it_runs():
     fast = calibration.measure_speeds([*constants.COMPRESSORS, *constants.SYNCHRONIZERS], SMALL, 3)
     assert set(fast.methods) == {*constants.COMPRESSORS, *calibration.PERIODIC}

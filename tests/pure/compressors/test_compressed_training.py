@@ -225,6 +225,7 @@ def test_sparse_gradients_of_embeddings_stay_as_they_are():
         (mt.EFSign(), False),
     ],
 )
+@pytest.mark.long
 def test_a_residual_that_grows_without_end_is_noticed(code, grows):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")

@@ -76,6 +76,7 @@ def assert_all_equal(results, expected):
 @pytest.mark.filterwarnings("error:.*state_dict")
 @pytest.mark.parametrize("stop", [4, 7])
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.long
 def test_each_rank_resumes_from_its_own_dict_at_any_step(method, stop):
     assert_all_equal(resumed(METHODS[method], stop, own), uninterrupted(METHODS[method]))
 

@@ -200,6 +200,7 @@ def spread(size, steps, compressor, synchronizer):
         (mt.TopK(0.05), 150, 0.5),
     ],
 )
+@pytest.mark.long
 def test_compressed_differences_bring_ranks_together(graph, compressor, steps, left):
     apart = spread(4, steps, compressor, mt.Gossip(graph))
     assert apart[-1] < left

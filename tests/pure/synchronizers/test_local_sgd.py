@@ -376,6 +376,7 @@ SYNCHRONIZERS = [
 @pytest.mark.few(9)
 @pytest.mark.parametrize("counts", [(3, 9, 6), (0, 5, 11), (8, 8, 8), (7, 2, 0)])
 @pytest.mark.parametrize("synchronizer", [*SYNCHRONIZERS, mt.Backup(grace=1e9)], ids=repr)
+@pytest.mark.long
 def test_ranks_without_a_batch_take_part_until_all_are_done(synchronizer, counts):
     def program(comm):
         net = network()

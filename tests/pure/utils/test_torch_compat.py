@@ -151,5 +151,6 @@ def test_an_iterator_of_a_loader_is_known_by_the_name_of_its_class():
     assert all(kind.__name__.endswith("DataLoaderIter") for kind in kinds)
 
 
+@pytest.mark.long
 def test_a_scheduler_asks_whether_the_optimizer_has_stepped_by_the_name_that_is_set():
     assert "_opt_called" in inspect.getsource(torch.optim.lr_scheduler)
