@@ -123,6 +123,7 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 	@set -- $(TORCH_ARGS); echo "installing torch, the largest: minutes $${1:+($$*)}"; \
 		$(PIP) install -c constraints.txt "$$@" torch
 	@$(PIP) install -c constraints.txt lightning rich torchdata  # after torch, which they would fetch
+	@$(PIP) install -c constraints.txt --no-compile transformers accelerate  # little of it is imported
 	@touch $@
 
 # An environment of its own: the manual needs neither torch nor MPI.
