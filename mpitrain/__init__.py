@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.checkpoint.checkpoints import Checkpoints
     from mpitrain.comm.communicator import Communicator
     from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_parameters
+    from mpitrain.comm.stopping import should_stop
     from mpitrain.comm.world import init, is_initialized, shutdown
     from mpitrain.compressors import (
         BF16,
@@ -63,6 +64,7 @@ _HOMES = {
     "checkpoint.checkpoints": "Checkpoints",
     "comm.communicator": "Communicator",
     "comm.replicas": "broadcast_optimizer_state broadcast_parameters",
+    "comm.stopping": "should_stop",
     "comm.world": "init is_initialized shutdown",
     "compressors": "BF16 DGC FP16 QSGD EFSign GTopK Int4 Int8 Natural "
                    "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
@@ -81,7 +83,7 @@ __all__ = [
     "LocalSGD", "Loop", "Natural", "OneBit", "PowerSGD", "Progress", "QSGD", "RandomK", "SSP",
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
-    "record", "shutdown", "errors", "__version__",
+    "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 
 _compat.install()

@@ -5,6 +5,7 @@ works on one process as well.
 """
 
 import contextlib
+from types import SimpleNamespace
 
 
 class Alone:
@@ -16,6 +17,9 @@ class Alone:
     node_count = 1
     local_rank = 0
     local_size = 1
+
+    def __init__(self):
+        self.control = SimpleNamespace(stop=False, save=False)
 
     def broadcast_object(self, o, root=0):
         """Return `o`."""

@@ -81,15 +81,18 @@ class Ending:
 
     Args:
         comm: The Communicator. Every rank must create an `Ending`, in its main thread.
-        first: The step from which the run starts.
+        first: The step from which the run starts; None if it is unknown.
         time_limit: Seconds from now. Default: the batch job's limit.
         save_every: If True, also set `optimizer.save_requested` every `interval` seconds.
+        signals: If False, install no signal handlers.
     """
 
-    def __init__(self, comm, first=0, time_limit=None, save_every=False, clock=time.time):
+    def __init__(self, comm, first=0, time_limit=None, save_every=False, clock=time.time,
+                 signals=True):
         self.comm = comm
         self._clock = clock
-        self._run_dir = config.environment().run_dir
+        run_dir = config.environment().run_dir
+        self._run_dir = run_dir and os.path.abspath(run_dir)
         self._reasons = set()
         self._by_clock = save_every
         self._slowest, self._step_seconds, self._looked = 0.0, 0.0, None
@@ -97,9 +100,19 @@ class Ending:
         self._end = launch.job_end() if time_limit is None else clock() + time_limit
         if comm.rank == 0 and self._run_dir:
             _, self._slowest = outcome.read_saved(self._run_dir)
-            outcome.write_saved(self._run_dir, first, self._slowest)
+            if first is not None:
+                outcome.write_saved(self._run_dir, first, self._slowest)
         polling.active = True
-        self._catch()
+        self._restore = self._catch() if signals else lambda: None
+
+    @property
+    def reasons(self):
+        """The keys of REASONS for which this rank has asked for a stop."""
+        return set(self._reasons)
+
+    def close(self):
+        """Restore the signal handlers. Local."""
+        self._restore()
 
     def look(self):
         """Check the clock; call it before each step. Local: only rank 0's clock counts."""
@@ -124,22 +137,30 @@ class Ending:
         """Return a context manager that times the save after `step` and records its success."""
         began = self._clock()
         yield
+        self.saved(step, self._clock() - began)
+
+    def saved(self, step, seconds=0.0):
+        """Record that `step` is saved, and how long that took. Local."""
         self._saved_at = self._clock()
         self._looked = None  # the next step's duration must not count the save
-        self._slowest = max(self._slowest, self._saved_at - began)
+        self._slowest = max(self._slowest, seconds)
         if self.comm.rank == 0 and self._run_dir:
             outcome.write_saved(self._run_dir, step, self._slowest)
 
     def stopped(self, step):
         """Record that the run stops after `step`, and return exit code 75 or 76. Collective."""
+        told = self.decide()
+        return self._leave(Outcome(told.verdict, f"{told.why}; saved after step {step}"))
+
+    def decide(self):
+        """Return the Outcome for the strongest reason to stop that any rank has. Collective."""
         reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
         asked, said = self._file() if self.comm.rank == 0 else (None, "")
         asked, said = self.comm.broadcast_object((asked, said))
         reasons |= {asked} if asked else set()
         why = next((name for name in REASONS if name in reasons), "asked")
         told = REASONS[why]
-        text = said if why == asked and said else told.why
-        return self._leave(Outcome(told.verdict, f"{text}; saved after step {step}"))
+        return Outcome(told.verdict, said if why == asked and said else told.why)
 
     def done(self):
         """Record that the run has finished, and return exit code 0. Local."""
@@ -166,10 +187,19 @@ class Ending:
         def ask(number, frame):
             self._ask(OF_SIGNAL[number])
             signal.signal(number, before[number])
+            if hasattr(before[number], "restore"):  # of another Ending, which must know too
+                before[number](number, frame)
+
+        def restore(numbers=SIGNALS):
+            for number in numbers:
+                if signal.getsignal(number) is ask:
+                    signal.signal(number, before[number])
 
         def restore_in_child():  # multiprocessing ends its workers with SIGTERM
-            if signal.getsignal(signal.SIGTERM) is ask:
-                signal.signal(signal.SIGTERM, before[signal.SIGTERM])
+            while hasattr(handler := signal.getsignal(signal.SIGTERM), "restore"):
+                handler.restore([signal.SIGTERM])
 
+        ask.restore = restore
         before = {number: signal.signal(number, ask) for number in SIGNALS}
         os.register_at_fork(after_in_child=restore_in_child)
+        return restore

@@ -91,10 +91,15 @@ def signals(run_dir):
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
     for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE):
-        try:
-            os.unlink(os.path.join(run_dir, name))
-        except OSError:
-            pass
+        remove(run_dir, name)
+
+
+def remove(run_dir, name):
+    """Remove one file, if it exists."""
+    try:
+        os.unlink(os.path.join(run_dir, name))
+    except OSError:
+        pass
 
 
 def note_finalize_timeout(run_dir, why=""):

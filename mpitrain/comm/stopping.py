@@ -1,0 +1,233 @@
+"""Lets the ranks of any program agree on when to save and stop.
+
+Programs call `should_stop`. A framework adapter owns a `StopMonitor` for one training run:
+
+    monitor = StopMonitor()                   # collective; when training starts
+    monitor.resumed(step)                     # if a checkpoint was loaded
+    for step in ...:
+        ...
+        if monitor.should_stop() and step < last:
+            save()
+            monitor.saved(step, seconds)      # after periodic saves too
+            monitor.close()
+            sys.exit(monitor.exit_code)       # or return: the outcome is the same
+    monitor.finished()
+
+`Ending` collects the reasons to stop. They are reduced on a channel of their own, because the
+control all-reduce of an optimizer or a DDP hook may be in flight, or may run only once in a round
+of local steps.
+"""
+
+from __future__ import annotations
+
+import atexit
+import math
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy
+
+from mpitrain import config
+from mpitrain.comm import world
+from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.errors import UsageError
+from mpitrain.executors.engine.control import LOOK_EVERY
+from mpitrain.runtime import launch
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.ending import Ending
+
+# Calls that are further apart wait for their own all-reduce. Answering a call later would use up
+# the 30 s that follow a SIGTERM.
+SLOW_SECONDS = 10.0
+_monitors: dict[Any, StopMonitor] = {}  # of `should_stop`, by group
+
+
+def should_stop(group: Any = None) -> bool:
+    """Return whether the program should save a checkpoint and exit. Collective.
+
+    It turns True on all ranks in the same call, and stays True, once any rank has got SIGTERM,
+    SIGUSR1, SIGUSR2 or a first Ctrl-C, `mpitrain jobs stop` has run, or the job's time limit is
+    near. If the program then exits with 0, a batch script requeues it after a time limit or a
+    warning, and ends after any other request.
+
+    The first call replaces the handlers of these signals; a second signal of a kind reaches the
+    previous handler. Each call starts a 16-byte all-reduce and reads that of the call before, so a
+    request shows one call late, and a rank waits only for ranks that are a whole call behind.
+    Calls that are more than 10 s apart are not late.
+
+    Args:
+        group: A torch process group of any backend, or a Communicator. Default: the ranks of
+            `mpitrain.init`, else the default process group, else this process alone.
+
+    Raises:
+        UsageError: If `group` is neither, or one of several ranks has initialized none.
+
+    Example:
+        for step in range(first, steps):
+            train_step()
+            if mt.should_stop():
+                save(step + 1)
+                break
+    """
+    group = _resolve(group)
+    if group not in _monitors:
+        _monitors[group] = StopMonitor(group)
+    return _monitors[group].should_stop()
+
+
+class StopMonitor:
+    """The state of `should_stop` for one training run, and the record of its progress.
+
+    Creating it is collective and installs the signal handlers, if this is the main thread.
+
+    Args:
+        group: As for `should_stop`.
+        time_limit: Seconds from now. Default: the batch job's limit.
+    """
+
+    def __init__(
+        self,
+        group: Any = None,
+        time_limit: float | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.comm = comm = _comm_of(_resolve(group))
+        self.outcome: outcome.Outcome | None = None  # set once `should_stop` has returned True
+        self._clock = clock
+        run_dir = config.environment().run_dir if comm.rank == 0 else ""
+        self._run_dir = run_dir and os.path.abspath(run_dir)
+        in_main = threading.current_thread() is threading.main_thread()
+        self._ending = Ending(comm, None, time_limit, clock=clock, signals=in_main)
+        self._flags = numpy.zeros(2, numpy.int64)  # stop, and whether calls are far apart
+        torch = sys.modules.get("torch")  # a Communicator works without it
+        self._operand = torch.from_numpy(self._flags) if torch else self._flags
+        self._work: Any = None
+        self._called_at = self._checked_at = -math.inf
+        self._slow = True
+        self._channel = comm.lane("stop") if comm.size > 1 else None
+        if self._channel is not None:
+            comm.control.apart(self._channel.lane)  # ranks in local steps differ in their calls
+        if self._run_dir and not launch.launched():
+            atexit.register(_record_done, self._run_dir)
+
+    @property
+    def exit_code(self) -> int:
+        """75 if the job should run again, 76 if not, and 0 if there is no stop."""
+        return self.outcome.code if self.outcome else 0
+
+    def should_stop(self) -> bool:
+        """Return whether to save and stop; see `mpitrain.should_stop`. Collective."""
+        if self.outcome is None and self._agree():
+            self.outcome = self._ending.decide()
+            self._record(self.outcome)
+        return self.outcome is not None
+
+    def resumed(self, step: int) -> None:
+        """Record that this start has loaded the checkpoint of `step`. Local."""
+        if self._run_dir:
+            outcome.correct_start(self._run_dir, step)
+
+    def saved(self, step: int, seconds: float = 0.0) -> None:
+        """Record a complete checkpoint of `step` that took `seconds` to write. Local.
+
+        The slowest save sets the margin before the time limit. A job whose saved step does not
+        advance in three starts is not requeued.
+        """
+        self._ending.saved(step, seconds)
+
+    def finished(self) -> None:
+        """Record that training is complete, even if `should_stop` was True, and close. Collective.
+
+        The outcome is then `done` if the program exits with 0.
+        """
+        if self.outcome is not None and self._run_dir:
+            outcome.remove(self._run_dir, outcome.HEEDED if launch.launched() else outcome.OUTCOME)
+        self.outcome = None
+        self.close()
+
+    def close(self) -> None:
+        """Complete the last all-reduce and restore the signal handlers. Collective."""
+        if self._work is not None:
+            self._wait()
+        if self._channel is not None:
+            self.comm.retire(self._channel, lambda: None)
+            self._channel = None
+        self._ending.close()
+        self.comm.control.stop = False
+
+    def _agree(self) -> bool:
+        """Return whether any rank has asked for a stop. Collective."""
+        now = self._clock()
+        gap, self._called_at = now - self._called_at, now
+        self._ending.look()
+        requested = self._requested(now)
+        if gap == math.inf and self._ending.reasons == {"limit"}:
+            requested = False  # however short the job, each start must train for one step
+        if self._channel is None:
+            return requested
+        if self._work is not None and self._wait():
+            return True
+        self._flags[:] = requested, gap > SLOW_SECONDS
+        self._work = self._channel.all_reduce(self._operand, "max", what="should_stop()")
+        return self._slow and self._wait()
+
+    def _wait(self) -> bool:
+        work, self._work = self._work, None
+        work.wait()
+        self._slow = bool(self._flags[1])
+        return bool(self._flags[0])
+
+    def _requested(self, now: float) -> bool:
+        """Return this rank's flag. Only rank 0 reads the run directory, and not in every step."""
+        if self._run_dir and now - self._checked_at >= LOOK_EVERY:
+            self._checked_at = now
+            if outcome.asked(self._run_dir) is not None:
+                self.comm.control.stop = True
+        return bool(self.comm.control.stop)
+
+    def _record(self, result: outcome.Outcome) -> None:
+        if not self._run_dir:
+            return
+        if not launch.launched():  # the batch script reads nothing else
+            outcome.write(self._run_dir, result)
+            return
+        # Not as the outcome: the launcher must still report a save that fails.
+        outcome.ask(self._run_dir, *result)
+        outcome.remove(self._run_dir, outcome.HEEDED)
+        outcome.note(self._run_dir, outcome.HEEDED, outcome.POLLED)
+
+
+def _record_done(run_dir: str) -> None:
+    """Stand in for the launcher at exit: a batch script requeues a job that leaves no outcome."""
+    if not hasattr(sys, "last_value") and outcome.read(run_dir) is None:
+        outcome.write(run_dir, outcome.Outcome(outcome.DONE))
+
+
+def _resolve(group: Any) -> Any:
+    """Return the Comm or process group that `group` stands for; None for a single process."""
+    if group is not None:
+        return group
+    if world.is_initialized():
+        return world.current()
+    dist = sys.modules.get("torch.distributed")
+    return dist.group.WORLD if dist and dist.is_available() and dist.is_initialized() else None
+
+
+def _comm_of(group: Any) -> Any:
+    if group is None:
+        return communicator_or_alone(None)
+    if hasattr(group, "control"):
+        return group
+    dist = sys.modules.get("torch.distributed")
+    if dist is None or not isinstance(group, dist.ProcessGroup):
+        raise UsageError(
+            f"group={group!r}: give a torch process group that contains this rank, a "
+            "Communicator, or None for all ranks"
+        )
+    from mpitrain.comm.process_group import comm_of
+
+    return comm_of(group)

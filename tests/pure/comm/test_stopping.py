@@ -1,0 +1,117 @@
+"""should_stop: when it turns True, on ranks that are threads, and what it records."""
+
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+import mpitrain as mt
+from mpitrain.comm import stopping, threaded
+from mpitrain.comm.alone import Alone
+from mpitrain.comm.stopping import StopMonitor
+from mpitrain.runtime.preemption import ending, outcome, signals
+
+
+@pytest.fixture(autouse=True)
+def launched(tmp_path, monkeypatch):
+    """Pretend that the launcher has started this process; restore the handlers afterwards."""
+    monkeypatch.setenv("MPITRAIN_RUN_DIR", str(tmp_path))
+    monkeypatch.setenv("MPITRAIN_LAUNCH", "test")
+    for name in ("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(stopping, "_monitors", {})
+    monkeypatch.setattr(signals.polling, "active", False)
+    handlers = {number: signal.getsignal(number) for number in ending.SIGNALS}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("seconds, asked", [(1, 0), (1, 5), (60, 1), (60, 5)])
+def test_all_ranks_stop_in_one_call_and_at_once_if_calls_are_rare(size, seconds, asked):
+    def program(comm):
+        call = 0
+        monitor = StopMonitor(comm, clock=lambda: 1000 + call * seconds)
+        answers = []
+        for call in range(9):
+            comm.control.stop |= comm.rank == size - 1 and call == asked
+            answers.append(monitor.should_stop())
+        return answers
+
+    first = asked + (size > 1 and seconds == 1 and asked > 1)
+    assert threaded.run(size, program) == [[call >= first for call in range(9)]] * size
+
+
+def test_a_rank_does_not_wait_for_one_that_is_less_than_a_call_behind():
+    ahead = threading.Event()
+
+    def program(comm):
+        monitor = StopMonitor(comm, clock=lambda: 1000)
+        for call in range(4):
+            if comm.rank == 1 and call == 3:
+                assert ahead.wait(10)
+            monitor.should_stop()
+        ahead.set()
+        monitor.close()
+
+    threaded.run(2, program)
+
+
+@pytest.mark.parametrize("limit, saved, calls", [(200, 0, 119), (200, 5, 169), (10, 0, 1)])
+def test_it_stops_a_margin_before_the_time_limit_but_not_in_the_first_call(limit, saved, calls):
+    now = 0  # the margin is 20 s, two saves (30 s if none was measured) and two steps
+    monitor = StopMonitor(Alone(), time_limit=limit, clock=lambda: 1000 + now)
+    if saved:
+        monitor.saved(1, saved)
+    for now in itertools.count():  # noqa: B007
+        if monitor.should_stop():
+            break
+    assert (now, monitor.exit_code) == (calls, 75)
+
+
+@pytest.mark.parametrize(
+    "number, code",
+    [(signal.SIGINT, 76), (signal.SIGTERM, 76), (signal.SIGUSR1, 75), (signal.SIGUSR2, 75)],
+)
+def test_a_signal_reaches_every_monitor_and_leaves_the_old_handler(number, code):
+    before = signal.getsignal(number)
+    monitors = [StopMonitor(Alone()), StopMonitor(Alone())]
+    os.kill(os.getpid(), number)
+    for monitor in monitors:
+        assert monitor.should_stop() and monitor.exit_code == code
+    assert signal.getsignal(number) is before
+
+
+def test_closing_restores_the_handlers():
+    before = [signal.getsignal(number) for number in ending.SIGNALS]
+    StopMonitor(Alone()).close()
+    assert [signal.getsignal(number) for number in ending.SIGNALS] == before
+
+
+def test_it_keeps_the_step_that_an_earlier_start_has_saved(tmp_path):
+    outcome.write_saved(tmp_path, 7, 2.0)
+    assert not mt.should_stop(Alone())
+    assert outcome.read_saved(tmp_path) == (7, 2.0)
+
+
+def test_a_wrong_group_is_named():
+    with pytest.raises(mt.errors.UsageError, match="group='world': give a torch process group"):
+        mt.should_stop("world")
+
+
+@pytest.mark.parametrize(
+    "signalled, verdict", [(False, "done"), pytest.param(True, "requeue", marks=pytest.mark.long)]
+)
+def test_without_the_launcher_the_program_leaves_the_outcome(tmp_path, signalled, verdict):
+    program = (
+        "import os, signal, mpitrain as mt; mt.should_stop(); "
+        f"{signalled} and os.kill(os.getpid(), signal.SIGUSR1); mt.should_stop()"
+    )
+    environ = {name: value for name, value in os.environ.items() if name != "MPITRAIN_LAUNCH"}
+    subprocess.run([sys.executable, "-c", program], env=environ, timeout=60, check=True)
+    assert outcome.read(tmp_path).verdict == verdict
