@@ -4,15 +4,15 @@ import importlib.util
 import os
 import time
 
-from mpitrain.checkpoint import collective, exchange, files, per_rank, streams
+from mpitrain.checkpoint import collective, dtensors, exchange, files, per_rank, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import LOG, Directory
+from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.layout import file_name
 from mpitrain.checkpoint.load import load_parts, newest_sound
 from mpitrain.checkpoint.opening import Lister
 from mpitrain.checkpoint.prune import Pruner
-from mpitrain.checkpoint.rawbytes import check_unsharded
 from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
@@ -75,6 +75,7 @@ class Checkpoints:
         self.skipped = []
         self.waited = 0.0
         self._beyond = set()  # steps above what was saved, of which a warning has told
+        self._warned_of_blocking = False
         mount_types = self._claim()
         if coherent is None:
             coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
@@ -92,7 +93,8 @@ class Checkpoints:
 
         Args:
             step: The number of completed steps.
-            model: A module, wrapped or not. Its buffers are taken from rank 0.
+            model: A module, wrapped or not. Its buffers are taken from rank 0. DTensors, as of
+                FSDP2, are stored as whole tensors, which no rank has to hold.
             optimizer: The model's torch optimizer or `DistributedOptimizer`.
             scheduler: Any object with `state_dict` and `load_state_dict`. Taken from rank 0.
             scaler: A GradScaler. Taken from rank 0.
@@ -111,6 +113,7 @@ class Checkpoints:
         if type(step) is not int or not 0 <= step < 10 ** 18:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
         per_rank.check_objects(state)
+        dtensors.reshard(model)
         begun = time.monotonic()
         self._finish(step)
         if self._comm.rank == 0:
@@ -120,7 +123,7 @@ class Checkpoints:
         if not blocking and self.mode == "collective":
             raise UsageError("blocking=False cannot be used with mode='collective', because the "
                              "background writer processes have no MPI; use mode='shared'")
-        if not blocking:
+        if not blocking and self._can_hand_over(model):
             return self._hand_over(step, parts)
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
                         lambda path: self._pruner.before_commit(path, file_name(step)))
@@ -159,8 +162,7 @@ class Checkpoints:
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
         per_rank.check_objects(state)
-        for name, param in getattr(model, "named_parameters", tuple)():
-            check_unsharded(param, f"parameter {name!r}")
+        dtensors.reshard(model)
         self._finish()
         self.skipped = []
         training = TrainingState(parts, self._streams)
@@ -209,14 +211,26 @@ class Checkpoints:
                         "directory", self._directory.path, max(found),
                         step)
 
+    def _can_hand_over(self, model):
+        """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
+        if not (self._single_writer and self._comm.size > 1 and dtensors.is_sharded(model)):
+            return True
+        if self._comm.rank == 0 and not self._warned_of_blocking:
+            self._warned_of_blocking = True
+            LOG.warning("save(blocking=False) blocks: rank 0 alone writes to %s, and would have to "
+                        "copy the shards of all ranks; use mode='sharded'", self._directory.path)
+        return False
+
     def _hand_over(self, step, parts):
         """Copy what is to be saved, and leave the rest to the writer processes."""
         comm, background = self._comm, self._background
         task, state = begin(comm, self._directory, self.mode, step, parts, background.start,
                             self._single_writer)
+        gather = Gather(comm, task, state.sources)
 
         def stage():
-            background.snapshot(task, sources(task, state))
+            with gather.sources(sources(task, state)) as source_of:
+                background.snapshot(task, source_of)
             exchange.create(task)
 
         on_all(comm, stage, SaveFailed)

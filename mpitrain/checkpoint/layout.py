@@ -9,7 +9,8 @@ h5ls and h5dump read it. Integers and floats are little-endian.
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
                             scaler, data, state, extra, communication, provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
-                            what a wrapper put before it ("module.", "_orig_mod.")
+                            what a wrapper put before it ("module.", "_orig_mod."); of a DTensor the
+                            whole tensor, without mesh or placements
     /optimizer/<name>/<slot>    optimizer state by parameter name: the whole tensor, never a shard
     /scheduler /scaler /data /state /extra      tensors found in rank 0's, by their keys
     /per_rank/data, /per_rank/state/<name>      uint8 (world_size, n), only where ranks differ. Row
@@ -89,6 +90,7 @@ FORMAT = "mpitrain-checkpoint"
 VERSION = 2          # written as format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads what we write
 BLOCK = 1 << 20      # bytes of a block, as written: small enough to spread and to stay in cache
+SPAN_BLOCKS = 8      # blocks of a DTensor that a rank assembles at a time
 LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take many times as much
 MOST_DATASETS = 1 << 20
 ALIGNMENT = 4096     # of the datasets of ALIGN_FROM bytes and more
@@ -128,7 +130,8 @@ class Entry(NamedTuple):
     dtype: str             # torch's name, or "text"
     shape: tuple
     itemsize: int
-    held: str = "all"      # all: every rank holds it; rows: rank r holds row r; root: rank 0 does
+    held: str = "all"      # all: every rank holds it; rows: rank r holds row r; root: rank 0 does;
+    #                        shards: it is a DTensor
 
     @property
     def nbytes(self):
@@ -176,9 +179,14 @@ def spans(entries, size, block):
 
     Replicated bytes are spread evenly: with the entries joined end to end, rank r has the blocks
     that begin in the r-th of `size` equal parts. Every block is in exactly one rank's Spans.
+
+    A DTensor with a block for each rank is divided by itself, so that under FSDP2 a rank writes
+    mostly its own shard. Smaller ones are spread with the replicated bytes.
     """
     every = [[] for _ in range(size)]
-    total = sum(entry.nbytes for entry in entries if entry.held == "all")
+    pooled = [entry.held == "all" or (entry.held == "shards" and entry.nbytes < size * block)
+              for entry in entries]
+    total = sum(entry.nbytes for entry, joined in zip(entries, pooled, strict=True) if joined)
     at = 0
     for number, entry in enumerate(entries):
         lo, nbytes = 0, entry.nbytes
@@ -188,12 +196,14 @@ def spans(entries, size, block):
                                         (rank + 1) * entry.row_nbytes))
         elif entry.held == "root" and nbytes:
             every[0].append(Span(number, 0, nbytes))
-        elif entry.held == "all":
+        else:
+            base, whole = (at, total) if pooled[number] else (0, nbytes)
+            longest = SPAN_BLOCKS * block if entry.held == "shards" else nbytes
             while lo < nbytes:
-                rank = ((at + lo + 1) * size - 1) // total  # total*rank//size <= at + lo < the next
-                end = total * (rank + 1) // size - at
-                hi = min(nbytes, -(-end // block) * block)
+                rank = ((base + lo + 1) * size - 1) // whole  # whole*rank//size <= base + lo
+                end = whole * (rank + 1) // size - base
+                hi = min(nbytes, lo + longest, -(-end // block) * block)
                 every[rank].append(Span(number, lo, hi))
                 lo = hi
-            at += nbytes
+            at += nbytes if pooled[number] else 0
     return every

@@ -8,7 +8,7 @@ block read once, into its parameter, a damaged file would leave a mixture in the
 
 from torch.nn.parameter import is_lazy
 
-from mpitrain.checkpoint import communication, names, per_rank, rng, streams
+from mpitrain.checkpoint import communication, dtensors, names, per_rank, rng, streams
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.crew import share, spare
 from mpitrain.checkpoint.directory import LOG
@@ -18,7 +18,7 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.tree import decode
 from mpitrain.checkpoint.verify import verify_blocks
-from mpitrain.errors import Damaged, Mismatch, Unreadable
+from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
 from mpitrain.utils.filesystem import LookupCache
 
 
@@ -81,6 +81,8 @@ def check(reader, parts, own=(), comm=None):
     except Mismatch as error:
         raise Mismatch(f"{reader.index.path} does not fit: {error}; if it is another run's, give "
                        "each run a directory of its own") from error
+    except UsageError:  # a ValueError, but about the arguments
+        raise
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise Damaged(f"{name}: its metadata is malformed: {described(error)}") from error
 
@@ -160,7 +162,11 @@ def check_model(reader, document, model):
         if stored.dtype != dtype:
             raise Mismatch(f"{name!r} is {stored.dtype} in the checkpoint and {dtype} in the "
                            "model")
-        place = (value.data_ptr(), stored.shape) if not lazy and value.numel() else name
+        if dtensors.is_dtensor(value):
+            dtensors.shard_box(value, f"{name!r}")  # refuses what cannot be loaded
+            place = dtensors.identity(value)
+        else:
+            place = (value.data_ptr(), stored.shape) if not lazy and value.numel() else name
         if name in parameters and seen.setdefault(place, path) != path:
             raise Mismatch(f"{name!r} shares its tensor with another parameter in the model, and "
                            "does not in the checkpoint")
@@ -174,7 +180,8 @@ def _apply(comm, reader, parts, own):
     if parts["model"] is not None:
         _load_model(reader, parts["model"], spare(comm.local_size))
     if parts["optimizer"] is not None:
-        names.load_optimizer(reader.tree("optimizer"), parts["optimizer"], parts["model"])
+        saved = _read_optimizer(reader, parts["optimizer"], parts["model"])
+        names.load_optimizer(saved, parts["optimizer"], parts["model"])
         communication.restore(comm, reader, parts["optimizer"])
     for part in STATEFUL:
         if parts[part] is not None:
@@ -187,6 +194,28 @@ def _apply(comm, reader, parts, own):
         parts["extra"].update(reader.tree("extra"))
     if any(parts[part] is not None for part in ("optimizer", *STATEFUL)):
         _restore_generators(comm, reader, own)
+
+
+def _read_optimizer(reader, optimizer, model):
+    """Return the saved optimizer; of the state of a DTensor parameter, only this rank's shard."""
+    document, targets = reader.document("optimizer"), {}
+    for group, called in zip(optimizer.param_groups, names.group_names(optimizer, model),
+                             strict=True):
+        for param, name in zip(group["params"], called, strict=True):
+            slots = document["state"].get(name, {}) if dtensors.is_dtensor(param) else {}
+            for slot, value in slots.items():
+                if isinstance(value, dict) and (path := value.get("$tensor")):
+                    targets[path] = dtensors.empty_slot(param, slot, reader.outline(path),
+                                                        optimizer.state.get(param, {}).get(slot))
+
+    def read(path):
+        target = targets.pop(path, None)
+        if target is None:
+            return reader.tensor(path)
+        reader.fill(target, path)
+        return target
+
+    return decode(document, read)
 
 
 def _load_object(comm, reader, item, path, document):
@@ -204,17 +233,24 @@ def _load_model(reader, model, threads):
     for name, value in names.model_state(model).items():
         if is_lazy(value):
             value.materialize(reader.stored(document[name]["$tensor"]).shape)
-    held = {tensor.data_ptr() for tensor in (*inner.parameters(), *inner.buffers())}
+    held = {_address(tensor) for tensor in (*inner.parameters(), *inner.buffers())}
     tensors, odd = [], {}
     for name, value in inner.state_dict().items():
         saved = document[name.replace("_orig_mod.", "")]
-        if hasattr(value, "data_ptr") and value.data_ptr() in held:
+        if hasattr(value, "data_ptr") and _address(value) in held:
             tensors.append((value, saved["$tensor"]))
+        elif dtensors.is_dtensor(value):  # made by a state_dict hook
+            reader.fill(value, saved["$tensor"])
+            odd[name] = value
         else:  # what get_extra_state of a module returned, or a hook made of its state
             odd[name] = decode(saved, reader.tensor)
     share(tensors, lambda pair: reader.fill(*pair), threads)
     if odd:
         inner.load_state_dict(odd, strict=False)
+
+
+def _address(tensor):
+    return dtensors.identity(tensor) if dtensors.is_dtensor(tensor) else tensor.data_ptr()
 
 
 def _restore_generators(comm, reader, own=()):

@@ -4,25 +4,20 @@ import numpy
 import torch
 
 from mpitrain.checkpoint import bulk
+from mpitrain.checkpoint.dtensors import is_dtensor
 from mpitrain.checkpoint.dtypes import dtype_name
 from mpitrain.errors import UsageError
 
 
-def check_unsharded(tensor, path):
-    """Raise UsageError if `tensor` is a DTensor."""
-    if type(tensor).__name__ == "DTensor":
-        raise UsageError(f"{path} is a DTensor, and mpitrain.Checkpoints holds whole tensors only; "
-                         "save and load a model of FSDP2 or tensor parallelism with "
-                         "torch.distributed.checkpoint")
-
-
 def check_plain(tensor, path):
     """Raise UsageError unless `tensor` is dense data in memory."""
-    if isinstance(tensor, torch.Tensor):
-        check_unsharded(tensor, path)
-        if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
-            what = "on the meta device" if tensor.is_meta else f"of layout {tensor.layout}"
-            raise UsageError(f"{path} is {what}; a checkpoint holds dense tensors with data")
+    if is_dtensor(tensor):
+        raise UsageError(f"{path} is a DTensor, which only model= and optimizer= may hold; give "
+                         "several sharded models as one torch.nn.ModuleDict")
+    if isinstance(tensor, torch.Tensor) and (tensor.layout != torch.strided or tensor.is_quantized
+                                             or tensor.is_meta):
+        what = "on the meta device" if tensor.is_meta else f"of layout {tensor.layout}"
+        raise UsageError(f"{path} is {what}; a checkpoint holds dense tensors with data")
     dtype_name(tensor, path)
 
 

@@ -59,10 +59,14 @@ class Reader:
 
     def fill(self, tensor, path):
         """Overwrite `tensor` with what is at `path`, of the same shape and dtype."""
+        from mpitrain.checkpoint import dtensors
         from mpitrain.checkpoint.rawbytes import fill
 
         stored = self.stored(path)
-        fill(tensor, lambda buffer: self.read(stored, buffer))
+        if dtensors.is_dtensor(tensor):
+            dtensors.fill(tensor, path, lambda buffer, start: self.read(stored, buffer, start))
+        else:
+            fill(tensor, lambda buffer: self.read(stored, buffer))
 
     def tensor(self, path):
         """Return a new tensor with what is at `path`."""

@@ -12,6 +12,7 @@ import json
 
 from mpitrain.checkpoint import collective, files, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
+from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.job import Job
 from mpitrain.checkpoint.layout import BLOCK, Entry, file_name, first_blocks
 from mpitrain.checkpoint.rawbytes import bytes_of
@@ -25,12 +26,15 @@ def save(comm, directory, mode, step, parts, single_writer=False, check=None):
     """Save `parts` as the checkpoint of `step`; return its name. check: see `job.publish`."""
     task, state = begin(comm, directory, mode, step, parts, single_writer=single_writer)
     form = shared if single_writer else MODES[mode]
-    kept = []
+    gather, kept = Gather(comm, task, state.sources), []
+
+    def write():
+        with gather.sources(sources(task, state)) as source_of:
+            return form.write(task, told, lambda which: bytes_of(*source_of(which)), comm)
+
     try:
         told = on_root(comm, lambda: _prepare(form, task, kept), SaveFailed)
-        source_of = sources(task, state)
-        reports = on_all(comm, lambda: form.write(
-            task, told, lambda which: bytes_of(*source_of(which)), comm), SaveFailed)
+        reports = on_all(comm, write, SaveFailed)
         on_root(comm, lambda: form.commit(task, kept[0], reports, check), SaveFailed)
     except BaseException:
         if comm.rank == 0:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy
 import torch
 
-from mpitrain.checkpoint import communication, names, per_rank, rng
+from mpitrain.checkpoint import communication, dtensors, names, per_rank, rng
 from mpitrain.checkpoint.dtypes import dtype_name
 from mpitrain.checkpoint.layout import LARGEST_TEXT, Entry, quoted
 from mpitrain.checkpoint.rawbytes import check_plain
@@ -45,11 +45,12 @@ def collect(rank, size, parts):
     if model is not None:
         parameters = names.parameter_names(model)
         documents["model"] = {
-            name: encode(value, f"/model/{quoted(name)}", shared if name in parameters else own)
+            name: encode(value, f"/model/{quoted(name)}",
+                         shared if name in parameters or dtensors.is_dtensor(value) else own)
             for name, value in names.model_state(model).items()}
     if optimizer is not None:
         documents["optimizer"] = encode_optimizer(state, shared)
-    entries = [entry_of(path, tensor) for path, tensor in shared.items()]
+    entries = [_shared_entry(path, tensor) for path, tensor in shared.items()]
     sources = list(shared.values())
     own_streams = {name: one.capture() for name, one in parts.get("streams", {}).items()}
     for name, row in {**rng.capture(), **own_streams}.items():
@@ -125,6 +126,14 @@ def entry_of(path, tensor):
     check_plain(tensor, path)
     dtype, itemsize = dtype_name(tensor, path)
     return Entry(path, dtype, tuple(tensor.shape), itemsize)
+
+
+def _shared_entry(path, tensor):
+    """Return the Entry of a tensor that the ranks write together: replicated, or a DTensor."""
+    if not dtensors.is_dtensor(tensor):
+        return entry_of(path, tensor)
+    entry = entry_of(path, dtensors.local_tensor(tensor))
+    return entry._replace(shape=tuple(tensor.shape), held="shards")
 
 
 def state_of(name, part):

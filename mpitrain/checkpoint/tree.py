@@ -12,6 +12,7 @@ from collections import Counter
 import numpy
 import torch
 
+from mpitrain.checkpoint import dtensors
 from mpitrain.checkpoint.dtypes import DTYPES
 from mpitrain.checkpoint.layout import quoted
 from mpitrain.errors import Damaged, UsageError
@@ -122,6 +123,8 @@ def _array(tensor):
 
 def _identity(tensor):
     """Return what two names of one tensor have in common, None where nothing can be shared."""
+    if dtensors.is_dtensor(tensor):
+        return dtensors.identity(tensor)
     if not isinstance(tensor, torch.Tensor) or tensor.layout != torch.strided \
             or tensor.numel() == 0:
         return None

@@ -277,18 +277,13 @@ def test_a_checkpoint_of_all_ranks(tmp_path):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_mpitrain_refuses_a_sharded_model_and_names_the_alternative(comm, tmp_path):
-    model, checkpoints = Net(), mt.Checkpoints(comm.broadcast_object(tmp_path))
-    checkpoints.save(1, model=model)
+def test_mpitrain_refuses_a_sharded_model_and_names_the_alternative(comm):
+    model = Net()
     fully_shard(model)
     with pytest.raises(UsageError, match="is a DTensor.*use the torch optimizer without wrapping"):
         mt.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, compressor="int8")
     with pytest.raises(UsageError, match="DTensor has no ordinary storage"):
         mt.broadcast_parameters(model)
-    with pytest.raises(UsageError, match="is a DTensor.*with torch.distributed.checkpoint"):
-        checkpoints.load(model=model)
-    with pytest.raises(UsageError, match="is a DTensor.*with torch.distributed.checkpoint"):
-        checkpoints.save(2, model=model)
 
 
 class Slow(checkpoint.FileSystemWriter):
