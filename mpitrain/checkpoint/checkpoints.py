@@ -104,6 +104,8 @@ class Checkpoints:
                 They outlive killed ranks, but not a killed batch job. The next `save`, `load` or
                 `close` waits for them and raises their errors. Not with `mode="collective"`.
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
+                One with `collective_state = True`, as from `register_compression`, is stored once:
+                all ranks call its `full_state_dict()` before model and optimizer are read.
 
         Raises:
             UsageError: If a value cannot be stored.

@@ -45,6 +45,11 @@ def check_objects(objects: object) -> None:
             )
 
 
+def is_collective(item: object) -> bool:
+    """Return whether all ranks must call `item.full_state_dict()`, which is then equal on all."""
+    return bool(getattr(item, "collective_state", False)) and hasattr(item, "full_state_dict")
+
+
 def get_state(item: Any) -> Any:
     """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
     if hasattr(item, "full_state_dict"):

@@ -38,10 +38,15 @@ def collect(rank, size, parts):
     """
     shared, own, documents = Tensors(), Tensors(), {}
     model, optimizer = parts["model"], parts["optimizer"]
-    if optimizer is not None:  # first, since it communicates: nothing has gone wrong here yet
+    objects, collective = parts.get("state") or {}, Tensors()
+    # First what communicates: nothing has gone wrong here yet. It may average model and optimizer.
+    once = {name: objects[name].full_state_dict() for name in sorted(objects)
+            if per_rank.is_collective(objects[name])}
+    if optimizer is not None:
         names.settle(optimizer)
         state = names.optimizer_state(optimizer, model)
-    named = _named_state(rank, parts.get("state") or {})  # which may hold another optimizer
+    named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
+    stored_once = _encode_states(once, collective)
     if model is not None:
         parameters = names.parameter_names(model)
         documents["model"] = {
@@ -51,7 +56,8 @@ def collect(rank, size, parts):
     if optimizer is not None:
         documents["optimizer"] = encode_optimizer(state, shared)
     entries = [_shared_entry(path, tensor) for path, tensor in shared.items()]
-    sources = list(shared.values())
+    entries += [entry_of(path, collective[path]) for path in sorted(collective)]
+    sources = [*shared.values(), *map(collective.get, sorted(collective))]
     own_streams = {name: one.capture() for name, one in parts.get("streams", {}).items()}
     for name, row in {**rng.capture(), **own_streams}.items():
         entries.append(Entry(rng.path_of(name), "uint8", (size, len(row)), 1, "rows"))
@@ -71,22 +77,31 @@ def collect(rank, size, parts):
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,
                                "state": encode(state, f"/{name}", own)}
-        if named:
-            documents["state"] = {name: encode(state, f"/state/{quoted(name)}", own)
-                                  for name, state in named.items()}
+        if objects:
+            documents["state"] = stored_once | _encode_states(named, own)
         if parts["extra"] is not None:
             documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
         documents["provenance"] = provenance(size)
         entries += [entry_of(path, tensor)._replace(held="root") for path, tensor in own.items()]
         sources += own.values()
         for name, document in documents.items():
-            text = json.dumps(document, separators=(",", ":"), allow_nan=False).encode("ascii")
-            if len(text) > LARGEST_TEXT:
-                raise UsageError(f"{name} takes {len(text)} bytes as text, more than "
-                                 f"{LARGEST_TEXT}; hold long lists as arrays or tensors")
+            text = _text_of(name, document)
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
     return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named))
+
+
+def _encode_states(states, tensors):
+    return {name: encode(state, f"/state/{quoted(name)}", tensors)
+            for name, state in states.items()}
+
+
+def _text_of(name, document):
+    text = json.dumps(document, separators=(",", ":"), allow_nan=False).encode("ascii")
+    if len(text) > LARGEST_TEXT:
+        raise UsageError(f"{name} takes {len(text)} bytes as text, more than {LARGEST_TEXT}; hold "
+                         "long lists as arrays or tensors")
+    return text
 
 
 def _named_state(rank, objects):

@@ -17,7 +17,9 @@ class TrainingState:
         optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
         named = list((parts["state"] or {}).values())
         schedulers = [item for item in named if isinstance(item, LRScheduler)]
-        objects = scheduler, scaler, parts["extra"], *named
+        # The state of a compressor or synchronizer goes with the optimizer's tensors.
+        local = [item for item in named if not per_rank.is_collective(item)]
+        objects = scheduler, scaler, parts["extra"], *local
         self._streams = streams
         self._optimizers = [optimizer, *(item for item in named if isinstance(item, Optimizer))]
         self._schedulers = [scheduler, *schedulers]

@@ -156,3 +156,44 @@ def test_mistakes_are_named(tmp_path):
         Checkpoints(tmp_path).save(2, state={"best": 0.5})
     with pytest.raises(UsageError, match="give a dict of objects by name"):
         Checkpoints(tmp_path).load(state=[Stream()])
+
+
+class Method(Stream):
+    """Averages the replicas and its residual, as the state of a synchronizer does."""
+
+    collective_state = True
+
+    def __init__(self, comm, model, optimizer):
+        self.comm, self.model, self.optimizer = comm, model, optimizer
+        self.state = {"residual": torch.full((3,), float(comm.rank))}
+
+    def full_state_dict(self):
+        def mean(x):
+            return torch.stack(self.comm.all_gather_object(x.detach())).mean(0)
+
+        weight = self.model.weight
+        weight.data, slots = mean(weight), self.optimizer.state[weight]
+        self.optimizer.state[weight] = {"momentum_buffer": mean(slots["momentum_buffer"])}
+        return {"residual": mean(self.state["residual"])}
+
+    def load_state_dict(self, state):
+        self.state = state | {"weight": self.model.weight.item()}
+
+
+def test_collective_state_is_taken_before_the_model_and_stored_once(tmp_path):
+    def program(comm, saves):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+        model.weight.data.fill_(2 * comm.rank)
+        optimizer.state[model.weight]["momentum_buffer"] = torch.full((1, 1), 3.0 * comm.rank)
+        method, checkpoints = Method(comm, model, optimizer), Checkpoints(tmp_path, comm=comm)
+        parts = {"model": model, "optimizer": optimizer, "state": {"method": method, "more": {}}}
+        if saves:
+            return checkpoints.save(1, **parts)
+        checkpoints.load(**parts)
+        momentum = optimizer.state[model.weight]["momentum_buffer"].item()
+        return method.state["residual"].tolist(), method.state["weight"], momentum
+
+    with h5py.File(together(3, lambda comm: program(comm, saves=True))[0]) as file:
+        assert file["state/method/residual"].shape == (3,) and "per_rank" not in file
+    assert together(2, lambda comm: program(comm, saves=False)) == [([1, 1, 1], 2, 3)] * 2
