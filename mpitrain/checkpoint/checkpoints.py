@@ -4,7 +4,7 @@ import importlib.util
 import os
 import time
 
-from mpitrain.checkpoint import collective, dtensors, exchange, files, per_rank, streams
+from mpitrain.checkpoint import collective, dtensors, exchange, files, names, per_rank, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import LOG, Directory
@@ -116,6 +116,7 @@ class Checkpoints:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
         per_rank.check_objects(state)
         dtensors.reshard(model)
+        optimizer = names.unwrapped_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
         if self._comm.rank == 0:
@@ -161,6 +162,7 @@ class Checkpoints:
             Mismatch: If the model, dataset or format does not match. Nothing is modified.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading.
         """
+        optimizer = names.unwrapped_optimizer(optimizer)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
         per_rank.check_objects(state)

@@ -4,8 +4,11 @@ torch numbers the parameters of an optimizer in the order in which it was given 
 reordered model would silently swap state; names cannot be swapped.
 """
 
+import sys
+
 import torch
 
+from mpitrain.checkpoint.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 
 
@@ -25,6 +28,14 @@ def unwrapped(model):
             model = model.module
         else:
             return model
+
+
+def unwrapped_optimizer(optimizer):
+    """Return the optimizer inside Accelerate's wrapper, which hides all but torch's methods."""
+    accelerate = sys.modules.get("accelerate.optimizer")
+    while accelerate is not None and isinstance(optimizer, accelerate.AcceleratedOptimizer):
+        optimizer = optimizer.optimizer
+    return optimizer
 
 
 def model_state(model):
@@ -78,6 +89,9 @@ def optimizer_state(optimizer, model):
     """
     whole = getattr(optimizer, "full_state_dict", optimizer.state_dict)
     state = whole()
+    if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
+        LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
+                    "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__)
     names, groups = {}, []
     for group, called in zip(state["param_groups"], group_names(optimizer, model), strict=True):
         names.update(zip(group["params"], called, strict=True))
@@ -96,7 +110,7 @@ def optimizer_state(optimizer, model):
 def check_optimizer(saved, optimizer, model):
     """Raise Mismatch at the first difference between saved state and this optimizer."""
     mine = group_names(optimizer, model)
-    if saved["class"] != _class_of(optimizer):
+    if saved["class"] not in (_class_of(optimizer), "AcceleratedOptimizer"):  # of older files
         raise Mismatch(f"the optimizer was {saved['class']} and is {_class_of(optimizer)}")
     if len(saved["groups"]) != len(mine):
         raise Mismatch(f"the optimizer had {len(saved['groups'])} parameter groups and has "
