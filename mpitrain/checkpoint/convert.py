@@ -22,11 +22,19 @@ SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16":
 
 
 def to_safetensors(index, out):
-    """Write the model's tensors as a safetensors file; return how many."""
+    """Write the model's tensors as a safetensors file; return how many.
+
+    A tied tensor is written under its first name. The metadata maps the others to that name, as
+    `safetensors.torch.save_model` does.
+    """
     header, at = {"__metadata__": {"format": "pt", "step": str(index.step)}}, 0
     with Reader(index) as reader:
-        model = _model(reader)
-        for name, stored in model.items():
+        model, first_names = {}, {}
+        for name, stored in _model(reader).items():
+            if first_names.setdefault(stored.path, name) != name:
+                header["__metadata__"].setdefault(name, first_names[stored.path])
+                continue
+            model[name] = stored
             if stored.dtype not in SAFETENSORS:
                 raise UsageError(f"{name!r} has dtype {stored.dtype}, which safetensors does not "
                                  "support; export with --torch")

@@ -139,6 +139,18 @@ def test_export_to_safetensors_follows_its_format(run, tmp_path, capsys):
     assert header["2.weight"]["dtype"] == "BF16"
 
 
+def test_export_to_safetensors_writes_tied_weights_once(tmp_path, capsys):
+    model = torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5))
+    model[1].weight = model[0].weight
+    path = Checkpoints(tmp_path).save(1, model=model)
+    assert called(capsys, "export", path, "--safetensors", tmp_path / "x")[0] == 0
+    data = (tmp_path / "x").read_bytes()
+    length = int.from_bytes(data[:8], "little")
+    header = json.loads(data[8 : 8 + length])
+    assert header.pop("__metadata__")["1.weight"] == "0.weight"
+    assert list(header) == ["0.weight", "1.bias"] and len(data) == 8 + length + 4 * (15 + 5)
+
+
 @pytest.mark.parametrize("mode", ["shared", "sharded"])
 @pytest.mark.parametrize("world", [1, 3])
 def test_convert_writes_what_that_many_ranks_would_resume_from(run, tmp_path, capsys, mode, world):
