@@ -43,6 +43,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.data import Sampler
     from mpitrain.data.checks import check_data
     from mpitrain.data.resume import Loop
+    from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
     from mpitrain.optim.optimizer import DistributedOptimizer
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
@@ -71,6 +72,7 @@ _HOMES = {
     "data": "Sampler",
     "data.checks": "check_data",
     "data.resume": "Loop",
+    "optim.ddp": "DDPState register_compression register_synchronizer",
     "optim.optimizer": "DistributedOptimizer",
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
@@ -83,6 +85,7 @@ __all__ = [
     "LocalSGD", "Loop", "Natural", "OneBit", "PowerSGD", "Progress", "QSGD", "RandomK", "SSP",
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
+    "DDPState", "register_compression", "register_synchronizer",
     "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

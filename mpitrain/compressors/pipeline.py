@@ -79,9 +79,9 @@ class Pipeline:
                 if not exchange.ended:
                     limit = min(limit, exchange.phase)
 
-    def next_phase(self) -> None:
+    def next_phase(self, skip_newest: bool = False) -> None:
         """Wait for each exchange's current phase and start its next. All ranks must call it."""
-        for exchange in list(self._in_flight):
+        for exchange in self._in_flight[: -1 if skip_newest else None]:
             exchange.work.wait(block=True)
             self._launch_next(exchange)
 

@@ -88,6 +88,9 @@ class Strategy:
         self.needs_scale = any(
             codec.feedback or getattr(codec, "absolute", False) for codec in self.codecs.values()
         )
+        self.keeps_state = any(
+            codec.feedback or getattr(codec, "notes", ()) for codec in self.codecs.values()
+        )
         sync.may_scale |= self.needs_scale
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
@@ -156,6 +159,15 @@ class Strategy:
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
         channel.all_reduce(flat, what="residuals").wait()
+
+    def advance(self) -> None:
+        """Call it after launching a bucket. Collective on a torch process group.
+
+        Polling cannot start later phases there, because their order would differ between ranks.
+        All exchanges but the newest advance by one phase instead, which keeps the link busy.
+        """
+        if self.stateful and getattr(self._comm, "single_queue", False):
+            self._pipeline.next_phase(skip_newest=True)
 
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
@@ -253,8 +265,8 @@ class Strategy:
         """Return `state` with the parameter names, and with its owner if it is rank-specific."""
         if not self.rounds.resumable:
             warn(
-                "optimizer.state_dict() lacks the updates that this synchronizer has in flight: "
-                "call optimizer.synchronize() on all ranks first, or save with mt.Checkpoints"
+                "state_dict() lacks the updates that this synchronizer has in flight: "
+                "call synchronize() on all ranks first, or save with mt.Checkpoints"
             )
         state, rank, size = self.state(), self._comm.rank, self._comm.size
         residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)

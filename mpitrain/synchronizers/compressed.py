@@ -69,7 +69,8 @@ class CompressedTransport:
             if kind != "flags" and getattr(kind[2], "once", False):
                 raise UsageError(
                     f"compressor={kind[2]!r} allows one synchronized backward per step: for "
-                    "gradient accumulation, run all but the last in `with optimizer.no_sync():`"
+                    "gradient accumulation, run all but the last in `with optimizer.no_sync():`, "
+                    "or with DDP in `with model.no_sync():`"
                 )
 
     def start(self, part: Part) -> Work:

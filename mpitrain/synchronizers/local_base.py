@@ -252,7 +252,8 @@ class UnsyncedWarning:
     names `evaluated`, `saved` and `rounds`; copies do not warn.
     """
 
-    def __init__(self, rounds: Rounds) -> None:
+    def __init__(self, rounds: Rounds, owner: str = "opt") -> None:
+        self._owner = owner  # the object with the method synchronize()
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def watch(self, model: torch.nn.Module) -> list[torch.utils.hooks.RemovableHandle]:
@@ -272,7 +273,7 @@ class UnsyncedWarning:
             self.rounds = None
             warnings.warn(
                 f"the program {action} the model of one rank, which has taken local steps since "
-                "the last synchronization: call opt.synchronize() on all ranks first",
+                f"the last synchronization: call {self._owner}.synchronize() on all ranks first",
                 stacklevel=5,
             )
 

@@ -143,3 +143,13 @@ def called_from_checkpoint() -> bool:
 def register_hook(reducer: Any, state: Any, hook: Callable[..., Any]) -> None:
     """Register hook(state, bucket) as the communication hook of a DDP reducer."""
     torch.distributed._register_comm_hook(reducer, state, hook)
+
+
+def uncompiled(model: Any) -> Any:
+    """Return the module that torch.compile has wrapped in `model`, or else `model`."""
+    return getattr(model, "_orig_mod", model)
+
+
+def has_joined(ddp: Any) -> bool:
+    """Return whether a DistributedDataParallel model has entered `join`."""
+    return bool(ddp._join_config.enable)

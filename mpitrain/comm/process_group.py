@@ -1,0 +1,214 @@
+"""Adapts a torch.distributed process group (gloo, NCCL) to the `Comm` interface, without MPI.
+
+A process group matches collectives by the order in which they are issued, so all channels share
+one queue. `Work.done` is true only after `Work.wait`: a caller that polls then makes the same
+decisions, and issues the same collectives, on all ranks whatever the timing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+import weakref
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from mpitrain import config
+from mpitrain.comm import world
+from mpitrain.errors import UsageError
+from mpitrain.executors.engine.control import Control
+
+T = TypeVar("T")
+OPS = {"sum": "SUM", "mean": "SUM", "max": "MAX", "min": "MIN"}
+_adapters: weakref.WeakKeyDictionary[Any, ProcessGroupComm] = weakref.WeakKeyDictionary()
+
+
+def comm_of(group: Any = None) -> Any:
+    """Return the `Comm` of a torch process group, by default of the default group.
+
+    It is the Communicator if the group is that of all ranks on mpitrain's backend. The first call
+    for any other group is collective.
+    """
+    if not (dist.is_available() and dist.is_initialized()):
+        raise UsageError("there is no process group: call torch.distributed.init_process_group()")
+    group = dist.group.WORLD if group is None else group
+    if not isinstance(group, dist.ProcessGroup):
+        raise UsageError(f"group={group!r}: give a process group that contains this rank")
+    rank_set = getattr(group, "rank_set", None)
+    if rank_set is not None and world.is_initialized() and rank_set.comm is world.current():
+        return rank_set.comm
+    if group not in _adapters:
+        _adapters[group] = ProcessGroupComm(group)
+    return _adapters[group]
+
+
+class ProcessGroupComm:
+    """The ranks of `group`; see `utils.protocols.Comm`. The constructor is collective."""
+
+    single_queue = True  # all channels share one order, and make progress only in waits
+
+    def __init__(self, group: Any) -> None:
+        self._group = weakref.ref(group)  # destroy_process_group() must be able to free it
+        self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
+        self.timeout = config.environment().timeout
+        hosts = self.all_gather_object(socket.gethostname())
+        numbers = {host: number for number, host in enumerate(dict.fromkeys(hosts))}
+        self.nodes = tuple(numbers[host] for host in hosts)
+        self.node, self.node_count = self.nodes[self.rank], len(numbers)
+        self.local_size = self.nodes.count(self.node)
+        self.local_rank = self.nodes[: self.rank].count(self.node)
+        self._channel = Channel(self)
+        place = self.rank, self.size
+        self.control = Control(self._channel, [], config.environment().run_dir, place)
+
+    @property
+    def group(self) -> Any:
+        if (group := self._group()) is None:
+            raise UsageError("the process group has been destroyed")
+        return group
+
+    def all_reduce(self, x: T, op: str = "sum") -> T:
+        self._channel.all_reduce(x, op).wait(block=True)
+        return x
+
+    def broadcast(self, x: T, root: int = 0) -> T:
+        self._channel.broadcast(x, root).wait(block=True)
+        return x
+
+    def all_gather(self, x: Tensor) -> Tensor:
+        rows = x.new_empty(self.size, *x.shape)
+        rows[self.rank] = x
+        self._channel.all_gather(rows.view(-1)).wait(block=True)
+        return rows
+
+    def all_gather_object(self, o: T) -> list[T]:
+        objects: list[Any] = [None] * self.size
+        dist.all_gather_object(objects, o, self.group)
+        return objects
+
+    def broadcast_object(self, o: T, root: int = 0) -> T:
+        objects = [o]
+        dist.broadcast_object_list(objects, group=self.group, group_src=root)
+        return objects[0]
+
+    def barrier(self) -> None:
+        self.all_reduce(torch.zeros(1, device="cpu"))
+
+    def split(self, color: int | None, key: int = 0) -> Any:
+        """Return the ranks with the same `color`, in their order here. Collective."""
+        ranks = dist.get_process_group_ranks(self.group)
+        if len(ranks) != dist.get_world_size():  # all ranks of the job must call new_group
+            raise UsageError("between='nodes' needs a process group that contains all ranks")
+        members: dict[int | None, list[int]] = {}
+        for rank, other in zip(ranks, self.all_gather_object(color), strict=True):
+            members.setdefault(other, []).append(rank)
+        backend = dist.get_backend(self.group)
+        groups = {other: dist.new_group(part, backend=backend) for other, part in members.items()}
+        return None if color is None else comm_of(groups[color])
+
+    def lane(self, name: str) -> Channel:
+        return self._channel
+
+    def retire(self, lane: object, finish: Callable[[], None]) -> None:
+        finish()
+
+    def announce(self, what: str) -> contextlib.nullcontext[None]:
+        """Do nothing: the group's own timeout applies."""
+        return contextlib.nullcontext()
+
+    def note_step(self, step: int, saved: bool = False) -> None:
+        """Do nothing: there is no status page."""
+
+
+class Channel:
+    """The collectives of `utils.protocols.Channel`, except the halves that "dear" needs."""
+
+    def __init__(self, comm: ProcessGroupComm) -> None:
+        self.lane, self.waited, self._comm = self, 0.0, comm
+        backends = dist.get_backend_config(comm.group)  # such as "cpu:gloo,cuda:nccl"
+        self._devices = [pair.partition(":")[0] for pair in backends.split(",")]
+
+    def bind(self, collective: str, flat: Tensor, *args: Any, **options: Any) -> SimpleNamespace:
+        return SimpleNamespace(start=partial(getattr(self, collective), flat, *args, **options))
+
+    def all_reduce(self, flat: Any, op: str = "mean", *_: Any, **__: Any) -> Work:
+        x = self._stage(flat := torch.as_tensor(flat, device=getattr(flat, "device", "cpu")))
+        if op == "mean":
+            x.div_(self._comm.size)  # before the sum, as DDP does: 16-bit sums could overflow
+        work = dist.all_reduce(x, getattr(dist.ReduceOp, OPS[op]), self._comm.group, async_op=True)
+        return Work(self, work, x, flat)
+
+    def broadcast(self, flat: Tensor, root: int = 0, *_: Any, **__: Any) -> Work:
+        x = self._stage(flat)
+        work = dist.broadcast(_bytes(x), group=self._comm.group, async_op=True, group_src=root)
+        return Work(self, work, x, flat)
+
+    def all_gather(self, flat: Tensor, what: str | None = None) -> Work:
+        x = self._stage(flat)
+        rows = _bytes(x).view(self._comm.size, -1).unbind()
+        work = dist.all_gather(list(rows), rows[self._comm.rank], self._comm.group, async_op=True)
+        return Work(self, work, x, flat)
+
+    def all_to_all(self, flat: Tensor, what: str | None = None) -> Work:
+        out = torch.empty_like(flat)
+        return self._all_to_all(out, flat, None, None)
+
+    def swap(self, flat: Tensor, to: int, source: int | None = None, what: Any = None) -> Work:
+        """Send the first half of `flat` to rank `to`, and fill the second from rank `source`."""
+        comm, (sent, received) = self._comm, flat.view(2, -1)
+        source = to if source is None else source
+        sends, receives = (peer != comm.rank or to == source for peer in (to, source))
+        send_sizes = [sent.nbytes * (sends and rank == to) for rank in range(comm.size)]
+        receive_sizes = [sent.nbytes * (receives and rank == source) for rank in range(comm.size)]
+        out, message = received if receives else received[:0], sent if sends else sent[:0]
+        work = self._all_to_all(out, message, receive_sizes, send_sizes)
+        work.value = received
+        return work
+
+    def _all_to_all(self, out: Tensor, flat: Tensor, *sizes: list[int] | None) -> Work:
+        x, operands = self._stage(out), (_bytes(self._stage(flat)), *sizes)
+        work = dist.all_to_all_single(_bytes(x), *operands, group=self._comm.group, async_op=True)
+        return Work(self, work, x, out)
+
+    def _stage(self, x: Tensor) -> Tensor:
+        """Return `x`, or a copy on the current GPU if the backend (NCCL) takes no CPU tensors."""
+        return x.to(self._devices[0]) if x.is_cpu and "cpu" not in self._devices else x
+
+
+def _bytes(x: Tensor) -> Tensor:
+    """View `x` as bytes, because backends differ in the dtypes that they accept."""
+    return x.view(-1).view(torch.uint8)
+
+
+class Work:
+    """A collective in flight. Its result is in `staged`, and belongs in `target`."""
+
+    crossing = None  # torch orders the device's streams
+
+    def __init__(self, channel: Channel, work: Any, staged: Tensor, target: Tensor) -> None:
+        self.value, self.ended = target, False
+        self._channel, self._work, self._staged, self._target = channel, work, staged, target
+
+    def done(self) -> bool:
+        return self.ended
+
+    def wait(self, timeout: float | None = None, block: bool = False) -> None:
+        """Wait within the group's own timeout. With NCCL only the current stream waits."""
+        if not self.ended:
+            start = time.perf_counter()
+            self._work.wait()
+            self._channel.waited += time.perf_counter() - start
+            if self._staged is not self._target:
+                self._target.copy_(self._staged)
+            self.ended, self._work = True, None
+
+    def result(self) -> Tensor:
+        self.wait()
+        return self.value

@@ -1,0 +1,381 @@
+"""Adds a compressor or a synchronizer to a DistributedDataParallel model.
+
+DDP keeps its own loop: `ddp_hook` receives its gradient buckets, and step hooks on the torch
+optimizer tell the `Strategy` when a step has happened.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import ExitStack
+from math import nan
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from mpitrain import compressors, synchronizers
+from mpitrain.comm import replicas
+from mpitrain.comm.process_group import comm_of
+from mpitrain.compressors.stats import Traffic
+from mpitrain.errors import UsageError
+from mpitrain.gradients.rows import sparse_parameters
+from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
+from mpitrain.optim.optimizer import DistributedOptimizer
+from mpitrain.optim.options import Options, check_combination
+from mpitrain.optim.strategy import Strategy
+from mpitrain.synchronizers import ASP, SSP, Backup, Stale
+from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils import torch_compat
+from mpitrain.utils.user_code import warn
+
+_states: weakref.WeakValueDictionary[int, DDPState] = weakref.WeakValueDictionary()  # by optimizer
+
+
+def register_compression(
+    model: torch.nn.Module,
+    compressor: Any,
+    *,
+    optimizer: Optimizer | None = None,
+    scaler: torch.amp.GradScaler | None = None,
+) -> DDPState:
+    """Compress the gradients of a DDP model, with an asynchronous communication hook.
+
+    All ranks must call it before the first backward. It works over any process group, and needs no
+    MPI unless that is mpitrain's. Memory: one more copy of the gradients, and two for residuals.
+
+    Args:
+        model: A `DistributedDataParallel` model without a communication hook.
+        compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
+            name, as for `DistributedOptimizer`. Small tensors are sent dense.
+        optimizer: If given, residuals are updated when it steps. By default they are updated after
+            each backward outside `no_sync` whose gradients are finite.
+        scaler: The GradScaler, if there is one. Residuals are stored unscaled.
+
+    Returns:
+        The state of the compressor, to save in checkpoints.
+
+    Raises:
+        UsageError: An argument is invalid. No rank has communicated yet.
+        Disagreement: On all ranks, if their options differ.
+
+    Example:
+        ```python
+        state = mt.register_compression(ddp_model, "int8")
+        ```
+    """
+    return DDPState(model, optimizer, compressor, "bsp", scaler)
+
+
+def register_synchronizer(
+    model: torch.nn.Module,
+    optimizer: Optimizer,
+    synchronizer: Any,
+    *,
+    compressor: Any = None,
+    scaler: torch.amp.GradScaler | None = None,
+) -> DDPState:
+    """Let a DDP model take local steps: `optimizer.step()` averages the replicas once per round.
+
+    All ranks must call it before the first backward, and make the same number of steps. Call
+    `synchronize()` on the result before you evaluate or save the model. Buffers are broadcast when
+    parameters are averaged, instead of in every forward.
+
+    Args:
+        model: A `DistributedDataParallel` model without a communication hook.
+        optimizer: Its torch optimizer. Step hooks are added; keep using it as before.
+        synchronizer: "local_sgd", "diloco", "cocod", "easgd", "gossip" or "bsp", or an object
+            such as `LocalSGD(every=16)`.
+        compressor: Compresses what is sent; see `register_compression`.
+        scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
+            one all-reduce of 4 bytes per step.
+
+    Returns:
+        The state of the synchronizer, to save in checkpoints.
+
+    Raises:
+        UsageError: An argument is invalid.
+        Disagreement: On all ranks, if their options differ.
+
+    Example:
+        ```python
+        state = mt.register_synchronizer(ddp_model, optimizer, mt.DiLoCo(every=100))
+        ```
+    """
+    return DDPState(model, _torch_optimizer(optimizer), compressor, synchronizer, scaler)
+
+
+class DDPState:
+    """The state of a DDP model's compressor and synchronizer.
+
+    `register_compression` and `register_synchronizer` return it. To save it, pass
+    `state={"method": state}` to `Checkpoints`, or store the result of `full_state_dict`.
+
+    Attributes:
+        comm: The ranks of the model's process group.
+    """
+
+    collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
+
+    def __init__(
+        self, model: Any, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
+    ) -> None:
+        ddp = _unwrap_ddp(model)
+        optimizer = None if optimizer is None else _torch_optimizer(optimizer)
+        named = {
+            name: param
+            for name, param in ddp.module.named_parameters()
+            if param.requires_grad and name not in ddp.parameters_to_ignore
+        }
+        names, params = list(named), list(named.values())
+        options = _check_options(ddp, optimizer, named, compressor, synchronizer, scaler)
+        self.comm = comm_of(ddp.process_group)
+        sparse = sparse_parameters(ddp.module, params)
+        _check_group(self.comm, options, bool(sparse))
+        facts = {**options, "scaler": scaler is not None, "optimizer": optimizer is not None}
+        replicas.compare([(name, repr(value)) for name, value in facts.items()], self.comm)
+        self._reducer = reducer = BucketReducer(ddp.process_group, params, sparse)
+        try:
+            ddp.register_comm_hook(reducer, communication_hook)
+        except RuntimeError as error:
+            raise UsageError(
+                "the model has a communication hook already, and DDP allows one: remove the other, "
+                "or pass compressor= to register_synchronizer to combine two methods"
+            ) from error
+        if (previous := _states.get(id(optimizer))) is not None:
+            previous._detach()  # of an earlier DDP wrapper, as when a framework trains twice
+        self._ddp, self._optimizer, self._scaler = weakref.ref(ddp), optimizer, scaler
+        self._stepping = self._warned = False
+        cleanup = ExitStack()  # no callback may refer to this object
+        self._release = weakref.finalize(self, cleanup.close)
+        self._release.atexit = False
+        parts = self.comm, ddp.module, optimizer, params, names, options
+        self._strategy = strategy = Strategy(
+            *parts, SchedulerSync(optimizer, scaler), lambda on: None, cleanup
+        )
+        cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
+        reducer.strategy, reducer.finish = strategy, self._end_backward
+        self._add_hooks(ddp, cleanup)
+
+    def _add_hooks(self, ddp: DistributedDataParallel, cleanup: ExitStack) -> None:
+        handles, rounds = [], self._strategy.rounds
+        if self._optimizer is not None:
+            _states[id(self._optimizer)] = self
+            handles.append(self._optimizer.register_step_pre_hook(self._before_step))
+            handles.append(self._optimizer.register_step_post_hook(self._after_step))
+        self._owns_buffers = isinstance(rounds, LocalRounds) and ddp.broadcast_buffers
+        if isinstance(rounds, LocalRounds):
+            ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
+            cleanup.callback(rounds.extended_timeout.close)
+            if self.comm.rank == 0 and self.comm.size > 1:
+                handles += UnsyncedWarning(rounds, "state").watch(ddp.module)
+        for handle in handles:
+            cleanup.callback(handle.remove)
+
+    # -- a training step -------------------------------------------------------------------------
+
+    def _end_backward(self, gradients: list[torch.Tensor]) -> None:
+        strategy = self._strategy
+        if self._optimizer is not None and torch_compat.has_joined(self._ddp()):
+            raise UsageError(
+                "DDP's join() runs no optimizer steps on a rank without batches: use "
+                "register_compression without optimizer=, or DistributedOptimizer.join()"
+            )
+        if strategy.rounds.local:
+            finite = self._agree_on_overflow(gradients)
+        else:  # an overflow must not reach the residuals; all ranks see the same gradients
+            finite = not strategy.keeps_state or _all_finite(gradients)
+            if not finite and strategy.needs_scale:
+                self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
+        self._reducer.accumulating = finite
+        if not finite:
+            strategy.zero_grad()
+        elif self._optimizer is None:
+            self._step()
+
+    def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
+        """Make all ranks skip a local step if one does, so that their rounds end together."""
+        finite = _all_finite(gradients)
+        if self._scaler is not None and self._scaler.is_enabled():
+            overflow = torch.tensor([float(not finite)], device="cpu")
+            finite = not self.comm.all_reduce(overflow, "max").item()
+            for gradient in () if finite else gradients:
+                gradient.fill_(nan)
+        elif not finite:
+            self._warn_without_scaler("a rank that skips a step misses the end of the round")
+        return finite
+
+    def _warn_without_scaler(self, consequence: str) -> None:
+        if self._scaler is None and not self._warned:
+            self._warned = True
+            warn(
+                f"gradients on rank {self.comm.rank} are not finite. With a GradScaler, pass "
+                f"scaler=scaler when you register the method; without it {consequence}"
+            )
+
+    def _before_step(self, *_: object) -> None:
+        self._stepping = True
+        self._strategy.rounds.begin()
+
+    def _after_step(self, *_: object) -> None:
+        if self._stepping:  # the hooks run twice if a subclass's step() calls its parent's
+            self._stepping = False
+            self._step()
+
+    @torch.no_grad()
+    def _step(self) -> None:
+        strategy, self._reducer.accumulating = self._strategy, False
+        if self._owns_buffers and not strategy.rounds.local:
+            strategy.buffers.start()
+            strategy.buffers.finish()
+            strategy.buffers.update()
+        strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
+        strategy.step()
+
+    # -- the public methods ----------------------------------------------------------------------
+
+    @property
+    def traffic(self) -> Traffic:
+        """The bytes that this rank has sent, compared with dense gradients in every step."""
+        return self._strategy.traffic
+
+    @property
+    def in_sync(self) -> bool:
+        """Whether all ranks have the same model, which is false within a round of local steps."""
+        return self._strategy.rounds.level
+
+    def synchronize(self) -> None:
+        """End the round of local steps, so that all ranks have the same model. Collective."""
+        self._open().drain()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's residuals, outer momentum and position in the round. Local.
+
+        As in torch, the tensors are references. Save one state dict per rank.
+        """
+        return self._strategy.state_dict()
+
+    def full_state_dict(self) -> dict[str, Any]:
+        """Return a state dict that is equal on all ranks, and loads on any number of them.
+
+        All ranks must call it. It ends a round of local steps and averages the per-rank state, the
+        optimizer's too, so take the state dicts of model and optimizer afterwards.
+        """
+        self._open().average()
+        return self.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the result of `state_dict` or `full_state_dict`, on all ranks.
+
+        It warns of state that this method does not use.
+        """
+        if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
+            raise UsageError(f"{state_dict!r:.60} is not the state dict of a DDP model's method")
+        self._open().load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Synchronize, and let the model average dense gradients again. Collective.
+
+        Further calls do nothing. `traffic` and `state_dict` remain available.
+        """
+        if self._release.alive:
+            try:
+                self._strategy.average()
+            finally:
+                self._detach()
+
+    def _detach(self) -> None:
+        self._release()
+        self._reducer.release()
+        if self._owns_buffers and (ddp := self._ddp()) is not None:
+            ddp.broadcast_buffers = True
+
+    def _open(self) -> Strategy:
+        if not self._release.alive:
+            raise UsageError(
+                "this state is closed, by close() or by a later registration with its optimizer"
+            )
+        return self._strategy
+
+
+def _all_finite(gradients: list[torch.Tensor]) -> bool:
+    sums = [x.sum(dtype=torch.promote_types(x.dtype, torch.float32)) for x in gradients]
+    return not sums or bool(torch.stack([x.to(sums[0].device) for x in sums]).isfinite().all())
+
+
+def _unwrap_ddp(model: Any) -> DistributedDataParallel:
+    ddp = torch_compat.uncompiled(model)
+    if not isinstance(ddp, DistributedDataParallel):
+        raise UsageError(
+            f"model is a {type(model).__name__}: pass the DistributedDataParallel that wraps it, "
+            "or without DDP use mt.DistributedOptimizer(optimizer, model, compressor=...)"
+        )
+    if ddp.skip_all_reduce_unused_params:  # the hook might never get the last bucket
+        raise UsageError("the model has skip_all_reduce_unused_params=True: leave it out")
+    return ddp
+
+
+def _torch_optimizer(optimizer: Any) -> Optimizer:
+    """Return `optimizer` without the wrappers of Accelerate and Lightning."""
+    while isinstance(getattr(optimizer, "optimizer", None), Optimizer):
+        optimizer = optimizer.optimizer
+    if isinstance(optimizer, DistributedOptimizer) or not isinstance(optimizer, Optimizer):
+        raise UsageError(f"optimizer={optimizer!r:.60}: pass the plain torch optimizer")
+    return optimizer
+
+
+def _check_options(
+    ddp: DistributedDataParallel,
+    optimizer: Optimizer | None,
+    named: dict[str, torch.nn.Parameter],
+    compressor: Any,
+    synchronizer: Any,
+    scaler: Any,
+) -> Options:
+    """Return the options of a `Strategy`; raise UsageError for an invalid one. Local."""
+    compressor, method = compressors.make_compressor(compressor), synchronizers.made(synchronizer)
+    options: Options = {"compressor": compressor, "synchronizer": method}
+    options.update(schedule="wait_free", algorithm="auto")
+    options.update(buffers="broadcast" if ddp.broadcast_buffers else "local")
+    if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
+        raise UsageError(f"scaler={scaler!r:.60}: pass a torch.amp.GradScaler, or leave it out")
+    groups: Any = optimizer or SimpleNamespace(param_groups=[])
+    check_combination(options, groups)
+    compressors.assign_compressors(compressor, list(named.values()), list(named))
+    if method is None:
+        return options
+    if isinstance(method, (ASP, SSP, Backup, Stale)):
+        raise UsageError(
+            f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
+            "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'cocod', 'easgd' or 'gossip'"
+        )
+    if hasattr(optimizer, "consolidate_state_dict"):
+        raise UsageError(
+            "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
+            "local steps: use a plain torch optimizer"
+        )
+    known = set(map(id, named.values()))
+    for number, group in enumerate(groups.param_groups):
+        if any(param.requires_grad and id(param) not in known for param in group["params"]):
+            raise UsageError(
+                f"parameter group {number} has a parameter that DDP does not synchronize: give "
+                "such parameters an optimizer of their own"
+            )
+    return options
+
+
+def _check_group(comm: Any, options: Options, sparse: bool) -> None:
+    """Raise UsageError if the synchronizer cannot run on these ranks."""
+    method = options["synchronizer"]
+    if hasattr(method, "check"):
+        method.check(comm.size, options["compressor"])
+    if getattr(comm, "single_queue", False) and not getattr(method, "waits", True):
+        raise UsageError(
+            f"synchronizer={method!r} communicates in a different order on each rank, which this "
+            "process group cannot: leave out waits, or use mpitrain's backend"
+        )
+    if sparse and getattr(method, "between", "ranks") == "nodes":
+        raise UsageError("between='nodes' does not take sparse gradients under DDP: leave it out")
