@@ -72,6 +72,7 @@ nav:
       - compressors.md
       - local-sgd.md
       - stragglers.md
+      - ddp.md
       - torch-distributed.md
       - horovod.md
       - gpus.md

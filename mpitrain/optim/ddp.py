@@ -153,9 +153,8 @@ class DDPState:
         self._release = weakref.finalize(self, cleanup.close)
         self._release.atexit = False
         parts = self.comm, ddp.module, optimizer, params, names, options
-        self._strategy = strategy = Strategy(
-            *parts, SchedulerSync(optimizer, scaler), lambda on: None, cleanup
-        )
+        sync = SchedulerSync(optimizer and weakref.proxy(optimizer), scaler)  # `cleanup` holds it
+        self._strategy = strategy = Strategy(*parts, sync, lambda on: None, cleanup)
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         reducer.strategy, reducer.finish = strategy, self._end_backward
         self._add_hooks(ddp, cleanup)
