@@ -74,6 +74,7 @@ nav:
       - stragglers.md
       - ddp.md
       - torch-distributed.md
+      - transformers.md
       - horovod.md
       - gpus.md
       - rdma.md

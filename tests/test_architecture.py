@@ -21,7 +21,7 @@ LAYERS = [
     {"gradients", "batch_norm", "data"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
-    {"horovod", "start"},
+    {"horovod", "start", "transformers"},
     {"cli"},
     {"__main__"},
 ]
@@ -40,6 +40,7 @@ THIRD_PARTY = {
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
+    "transformers": {"torch", "transformers"},
     "cli": None,
 }
 ENVIRONMENT = {"config", "runtime.launch", "runtime.pmi_proxy"}  # the modules that read it

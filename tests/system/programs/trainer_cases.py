@@ -1,0 +1,364 @@
+"""Cases for mpitrain.transformers on any number of ranks: trainer_cases.py FOLDER [CASE...].
+
+They share one launch, because importing Transformers takes longer than all of them.
+"""
+
+import copy
+import gc
+import math
+import os
+import shutil
+import signal
+import sys
+import warnings
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file
+from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
+
+import mpitrain as mt
+from mpitrain.runtime import launch
+from mpitrain.transformers import train
+
+FOLDER = Path(sys.argv[1])
+BATCH, ACCUMULATE, EPOCH, STEPS = 2, 2, 4, 10  # an epoch has 4 steps
+LR, MOMENTUM, CLIP, SHARE, EVERY = 0.1, 0.5, 0.8, 0.1, 3
+TOP_K, DILOCO = {"compressor": mt.TopK(SHARE)}, {"synchronizer": mt.DiLoCo(every=EVERY)}
+CASES = {}
+
+
+def case(function):
+    CASES[function.__name__] = function
+
+
+class Model(torch.nn.Module):
+    """Two matrices, large enough to be compressed."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = torch.nn.Linear(16, 32, bias=False)
+        self.second = torch.nn.Linear(32, 16, bias=False)
+
+    def forward(self, x, labels, num_items_in_batch=None):
+        return {"loss": (self.second(self.first(x).tanh()) - labels).square().sum(1).mean() / 4}
+
+
+def samples(size):
+    generator = torch.Generator().manual_seed(1)
+    rows = torch.randn(size * BATCH * ACCUMULATE * EPOCH, 2, 16, generator=generator)
+    return [{"x": x, "labels": y} for x, y in rows]
+
+
+class At(TrainerCallback):
+    """Calls `act(control)` after the given steps."""
+
+    def __init__(self, steps, act):
+        self.steps, self.act = steps, act
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step in self.steps:
+            self.act(control)
+
+
+def make(name, *callbacks, **options):
+    defaults = {
+        "use_cpu": True,
+        "max_steps": STEPS,
+        "per_device_train_batch_size": BATCH,
+        "gradient_accumulation_steps": ACCUMULATE,
+        "max_grad_norm": CLIP,
+        "lr_scheduler_type": "constant",
+        "train_sampling_strategy": "sequential",
+        "save_strategy": "no",
+        "disable_tqdm": True,
+    }
+    args, model = TrainingArguments(str(FOLDER / name), **defaults | options), Model()
+    data = samples(args.world_size)
+    optimizers = torch.optim.SGD(model.parameters(), LR, MOMENTUM), None
+    trainer = Trainer(
+        model, args, None, data, data, optimizers=optimizers, callbacks=list(callbacks)
+    )
+    trainer.remove_callback(PrinterCallback)
+    return trainer
+
+
+def flat(model):
+    return torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def trained(trainer, **options):
+    train(trainer, **options)
+    return flat(trainer.model)
+
+
+def everywhere(value):
+    values = [value] * SIZE
+    if SIZE > 1:
+        dist.all_gather_object(values, value)
+    return values
+
+
+def on_rank_0(act):
+    everywhere(None)
+    if RANK == 0:
+        act()
+    everywhere(None)
+
+
+def reference(method, steps=STEPS):
+    """Return the parameters after training all replicas in this process, in plain torch."""
+    models, data = [Model() for _ in range(SIZE)], samples(SIZE)
+    batches = list(torch.utils.data.DataLoader(data, BATCH))
+    optimizers = [torch.optim.SGD(model.parameters(), LR, MOMENTUM) for model in models]
+    replicas = list(zip(*(model.parameters() for model in models), strict=True))
+    residuals = {p: torch.zeros_like(p) for copies in replicas for p in copies}
+    center = Model()
+    outer = torch.optim.SGD(center.parameters(), 0.7, 0.9, nesterov=True)
+    norms = []
+    for step in range(steps):
+        for rank, model in enumerate(models):
+            model.zero_grad()
+            for part in range(ACCUMULATE):
+                batch = batches[(step % EPOCH * ACCUMULATE + part) * SIZE + rank]
+                (model(**batch)["loss"] / ACCUMULATE).backward()
+        for p, residual in residuals.items() if method is TOP_K else ():
+            residual += p.grad
+            least = residual.abs().flatten().topk(math.ceil(SHARE * p.numel())).values[-1]
+            p.grad = residual * (residual.abs() >= least)
+            residual -= p.grad
+        for copies in replicas if method is not DILOCO else ():
+            mean = sum(p.grad for p in copies) / SIZE
+            for p in copies:
+                p.grad = mean.clone()
+        for model, optimizer in zip(models, optimizers, strict=True):
+            norms.append(torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP))
+            optimizer.step()
+        if method is DILOCO and ((step + 1) % EVERY == 0 or step + 1 == steps):
+            for p, copies in zip(center.parameters(), replicas, strict=True):
+                p.grad = (p - sum(copies) / SIZE).detach()
+            outer.step()
+            for model in models:
+                model.load_state_dict(center.state_dict())
+    assert max(norms) > CLIP, "clipping must take effect"
+    return flat(models[0])
+
+
+def save_at(*steps):
+    return At(steps, lambda control: setattr(control, "should_save", True))
+
+
+def stop(name, step, method, **options):
+    """Warn the last rank after `step`; return the step of the checkpoint that the stop left."""
+    warning = At([step], lambda _: RANK == SIZE - 1 and os.kill(os.getpid(), signal.SIGUSR1))
+    trainer = make(name, warning, **options)
+    with pytest.raises(SystemExit) as stopped:
+        train(trainer, **method)
+    assert stopped.value.code == 75 and step <= trainer.state.global_step <= step + 2
+    if launch.launched():  # as a restart does
+        on_rank_0(lambda: Path(launch.launched(), "stop").unlink(missing_ok=True))
+    return trainer.state.global_step
+
+
+@case
+def without_a_method_it_is_plain_trainer():
+    plain = make("plain")
+    plain.train()
+    assert torch.equal(trained(make("plain")), flat(plain.model))
+    torch.testing.assert_close(flat(plain.model), reference(None))
+    on_rank_0(lambda: torch.save(flat(plain.model), FOLDER / "plain.pt"))
+
+
+@case
+def methods_match_the_reference_with_accumulation_and_clipping():
+    for method, share in (TOP_K, 0.11 * SIZE), (DILOCO, 0.41):
+        trainer = make("methods")
+        metrics = train(trainer, **method).metrics
+        torch.testing.assert_close(flat(trainer.model), reference(method))
+        dense = STEPS * 2 * (SIZE - 1) / SIZE * 4 * len(flat(trainer.model))
+        assert metrics["dense_bytes"] == pytest.approx(dense, abs=1)
+        assert 0 < metrics["sent_bytes"] < share * dense, metrics
+
+
+@case
+def a_stopped_run_resumes_to_the_same_bits():
+    for number, method in enumerate([{}, TOP_K, DILOCO, TOP_K | DILOCO]):
+        name = f"stopped{number}"
+        steps = [stop(name, step, method) for step in (1, 6)]
+        resumed = trained(make(name), **method)
+        assert torch.equal(resumed, trained(make(f"straight{number}", save_at(*steps)), **method))
+
+
+@case
+def a_stop_at_the_end_of_an_epoch_keeps_its_evaluation():
+    options = {"eval_strategy": "epoch", "save_strategy": "epoch"}
+    for step in (3, 4):
+        stop(f"epoch{step}", step, {}, **options)
+        train(trainer := make(f"epoch{step}", **options))
+        assert [row["step"] for row in trainer.state.log_history if "eval_loss" in row] == [
+            4,
+            8,
+            10,
+        ]
+
+
+@case
+def a_warning_in_the_last_step_does_not_stop():
+    warning = At([STEPS], lambda _: os.kill(os.getpid(), signal.SIGUSR1))
+    assert train(make("last", warning)).global_step == STEPS
+
+
+@case
+def a_finished_run_takes_no_further_step():
+    options = {"save_strategy": "steps", "save_steps": 100}
+    final, again = trained(make("finished", **options), **DILOCO), make("finished", **options)
+    assert torch.equal(trained(again, **DILOCO), final) and again.state.global_step == STEPS
+    assert [path.name for path in (FOLDER / "finished").iterdir()] == [f"checkpoint-{STEPS}"]
+
+
+@case
+def incomplete_checkpoints_are_skipped():
+    options = {"save_strategy": "steps", "save_steps": 2}
+    final, out = trained(make("killed", **options), **TOP_K), FOLDER / "killed"
+    on_rank_0(lambda: (out / "checkpoint-10" / "trainer_state.json").unlink())
+    on_rank_0(lambda: os.truncate(out / "checkpoint-8" / "trainer_state.json", 20))
+    on_rank_0(lambda: os.truncate(max((out / "checkpoint-6").glob("rng_state*")), 20))
+    with pytest.raises(mt.errors.Damaged, match="checkpoint-8.*truncated"):
+        train(make("killed"), resume_from_checkpoint=out / "checkpoint-8")
+    seen = []
+    steps = At(range(STEPS + 1), seen.append)
+    with warnings.catch_warnings(record=True) as caught:
+        assert torch.equal(trained(make("killed", steps, **options), **TOP_K), final)
+    assert len(seen) == 6 and sum("incomplete" in str(w.message) for w in caught) == 3 * (RANK == 0)
+    on_rank_0(lambda: shutil.move(out / "checkpoint-2", FOLDER / "moved"))
+    moved = trained(make("elsewhere", **options), **TOP_K, resume_from_checkpoint=FOLDER / "moved")
+    assert torch.equal(moved, final)
+
+
+@case
+def missing_or_dropped_method_state_is_reported():
+    for first, second, text in ({}, TOP_K, "no method state"), (TOP_K, {}, "dropping"):
+        train(make(text, save_at(2), max_steps=3), **first)
+        with warnings.catch_warnings(record=True) as caught:
+            train(make(text, max_steps=3), **second)
+        assert any(text in str(each.message) for each in caught) == (RANK == 0)
+
+
+@case
+def evaluations_and_the_best_model_see_equal_replicas():
+    class Equal(TrainerCallback):
+        def on_evaluate(self, args, state, control, model, **kwargs):
+            seen[state.global_step] = flat(model)
+            assert all(torch.equal(flat(model), other) for other in everywhere(flat(model)))
+
+    for strategy in ("steps", "best"):
+        seen, name = {}, f"best-{strategy}"
+        options = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": strategy}
+        options |= {"save_steps": 2, "save_total_limit": 1, "load_best_model_at_end": True}
+        options |= {"metric_for_best_model": "loss", "greater_is_better": True}  # an early one
+        step = stop(name, 5, DILOCO, **options)
+        assert "mpitrain" in torch.load(FOLDER / name / f"checkpoint-{step}" / "optimizer.pt")
+        best = trained(trainer := make(name, Equal(), **options), **DILOCO)
+        assert min(seen) > step > trainer.state.best_global_step
+        saved = Model()
+        saved.load_state_dict(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
+        assert torch.equal(best, flat(saved))
+
+
+@case
+def a_second_call_keeps_the_method_and_takes_new_weights():
+    method = {"synchronizer": mt.DiLoCo(every=EVERY, momentum=0, nesterov=False)}
+    trainer = make("twice")
+    initial = copy.deepcopy(trainer.model.state_dict())
+    first = trained(trainer, **method)
+    trainer.model.load_state_dict(initial)
+    trainer.optimizer.state.clear()
+    torch.testing.assert_close(trained(trainer, **method), first)
+    with pytest.raises(mt.errors.UsageError, match="create a new Trainer"):
+        train(trainer, **TOP_K)
+
+
+@case
+def a_gradient_scaler_changes_nothing():
+    for method in TOP_K, DILOCO:
+        trainer = make("scaled")  # as fp16=True does on a GPU; the scale doubles in every step
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=1)
+        trainer.accelerator.native_amp, trainer.accelerator.state._mixed_precision = True, "fp16"
+        with mock.patch("accelerate.accelerator.get_mixed_precision_context_manager") as autocast:
+            autocast.return_value = torch.autocast("cpu", enabled=False)
+            torch.testing.assert_close(trained(trainer, **method), reference(method))
+        assert trainer.accelerator.scaler.get_scale() == 4 * 2**STEPS
+
+
+@case
+def local_steps_add_no_collective_of_torch_distributed():
+    def count_calls(steps, **options):
+        trainer = make("quiet", max_steps=steps, per_device_train_batch_size=1, **options)
+        trainer.model_accepts_loss_kwargs = True  # as a language model does
+        with torch.profiler.profile() as profile:
+            train(trainer, synchronizer=mt.LocalSGD(every=100))
+        return sum(event.name.startswith(("mpi:", "gloo:")) for event in profile.events())
+
+    quiet = {"average_tokens_across_devices": False, "ddp_find_unused_parameters": False}
+    assert count_calls(5) - count_calls(3) == 2 * 2
+    assert count_calls(5, **quiet) == count_calls(3, **quiet)
+
+
+@case
+def unusable_configurations_are_refused():
+    with pytest.raises(mt.errors.UsageError, match="save_only_model"):
+        train(make("refused", save_only_model=True))
+    with pytest.raises(mt.errors.UsageError, match="int8"):
+        train(make("refused"), compressor="int9")
+    for name in ("fsdp", "deepspeed"):  # Accelerate enables neither on a CPU
+        setattr(trainer := make("refused"), f"is_{name}_enabled", True)
+        with pytest.raises(mt.errors.UsageError, match=f"remove {name}="):
+            train(trainer, compressor="int8")
+    train(trainer := make("refused", save_at(2), max_steps=3))
+    with pytest.raises(mt.errors.UsageError, match="omits method state"):
+        trainer.train(resume_from_checkpoint=True)
+    (trainer := make("evaluated")).evaluate()  # Accelerate then omits DDP
+    with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
+        train(trainer)
+    with pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True"):
+        train(make("refused", use_cpu=False))
+
+
+def save_for_other_ranks():
+    train(make("resized", save_at(5)), **TOP_K | DILOCO)
+
+
+def resume_on_other_ranks():
+    """Without an inner step, only the saved outer momentum moves the parameters."""
+    trainer = make("resized", max_steps=6, max_grad_norm=1e-30)
+    trainer.add_callback(ForgetMomentum)
+    saved = Model()
+    saved.load_state_dict(load_file(FOLDER / "resized" / "checkpoint-5" / "model.safetensors"))
+    moved = (trained(trainer, synchronizer=mt.DiLoCo(every=1)) - flat(saved)).norm()
+    assert moved > 0.01 if SIZE > 1 else moved < 1e-6
+
+
+class ForgetMomentum(TrainerCallback):
+    def on_step_begin(self, args, state, control, optimizer, **kwargs):
+        optimizer.state.clear()
+
+
+def one_process_warns_that_the_method_is_unused():
+    with pytest.warns(UserWarning, match="single process"):
+        torch.testing.assert_close(trained(make("alone"), **TOP_K), reference(None))
+    step = stop("alone", 2, {})
+    assert torch.equal(trained(make("alone")), trained(make("alone2", save_at(step))))
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("always", UserWarning)
+    ARGS = make("first").args
+    RANK, SIZE = ARGS.process_index, ARGS.world_size
+    gc.freeze()  # Trainer collects garbage in every train()
+    for name in sys.argv[2:] or CASES:
+        (CASES.get(name) or globals()[name])()
+        print(f"passed on {dist.get_backend() if SIZE > 1 else 'no backend'}: {name}", flush=True)

@@ -1,0 +1,60 @@
+"""The Trainer of Transformers through mpitrain.transformers; the cases are in trainer_cases.py."""
+
+import subprocess
+import sys
+
+import pytest
+from launched import LIMIT, PROGRAMS
+
+CASES = PROGRAMS / "trainer_cases.py"
+COUNT = CASES.read_text().count("@case\n")
+
+
+def python(*words, environ):
+    command = [sys.executable, *map(str, words)]
+    return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.rare)])
+def test_trainer_cases_pass(run_launch, tmp_path, ranks):
+    ended = run_launch(ranks, CASES.name, tmp_path / "out")
+    assert ended.code == 0, ended
+    assert sum("passed on mpi" in line for line in ended.output) == ranks * COUNT, ended
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_trainer_cases_pass_under_torchrun_and_gloo_gives_the_same_bits(
+    run_launch, environ, tmp_path
+):
+    import torch
+
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    ended = python(*torchrun, "--nproc-per-node=2", CASES, tmp_path / "gloo", environ=environ)
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stdout.count("passed on gloo") == 2 * COUNT
+    ours = run_launch(2, CASES.name, tmp_path / "mpi", "without_a_method_it_is_plain_trainer")
+    assert ours.code == 0, ours
+    assert torch.equal(*(torch.load(tmp_path / name / "plain.pt") for name in ("gloo", "mpi")))
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_trainer_resumes_on_another_number_of_ranks_and_in_one_process(
+    run_launch, environ, tmp_path
+):
+    out = tmp_path / "out"
+    for ranks, case in (2, "save_for_other_ranks"), (3, "resume_on_other_ranks"):
+        ended = run_launch(ranks, CASES.name, out, case)
+        assert ended.code == 0, ended
+    cases = "resume_on_other_ranks", "one_process_warns_that_the_method_is_unused"
+    alone = python(CASES, out, *cases, environ=environ)
+    assert alone.returncode == 0 and "dropping the method state" in alone.stderr, alone.stderr
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_without_transformers_the_error_names_the_extra(environ):
+    program = "import sys; sys.modules['transformers'] = None; import mpitrain.transformers"
+    assert "the extra [transformers]" in python("-c", program, environ=environ).stderr
