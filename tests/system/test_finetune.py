@@ -1,0 +1,97 @@
+"""jobs/finetune.py with a tiny model and no download."""
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+import tiny_gpt2
+from safetensors.numpy import load_file
+
+JOBS = Path(__file__).resolve().parents[2] / "jobs"
+
+
+def test_finetune_learns_a_text_with_a_compressor_and_writes_the_model(run_launch, tmp_path):
+    out, program = tmp_path / "out", [str(JOBS / "finetune.py")]
+    options = [*tiny_gpt2.arguments(tmp_path), "--steps=20", "--compressor=int8", f"--out={out}"]
+    ended = run_launch(2, program, *options, variables={"HF_HUB_OFFLINE": "1"})
+    assert ended.code == 0, ended
+    output = "\n".join(ended.output)
+    blocks = len(tiny_gpt2.TEXT) // 16
+    assert f"{blocks - blocks // 10} blocks of 16 tokens to train on" in output
+    before, after = map(float, re.search(r"loss (\S+) before, (\S+) after", output).groups())
+    assert before == pytest.approx(math.log(30), abs=0.1) and after < before - 0.5  # 30 tokens
+    assert 25 < float(re.search(r"(\S+) % of dense", output)[1]) < 40  # vectors stay dense
+    final, last = (
+        load_file(out / name / "model.safetensors") for name in ("model", "checkpoint-20")
+    )
+    assert final.keys() == last.keys() and all((final[key] == last[key]).all() for key in last)
+    assert (out / "model" / "tokenizer.json").exists()
+
+
+@pytest.fixture
+def finetune(monkeypatch, tmp_path):
+    """Return a function that runs the program in this process, which then imports Transformers."""
+    monkeypatch.syspath_prepend(JOBS)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    from finetune import main
+
+    model, *options = tiny_gpt2.arguments(tmp_path)
+    options += ["--steps=3", f"--out={tmp_path / 'out'}"]
+    return lambda *more, model=model: main([str(model), *options, *more])
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_finetune_writes_what_from_pretrained_loads_and_resumes_only_its_own_run(
+    finetune, tmp_path, capsys
+):
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    finetune()
+    finetune("--steps=6")
+    printed = capsys.readouterr()
+    assert "resuming from" in printed.err
+    folder = tmp_path / "out" / "model"
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(folder)(tiny_gpt2.TEXT)["input_ids"])
+    held_out = tokens[: 168 * 16].view(168, 16)[-16:]
+    loss = AutoModelForCausalLM.from_pretrained(folder)(held_out, labels=held_out).loss.item()
+    assert float(re.findall(r"(\S+) after;", printed.out)[-1]) == pytest.approx(loss, abs=1e-4)
+    (tmp_path / "text.txt").write_text(tiny_gpt2.TEXT + "more")
+    with pytest.raises(Exception, match="holds checkpoints of .* give another --out"):
+        finetune()
+
+
+@pytest.mark.long
+@pytest.mark.rare
+@pytest.mark.parametrize(
+    "data, message",
+    [
+        (b"", "empty"),
+        (b"too short", "9 tokens, too few"),
+        ("café ".encode("cp1252") * 500, "--encoding cp1252"),
+        (b"\x89PNG\r\n\x1a\n" + bytes(500), "is not text"),
+    ],
+    ids=range(4),
+)
+def test_finetune_names_what_is_wrong_with_a_text(finetune, tmp_path, data, message):
+    (tmp_path / "text.txt").write_bytes(data)
+    with pytest.raises(ValueError, match=message):
+        finetune()
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_finetune_names_what_is_wrong_with_a_model_or_option(finetune, tmp_path):
+    for model in ("nobody/nothing", tmp_path / "missing", tmp_path):
+        with pytest.raises(ValueError, match="cannot load .* folder or Hub name"):
+            finetune(model=model)
+    with pytest.raises(ValueError, match="at most 32 tokens"):
+        finetune("--context=33")
+    with pytest.raises(ValueError, match="did you mean 'int8'"):
+        finetune("--compressor=int88")
+    for name in ("vocab.json", "merges.txt"):
+        (tmp_path / "tiny" / name).unlink()
+    with pytest.raises(ValueError, match="has no tokenizer"):
+        finetune()
