@@ -59,7 +59,7 @@ def environment(variables=os.environ):
                        run_dir=variables.get("MPITRAIN_RUN_DIR", ""),
                        native=variables.get("MPITRAIN_NATIVE", ""),
                        table=variables.get("MPITRAIN_TABLE", ""),
-                       trace=variables.get("MPITRAIN_TRACE", ""),
+                       trace=trace_directory(variables),
                        config_home=variables.get("XDG_CONFIG_HOME")
                        or os.path.join(os.path.expanduser("~"), ".config"))
 
@@ -73,6 +73,11 @@ def child_environment(without=(), **settings):
 def timeout_or(default, variables=os.environ):
     """Return the seconds of MPITRAIN_TIMEOUT, `default` where it is not set. Local."""
     return _seconds(variables, "MPITRAIN_TIMEOUT", str(default))
+
+
+def trace_directory(variables=os.environ):
+    """Return MPITRAIN_TRACE, '' if it is unset. Unlike `environment`, it never raises."""
+    return variables.get("MPITRAIN_TRACE", "")
 
 
 def backend_wanted(variables=os.environ):

@@ -17,6 +17,7 @@ fewer; at `limit` bytes it ends, and says so in the file. Off, it costs the test
 
 import atexit
 import contextlib
+import functools
 import json
 import os
 import socket
@@ -81,12 +82,18 @@ def flush():
         recorder.flush()
 
 
-def step(number):
+def counted():
+    """Say whether the program or its optimizer calls `step`, so that hooks need not infer steps."""
+    return _file is not None and _file.counted
+
+
+def step(number, inferred=False):
     """Say that step `number` has ended: the next is recorded or left out, alike on all ranks."""
     global on
     recorder = _file
     if recorder is not None:
         moment = now()
+        recorder.counted |= not inferred
         if on:
             recorder.put(("X", "steps", "step", recorder.begun, moment, {"step": number}))
         on = kept(number + 1) and not recorder.full
@@ -104,6 +111,17 @@ def kept(number):
 def span(name, **about):
     """Return a context manager that records how long its block takes; free where nothing is on."""
     return _Span(name, about) if on else _nothing
+
+
+def spanned(name):
+    """Return a decorator that records each call of a function as a span."""
+    def decorate(function):
+        @functools.wraps(function)
+        def recorded(*args, **kwargs):
+            with span(name):
+                return function(*args, **kwargs)
+        return recorded
+    return decorate
 
 
 def add(name, begin, end, track="program", **about):
@@ -160,6 +178,7 @@ class Recorder:
         _put_aside(path)
         self.full = False        # the limit is reached: nothing more is written
         self.begun = now()       # when the step under way began
+        self.counted = False     # see `counted`
         self._limit = limit
         self._rank = rank
         self._events = deque(maxlen=WAITING)

@@ -11,7 +11,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlparse
 
-from mpitrain import config
+from mpitrain import config, trace
 from mpitrain.backend import c10d
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
@@ -37,6 +37,23 @@ def register_backend() -> None:
     if launch.started_by_mpitrain():
         _replace_default("cpu")  # Lightning looks it up before `init_process_group`
         _wrap_gloo_only_functions()  # before the program imports them by name
+    if config.trace_directory():
+        _trace_ddp_models()
+
+
+@cache
+def _trace_ddp_models() -> Any:
+    """Trace every DistributedDataParallel that is constructed from here on; return the handle."""
+    import torch
+
+    def on_submodule(parent: Any, name: str, module: Any) -> None:
+        if name == "module" and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+            from mpitrain.backend import tracing
+
+            if "module" not in dict(parent.named_children()):
+                tracing.attach(parent, module)
+
+    return torch.nn.modules.module.register_module_module_registration_hook(on_submodule)
 
 
 def _replace_default(device: str) -> None:
@@ -172,6 +189,8 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
     from mpitrain.backend.process_group import Group
 
     _wrap_gloo_only_functions()
+    if trace.started():  # by mpitrain.init(trace=...)
+        _trace_ddp_models()
     devices = c10d.arguments_of("_new_process_group_helper").get("backend_config")
     if devices is not None and len(set(devices.get_device_backend_map().values())) > 1:
         raise UsageError(

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from mpitrain import config
+from mpitrain import config, trace
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
@@ -203,7 +203,8 @@ class Work:
         """Wait within the group's own timeout. With NCCL only the current stream waits."""
         if not self.ended:
             start = time.perf_counter()
-            self._work.wait()
+            with trace.span("wait"):
+                self._work.wait()
             self._channel.waited += time.perf_counter() - start
             if self._staged is not self._target:
                 self._target.copy_(self._staged)

@@ -16,7 +16,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from mpitrain import compressors, synchronizers
+from mpitrain import compressors, synchronizers, trace
 from mpitrain.comm import replicas
 from mpitrain.comm.process_group import comm_of
 from mpitrain.compressors.stats import Traffic
@@ -233,6 +233,8 @@ class DDPState:
             strategy.buffers.update()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
         strategy.step()
+        if trace.on:
+            trace.note("traffic", nbytes=strategy.nbytes)
 
     # -- the public methods ----------------------------------------------------------------------
 

@@ -201,13 +201,19 @@ class Strategy:
         return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
 
     @property
+    def nbytes(self) -> tuple[int, int]:
+        """The bytes sent, and those of dense gradients. Cheap, unlike `traffic`."""
+        meter = self._meter
+        return int(meter.sent if self._states or self.rounds.local else meter.dense), int(
+            meter.dense
+        )
+
+    @property
     def traffic(self) -> Traffic:
         meter, rounds = self._meter, self.rounds
-        sent = meter.sent if self._states or rounds.local else meter.dense
         residual = hypot(*(state.norm() for kind, state in self._states if kind in RESIDUALS))
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
-        sizes = int(sent), int(meter.dense)
-        return Traffic(*sizes, meter.seconds, residual, rounds.drift, gain, late)
+        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, late)
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
