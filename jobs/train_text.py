@@ -73,7 +73,7 @@ def main():
                 losses, logged = torch.zeros_like(losses), step
             due = args.save_every and step % args.save_every == 0
             if due or last or stopping or opt.save_requested:
-                with trace.span("checkpoint"), ending.saving(step):
+                with ending.saving(step):
                     checkpoints.save(step, **state)
             if stopping:
                 progress.record("stopped", step=step)

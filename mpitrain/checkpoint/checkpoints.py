@@ -4,6 +4,7 @@ import importlib.util
 import os
 import time
 
+from mpitrain import trace
 from mpitrain.checkpoint import collective, dtensors, exchange, files, names, per_rank, streams
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
@@ -84,6 +85,7 @@ class Checkpoints:
         if there:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
 
+    @trace.spanned("checkpoint")
     def save(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
              extra=None, blocking=True, state=None):
         """Save the training state and all ranks' random generators, and return the file's path.
