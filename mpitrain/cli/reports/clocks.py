@@ -6,6 +6,7 @@ its error; between them the line is wrong by no more than the worse bound, as lo
 steady. A run that died has no second offset: then the drift is unknown, and the bound grows.
 """
 
+import math
 from typing import NamedTuple
 
 from mpitrain.executors.watchdog.clocks import Offset
@@ -49,10 +50,20 @@ def line(facts):
     return Line(first, first if last is None else Offset(**last))
 
 
+def by_wall_clock(facts, reference):
+    """Return the Line of a rank that ran without MPI. `reference` has the facts of rank 0."""
+    mine, theirs = (each["run"]["time"] - 1e-6 * each["run"]["at"] for each in (facts, reference))
+    same = facts["run"]["host"] == reference["run"]["host"]
+    offset = Offset(0.0, 0.0 if same else mine - theirs, math.inf)
+    return Line(offset, offset)
+
+
 def describe(rank, found):
     """Say in one line how the clock of `rank` stands to rank 0's."""
     if found is None:
         return f"rank {rank}: no clock offset was measured; its times are not aligned"
+    if found.first.error == math.inf:
+        return f"rank {rank}: no clock offset was measured; aligned by the hosts' wall clocks"
     text = f"rank {rank}: clock offset {1e3 * found.first.seconds:+.3f} ms from rank 0"
     if not found.known:
         return (f"{text}, error {1e6 * found.first.error:.0f} us and {1e6 * STRAY:.0f} more each "

@@ -22,7 +22,7 @@ def main(argv):
     parser = Parser(prog="mpitrain trace", allow_abbrev=False, usage="%(prog)s merge DIR [options]",
                     description="Merge the traces of all ranks into one file, with aligned clocks.")
     parser.add_argument("verb", help="merge")
-    parser.add_argument("directory", help="the directory that was given to --trace")
+    parser.add_argument("directory", help="the directory that MPITRAIN_TRACE named")
     parser.add_argument("--out", default="", help="default: merged.json beside the ranks' files")
     parser.add_argument("--picture", default="", metavar="FILE", help="draw one step into this "
                         "file (.png, .svg, .pdf); needs matplotlib")
@@ -33,6 +33,8 @@ def main(argv):
         plotting.pyplot("--picture", chosen.picture)  # before the traces are read
     ranks = read.ranks(chosen.directory)
     lines = {rank.rank: clocks.line(rank.facts) for rank in ranks}
+    if not any(lines.values()):
+        lines = {rank.rank: clocks.by_wall_clock(rank.facts, ranks[0].facts) for rank in ranks}
     out = Path(chosen.out or Path(chosen.directory) / "merged.json")
     try:
         count = write(out, ranks, lines)

@@ -5,11 +5,12 @@ from mpitrain.cli.reports import steps
 from mpitrain.errors import UsageError
 
 COLORS = {"data": "tab:olive", "forward": "tab:green", "backward": "tab:blue",
-          "optimizer": "tab:purple", "checkpoint": "tab:brown", "wait": "tab:red"}
+          "optimizer": "tab:purple", "checkpoint": "tab:brown", "wait": "tab:red",
+          "copy": "tab:cyan"}
 TRAVELS, AWAITS = "tab:orange", "moccasin"
-MEANING = {"data": "data loading", "wait": "blocked",
+MEANING = {"data": "data loading", "wait": "blocked", "copy": "copying gradients",
            TRAVELS: "communication", AWAITS: "waiting for other ranks"}
-LANES = {"buckets": "gradients", "verbs": "program's collectives"}
+LANES = {"buckets": "gradients", "verbs": "program's collectives", "torch": "torch.distributed"}
 
 
 def draw(ranks, number, path):
@@ -25,7 +26,7 @@ def draw(ranks, number, path):
     bars = [row for rank in ranks for row in rows(rank, begin, end)]
     figure, axes = plots.subplots(figsize=(11, 2 + 0.35 * len(bars)), layout="constrained")
     for height, (_, spans) in enumerate(bars):
-        for span in spans:
+        for span in sorted(spans, key=lambda span: span.begin):  # a closure runs inside `step`
             for left, right, color in pieces(span, complete):
                 left, right = max(left, begin), min(right, end)
                 waits = span.name == "wait"
@@ -44,7 +45,7 @@ def draw(ranks, number, path):
                         "spread over several rows.")
     figure.legend(handles=[patches.Patch(color=color, label=MEANING.get(name, name))
                            for name, color in {**COLORS, TRAVELS: TRAVELS, AWAITS: AWAITS}.items()],
-                  loc="outside lower center", ncol=8, fontsize="small")
+                  loc="outside lower center", ncol=5, fontsize="small")
     finish(figure, path)
 
 
@@ -77,8 +78,8 @@ def window(ranks, number):
                          + (f"{common[0]} to {common[-1]} are, with gaps" if common
                             else "no step is"))
     if not common:
-        raise UsageError("no step was recorded on all ranks: only a DistributedOptimizer "
-                         "records steps")
+        raise UsageError("no step was recorded on all ranks: steps are recorded for a "
+                         "DistributedDataParallel model and for a DistributedOptimizer")
     if not number:
         ordered = sorted(common[1:] or common,
                          key=lambda step: by_number[0][step].end - by_number[0][step].begin)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from mpitrain.cli.reports.steps import ddp_waits
 from mpitrain.errors import UsageError
 
 
@@ -46,7 +47,7 @@ def ranks(directory):
                    key=lambda rank: rank.rank)
     if not found:
         raise UsageError(f"{str(directory)!r} holds no trace: rank-N.json is expected; record one "
-                         "with --trace DIR or mpitrain.init(trace=DIR)")
+                         "with MPITRAIN_TRACE=DIR or mpitrain.init(trace=DIR)")
     return found
 
 
@@ -58,7 +59,7 @@ def rank_of(text, name):
         raise UsageError(f"{name}: not an mpitrain trace: it has no 'run' event with the rank")
     tracks = {event["tid"]: event["args"]["name"] for event in events
               if event["name"] == "thread_name"}
-    rank = Rank(run["rank"], run["size"], run["host"], events, torn=torn)
+    rank = Rank(run["rank"], run["size"], run["host"], events, facts={"run": run}, torn=torn)
     for event in events:
         begin = event.get("ts", 0.0) * 1e-6
         if event["ph"] == "X":
@@ -66,6 +67,7 @@ def rank_of(text, name):
                                    begin + event["dur"] * 1e-6, event["args"]))
         elif event["ph"] == "i":
             rank.facts[event["name"]] = event["args"]
+    rank.spans += ddp_waits(rank)
     return rank
 
 

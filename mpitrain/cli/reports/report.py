@@ -15,7 +15,7 @@ from mpitrain.cli.common.args import Parser
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.launcher import why
 from mpitrain.cli.reports import curve, read
-from mpitrain.cli.reports.steps import splits
+from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
 from mpitrain.cli.reports.traffic import traffic
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
@@ -26,6 +26,13 @@ from mpitrain.runtime.progress import duration, metric
 
 SHOWN = 6   # rows of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
+NOT_MEASURED = {
+    "exposed": "compute and exposed were not measured: the host does not wait for GPUs with NCCL",
+    "data": 'data was not measured and is part of other; mark it with trace.span("data")',
+    "checkpoint": "checkp. was not measured: no step has a Checkpoints.save or a "
+                  'trace.span("checkpoint")',
+    "hidden": "hidden was not measured: mpitrain did not send the gradients",
+}
 
 
 def main(argv):
@@ -45,9 +52,10 @@ def main(argv):
     ranks = read.ranks(directory) if directory else []
     if not rows and not ranks:
         raise UsageError(f"{chosen.run!r} holds neither metrics.jsonl nor a trace; a program "
-                         f"writes the first by mpitrain.record({chosen.run!r}, step, loss=loss)")
+                         f"writes the first by mpitrain.record({chosen.run!r}, step, loss=loss), "
+                         f"and the second with MPITRAIN_TRACE={os.path.join(chosen.run, 'trace')}")
     ended, well = ending(rows, chosen.run_dir or chosen.run)
-    lines = [*progress(rows), *sent(rows), *curves(rows),
+    lines = [*progress(rows), *sent(rows), *curves(rows), *ddp(ranks),
              *(time_of_steps(ranks) if ranks else exposed(rows)), *layout(ranks), *moved(ranks),
              *slowest(ranks), *ended, *next_command(rows, directory, well)]
     print("\n".join(lines))
@@ -133,26 +141,49 @@ def exposed(rows):
         return []
     share = statistics.median(row["exposed_per_step"] / row["seconds_per_step"] for row in steps)
     return ["", f"exposed communication {100 * share:.1f} % of a step on rank 0; for a full "
-            "breakdown, record a trace (--trace DIR)"]
+            "breakdown, record a trace (MPITRAIN_TRACE=DIR)"]
+
+
+def ddp(ranks):
+    """Describe the gradients of a DistributedDataParallel program."""
+    found = ddp_gradients(ranks[0]) if ranks else {}
+    if not found:
+        return []
+    lines = ["", f"DistributedDataParallel on {ranks[0].size} rank{'s' * (ranks[0].size > 1)}, "
+             f"{found['nbytes'] / 1e6:.2f} MB of gradients"]
+    if "traffic" in ranks[0].facts:  # of mt.register_compression or mt.register_synchronizer
+        sizes = Traffic(*ranks[0].facts["traffic"]["nbytes"], 0, 0, 0, 0)
+        lines.append(f"up to its last recorded step, rank {ranks[0].rank} {sizes}")
+        if totals := [split.total for split in splits(ranks[0])[1:]]:  # a median hides local SGD
+            lines.append(f"mean step {1e3 * statistics.fmean(totals):.2f} ms")
+    elif found["reductions"] > 1:
+        lines.append(f"gradients are reduced {found['reductions']} times per step; run all but "
+                     "the last micro-batch under model.no_sync()")
+    return lines
 
 
 def time_of_steps(ranks):
     """Return a row for each rank: the medians of where its steps' time went."""
     lines = ["", f"{'median ms':10} {'steps':>6} {'step':>9} {'compute':>9} {'exposed':>9} "
              f"{'data':>9} {'checkp.':>9} {'other':>9} {'hidden':>9}"]
+    missing = set()
     for rank in ranks:
         found = splits(rank)[1:]   # the first learns the order of gradients
         if not found:
-            lines.append(f"rank {rank.rank:<5} no steps recorded")
+            lines.append(f"rank {rank.rank:<5} no steps recorded: it takes two steps of a "
+                         "DistributedDataParallel model or a DistributedOptimizer")
             continue
-        figures = [statistics.fmean(part) if name == "checkpoint" else statistics.median(part)
+        absent = unmeasured(rank, found)
+        missing |= absent
+        figures = {name: statistics.fmean(part) if name == "checkpoint" else statistics.median(part)
                    for name, part in zip(found[0]._fields[1:],
-                                         list(zip(*found, strict=True))[1:], strict=True)]
-        lines.append(f"rank {rank.rank:<5} {len(found):>6} "
-                     + " ".join(f"{1e3 * figure:9.2f}" for figure in figures))
+                                         list(zip(*found, strict=True))[1:], strict=True)}
+        lines.append(f"rank {rank.rank:<5} {len(found):>6} " + " ".join(
+            f"{'n/a':>9}" if name in absent else f"{1e3 * figure:9.2f}"
+            for name, figure in figures.items()))
     lines.append("exposed: waiting for communication; hidden: communication overlapped with other "
                  "work; checkp.: a mean")
-    return lines
+    return lines + [f"n/a: {why}" for name, why in NOT_MEASURED.items() if name in missing]
 
 
 def layout(ranks):
@@ -173,6 +204,9 @@ def moved(ranks):
         return []
     hosts = len({rank.host for rank in ranks})
     found = traffic(ranks[0], hosts)
+    if not found:
+        return ["", f"communication of rank {ranks[0].rank}: not measured; none went through "
+                "mpitrain"]
     rows = [(*one[:5], f"{one.nbytes / 1e6:.2f}",
              f"{one.nbytes / one.seconds / 1e9:.3f}" if one.seconds else "")
             for one in found[:SHOWN]]
@@ -190,6 +224,8 @@ def slowest(ranks):
     every = [{split.step: split for split in splits(rank)[1:]} for rank in ranks]
     common = sorted(set.intersection(*map(set, every))) if every else []
     if len(every) < 2 or len(common) < arrivals.FEWEST:
+        return []
+    if not ddp_gradients(ranks[0]).get("timed", True):
         return []
     waits = [[found[step].exposed for step in common] for found in every]
     typical = statistics.median(every[0][step].total for step in common)

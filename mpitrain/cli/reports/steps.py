@@ -15,7 +15,7 @@ from bisect import bisect
 from typing import NamedTuple
 
 PROGRAM = "program"     # the track of what the program does
-COMPUTE = ("forward", "backward", "optimizer")
+COMPUTE = ("forward", "backward", "optimizer", "copy")
 
 
 class Split(NamedTuple):
@@ -36,9 +36,48 @@ def splits(rank):
     program = rank.on(PROGRAM)
     named = {name: _spans(span for span in program if span.name == name)
              for name in ("wait", "data", "checkpoint", *COMPUTE)}
-    travels = _spans(span for span in rank.spans if "place" in span.about
-                     and span.track != PROGRAM and not span.about["lane"].endswith("control"))
+    travels = in_flight(rank)
     return [_split(span, named, travels) for span in rank.on("steps")]
+
+
+def in_flight(rank):
+    """Return the moments at which the engine had an operation in flight."""
+    return _spans(span for span in rank.spans if "place" in span.about
+                  and span.track != PROGRAM and not span.about["lane"].endswith("control"))
+
+
+def ddp_waits(rank):
+    """Return the end of each DDP backward as spans "wait" and "copy" (from buckets to gradients).
+
+    Only the engine's operations tell the two apart; with gloo, all of it counts as waiting.
+    """
+    found, travels = [], in_flight(rank)
+    for span in rank.on(PROGRAM):
+        if span.name == "finish reduction":
+            whole = [(span.begin, span.end)]
+            waits = common(whole, travels) if span.about["engine"] else whole
+            found += [span._replace(name=name, begin=begin, end=end)
+                      for name, parts in (("wait", waits), ("copy", minus(whole, waits)))
+                      for begin, end in parts]
+    return found
+
+
+def ddp_gradients(rank):
+    """Return the description of the gradients in the last step of a DDP program, else {}."""
+    return next((span.about for span in reversed(rank.on(PROGRAM))
+                 if span.name == "gradients" and "reductions" in span.about), {})
+
+
+def unmeasured(rank, found):
+    """Return the names of the fields in `found`, the Splits of `rank`, that were not measured."""
+    names = {name for name in ("compute", "data", "checkpoint")
+             if not any(getattr(split, name) for split in found)}
+    ddp = ddp_gradients(rank)
+    if not ddp.get("timed", True):
+        names |= {"compute", "exposed", "other"}
+    if not ddp.get("engine", True) or not in_flight(rank):
+        names.add("hidden")
+    return names
 
 
 def _split(step, named, travels):
