@@ -243,6 +243,17 @@ def export(me, environ=os.environ):
         environ.setdefault("OMP_NUM_THREADS", str(threads))
 
 
+def export_one_rank(message, environ=os.environ):
+    """Set torchrun's variables for one process if `message` names a missing one; say whether."""
+    wanted = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1",
+              "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}  # any free port
+    missing = {name: value for name, value in wanted.items() if name not in environ}
+    needed = any(name in message for name in missing)
+    if needed:
+        environ.update(missing)
+    return needed
+
+
 def export_slurm(me, environ=os.environ):
     """In a Slurm job, set the variables that srun would give this rank. Local.
 

@@ -18,6 +18,7 @@ from mpitrain import start
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.perfmodel.profiles import COLUMNS, Layer, Profile
 from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
 from mpitrain.utils import resources
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class StepTimes:
     forward: dict[int, float] = field(default_factory=dict)  # when the parameter's layer starts
     forward_end: float = 0.0
     ready: dict[int, float] = field(default_factory=dict)  # when its gradient is ready
+    end: float = 0.0  # of the last backward; the other fields describe the first micro-batch
 
 
 class Profiler:
@@ -49,6 +51,7 @@ class Profiler:
         self.steps: list[StepTimes] = []
         self.names: dict[int, str] = {}
         self.nbytes: dict[int, int] = {}
+        self.ddp = False
         self._parameters: list[Tensor] = []  # kept alive, so that their ids stay unique
         self._wanted, self._current, self._depth = steps + WARMUP, StepTimes(), 0
 
@@ -72,6 +75,7 @@ class Profiler:
         import torch
 
         self._depth += 1
+        self.ddp |= isinstance(layer, torch.nn.parallel.DistributedDataParallel)
         if not torch.is_grad_enabled():
             return
         for name, param in layer.named_parameters() if self._depth == 1 else ():
@@ -93,7 +97,8 @@ class Profiler:
             self._current.forward_end = clock(next(layer.parameters(), None))
 
     def _on_gradient(self, param: Tensor) -> None:
-        self._current.ready.setdefault(id(param), clock(param))
+        self._current.end = clock(param)
+        self._current.ready.setdefault(id(param), self._current.end)
 
     def _after_step(self, *_: object) -> None:
         if self._current.ready and self._current.start:
@@ -124,7 +129,28 @@ def layers(steps: list[StepTimes], names: dict[int, str], nbytes: dict[int, int]
     order = sorted(keys, key=ready.__getitem__, reverse=True)
     edges = [*(ready[key] for key in order), 0.0]
     backward = {key: max(0.0, edges[i] - edges[i + 1]) for i, key in enumerate(order)}
-    return [Layer(names[key], nbytes[key], forward[key], backward[key]) for key in order]
+    found = [Layer(names[key], nbytes[key], forward[key], backward[key]) for key in order]
+    accumulating = median(step.end - max(step.ready.values()) for step in steps)
+    return [Layer("other micro-batches", 0, accumulating, 0.0)] * (accumulating > 0) + found
+
+
+def run(program: list[str], steps: int) -> Profiler:
+    """Run `program` for `steps` steps; again as the only rank if it needs torchrun's variables.
+
+    They are not set from the start, since Lightning would then wait for ranks that never start.
+    """
+    try:
+        with Profiler(steps) as profiler:
+            start.run(program)
+    except SystemExit as stop:
+        if stop.code:
+            raise
+    except (KeyError, ValueError) as error:
+        if profiler.steps or not launch.export_one_rank(str(error)):
+            raise
+        print(f"{program[0]} needs torchrun's variables; starting it again as rank 0 of 1")
+        return run(program, steps)
+    return profiler
 
 
 def main(argv: list[str]) -> int:
@@ -138,25 +164,20 @@ def main(argv: list[str]) -> int:
         raise UsageError(f"{hint}: mpitrain simulate measure mine.csv train.py")
     if not os.access(os.path.dirname(args.file) or ".", os.W_OK):
         raise UsageError(f"{args.file!r} cannot be written; give an existing, writable folder")
-    script, profiler = args.program[0], Profiler(args.steps)
+    script = args.program[0]
     if script != "-m" and not (os.path.exists(script) or resources.find(script)):
         hint = "; put options before the file" if script.startswith("-") else ""
         raise UsageError(f"{script!r}: no such script in {os.getcwd()!r}{hint}")
-    try:
-        with profiler:
-            start.run(args.program)
-    except SystemExit as stop:
-        if stop.code:
-            raise
+    profiler = run(args.program, args.steps)
     steps = profiler.steps[WARMUP:]
     if not steps or not (measured := layers(steps, profiler.names, profiler.nbytes)):
         hint = f"at least {WARMUP + 1} are needed, since the first {WARMUP} are warm-up"
         raise UsageError(f"{script!r} ended after {len(profiler.steps)} optimizer steps; {hint}")
-    write(args.file, measured, " ".join(args.program), len(steps))
+    write(args.file, measured, " ".join(args.program), len(steps), profiler.ddp)
     return 0
 
 
-def write(path: str, measured: list[Layer], program: str, steps: int) -> None:
+def write(path: str, measured: list[Layer], program: str, steps: int, ddp: bool = False) -> None:
     import torch
 
     where = f"{platform.node()}, {torch.get_num_threads()} threads, torch {torch.__version__}"
@@ -166,5 +187,7 @@ def write(path: str, measured: list[Layer], program: str, steps: int) -> None:
         csv.writer(file, lineterminator="\n").writerows([COLUMNS, *rows])
     total = Profile(path, "", tuple(measured))
     times = f"forward {1e3 * total.forward:.1f} ms, backward {1e3 * total.backward:.1f} ms"
-    print(f"{path}: {len(measured)} gradients, {total.nbytes / 1e6:.1f} MB, {times}")
+    count = sum(layer.nbytes > 0 for layer in measured)
+    print(f"{path}: {count} gradients, {total.nbytes / 1e6:.1f} MB, {times}")
+    print(f"mpitrain advise --profile {path}{' --ddp' * ddp}")
     print(f"mpitrain simulate step --profile {path} --ranks 2..64")

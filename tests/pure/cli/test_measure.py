@@ -1,5 +1,6 @@
 """`mpitrain simulate measure` times each layer of an unmodified program."""
 
+import os
 import sys
 import types
 
@@ -82,3 +83,22 @@ def test_the_profile_has_each_layer_with_its_times(measured, capsys):
 def test_without_steps_or_a_file_it_says_what_is_missing(measured, capsys, words, said):
     assert measured(*words) == 2
     assert said in capsys.readouterr().err
+
+
+def test_a_ddp_program_that_accumulates_runs_as_the_only_rank(measured, tmp_path, capsys):
+    wrap = """torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer ="""
+    backward = "    model(torch.ones(2, 4)).sum().backward()\n"
+    program = PROGRAM.replace("optimizer =", wrap).replace(backward, 3 * backward)
+    (tmp_path / "train.py").write_text(program)
+    before = dict(os.environ)
+    try:
+        assert measured("--steps", "2", "mine.csv", "train.py", "100") == 0
+    finally:
+        for name in os.environ.keys() - before.keys():
+            del os.environ[name]
+        sys.modules["torch"].distributed.destroy_process_group()
+    profile = profiles.read("mine.csv")
+    assert (profile.nbytes, profile.forward, profile.backward) == (128, 4.0 + 2 * 11.0, 7.0)
+    assert "mpitrain advise --profile mine.csv --ddp" in capsys.readouterr().out
