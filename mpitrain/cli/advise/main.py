@@ -5,7 +5,7 @@ from itertools import groupby
 from math import inf
 
 from mpitrain import config
-from mpitrain.cli.advise import calibration, trace_profile
+from mpitrain.cli.advise import calibration, ranking, trace_profile
 from mpitrain.cli.advise.ranking import BASELINE, Row, best, check, predict_rows
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import Parser, add_options
@@ -45,7 +45,9 @@ def main(argv: list[str]) -> int:
     host = host._replace(cpu_per_message=constants.CPU_PER_MESSAGE)
     for size in args.sizes:
         cluster = network.make_cluster(args.network, size, args.per_node, host)
-        results[size] = predict_rows(args.step, args.options, cluster, speeds, args.slow)
+        results[size] = predict_rows(
+            args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes
+        )
     scaling = scaling_table(results) if len(results) > 1 else []
     details = detail_table(size, results[size])
     print("\n".join([*heading(args), *scaling, *details, *advice(results)]))
@@ -55,6 +57,8 @@ def main(argv: list[str]) -> int:
 def parse(argv: list[str]) -> Namespace:
     parser = Parser(prog="mpitrain advise", allow_abbrev=False, description=DESCRIPTION)
     add_options(parser, HELP, profile="resnet50", ranks="2..64", per_node=1, cores=inf, slow=1.0)
+    ddp = "the program uses DistributedDataParallel; a traced run says so itself"
+    parser.add_argument("--ddp", action="store_true", help=ddp)
     return resolve(parser.parse(argv))
 
 
@@ -77,12 +81,19 @@ def resolve(args: Namespace) -> Namespace:
     if not args.step.forward + args.step.backward:
         hint = "measure them with mpitrain simulate measure"
         raise UsageError(f"--profile={args.profile!r}: no layer takes time; {hint}")
+    args.traced = trace_profile.traced_ddp(args.profile)
+    args.ddp = args.ddp or bool(args.traced)
+    args.ddp_bucket_bytes = args.ddp * (args.traced.get("bucket_bytes") or ranking.DDP_BUCKET_BYTES)
     methods = args.methods or METHODS + STRAGGLER_METHODS * (args.slow > 1)
     args.options, known = {}, [*constants.METHODS, "threshold"]
     for method in constants.METHODS if methods == ALL else method_spec.split(methods):
         args.options[method] = method_spec.options(method)
         config.check_names(method_spec.part_names(method), known, what="method")
         check(method, args.options[method])
+        if args.ddp and isinstance(args.options[method].get("synchronizer"), ranking.NOT_WITH_DDP):
+            if args.methods not in (None, "", ALL):
+                raise UsageError(f"method {method!r} needs mt.DistributedOptimizer in place of DDP")
+            del args.options[method]
     args.speeds = calibration.parse_speeds(args.encode, args.options, args.step, args.sizes[-1])
     return args
 
@@ -93,7 +104,18 @@ def heading(args: Namespace) -> list[str]:
         ranks = f"{args.per_node} rank{'s' * (args.per_node > 1)}"
         where = f"{args.links or args.machine} between nodes of {ranks}"
     compute = f"computes {1e3 * (step.forward + step.backward):.0f} ms per step"
-    return [f"{step.name}: {step.nbytes / 1e6:.1f} MB of gradients, {compute}; {where}", ""]
+    lines = [f"{step.name}: {step.nbytes / 1e6:.1f} MB of gradients, {compute}; {where}"]
+    if traced := args.traced:
+        ranks = f"{traced['size']} rank{'s' * (traced['size'] > 1)}"
+        lines.append(
+            f"as traced, with DDP on {ranks}, a step took {1e3 * traced['seconds']:.0f} ms"
+        )
+        if traced["reductions"] > 1:
+            lines.append(
+                f"it reduced gradients {traced['reductions']} times per step; the predictions are "
+                "for once, with all but the last micro-batch under model.no_sync()"
+            )
+    return [*lines, ""]
 
 
 def _milliseconds(rows: list[Row]) -> list[str]:
@@ -121,11 +143,15 @@ def advice(results: dict[int, list[Row]]) -> list[str]:
         span = list(group)
         low, high, rows = span[0], span[-1], results[span[-1]]
         where, at = (f"{low}", "") if low == high else (f"{low} to {high}", f" on {high}")
+        ddp = rows[0].arguments == ranking.DDP_BASELINE
+        if arguments == ranking.DDP_BASELINE:
+            lines.append(f"On {where} ranks, keep plain DDP: no method gains enough over it.")
+            continue
         if arguments == BASELINE:
             verdict, arguments = "use the defaults: no method gains enough over wait_free.", ""
         else:
             speedup = rows[0].seconds / best(rows).seconds
-            verdict = f"use this, {speedup:.1f} times as fast as wait_free{at}:"
-        call = f"mt.DistributedOptimizer(optimizer, model{arguments and ', '}{arguments})"
-        lines += [f"On {where} ranks, {verdict}", f"    {call}"]
+            baseline = ranking.DDP_BASELINE if ddp else "wait_free"
+            verdict = f"use this, {speedup:.1f} times as fast as {baseline}{at}:"
+        lines += [f"On {where} ranks, {verdict}", f"    {ranking.as_call(arguments, ddp)}"]
     return lines

@@ -14,9 +14,13 @@ from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import ASP, SSP, Backup, Stale
 
 BASELINE = 'schedule="wait_free"'
 REFERENCE_SPEEDS = Speeds()
+DDP_BASELINE = "plain DDP"
+DDP_FIRST_BUCKET_BYTES, DDP_BUCKET_BYTES = 1 << 20, 25 << 20  # torch's defaults
+NOT_WITH_DDP = ASP, SSP, Backup, Stale  # they replace optimizer.step()
 
 
 class Row(NamedTuple):
@@ -34,25 +38,45 @@ def predict_rows(
     cluster: Cluster,
     speeds: Speeds = REFERENCE_SPEEDS,
     slow: float = 1.0,
+    ddp_bucket_bytes: int = 0,
 ) -> list[Row]:
-    """Return a Row for each schedule, wait_free first, and then for each method."""
+    """Return a Row for each schedule, wait_free first, and then for each method.
+
+    With `ddp_bucket_bytes`, DDP assigns the buckets and is the only schedule.
+    """
+    ends = ddp_buckets(profile, ddp_bucket_bytes) if ddp_bucket_bytes else None
     ahead = AHEAD if cluster.cores < inf else 0.0  # GPUs keep computing while the CPU encodes
     rows = []
 
     def add(
         name: str, figures: constants.Method, predict: Callable[..., Step], sync: object
     ) -> None:
-        predict = partial(predict, cluster=cluster, ahead=ahead)
+        predict = partial(predict, cluster=cluster, ahead=ahead, ends=ends)
         seconds, sent = with_straggler(predict, profile, sync, cluster.size, slow)
         waiting = max(0.0, 1 - (profile.forward + profile.backward) / seconds)
         rows.append(Row(name, seconds, waiting, sent, figures.min_speedup, figures.training))
 
     for name, figures in constants.SCHEDULES.items():
-        add(f'schedule="{name}"', figures, partial(dense_step, schedule=name), None)
+        if ends is None or name == "wait_free":
+            label = DDP_BASELINE if ends else f'schedule="{name}"'
+            add(label, figures, partial(dense_step, schedule=name), None)
     for name, options in methods.items():
         predict = partial(method_step, options=options, speed=speeds.rate(name, cluster.size))
         add(as_arguments(name), constants.combined(name), predict, options.get("synchronizer"))
     return rows
+
+
+def ddp_buckets(profile: Profile, bucket_bytes: int) -> list[int]:
+    """Return where DDP's buckets end, counted in gradients as they become ready."""
+    sizes = profile.gradients()[1]
+    ends, filled = [], 0
+    limit = DDP_FIRST_BUCKET_BYTES if bucket_bytes == DDP_BUCKET_BYTES else bucket_bytes
+    for count, nbytes in enumerate(sizes, 1):
+        filled += nbytes
+        if filled >= limit or count == len(sizes):
+            ends.append(count)
+            filled, limit = 0, bucket_bytes
+    return ends
 
 
 def best(rows: Sequence[Row]) -> Row:
@@ -72,6 +96,19 @@ def as_arguments(method: str) -> str:
         option, cls = lookup(name)
         arguments.append(f"{option}=mt.{cls.__name__}({rest}" if paren else f'{option}="{name}"')
     return ", ".join(arguments)
+
+
+def as_call(arguments: str, ddp: bool) -> str:
+    """Return the source code of the call that adopts the method of a Row.
+
+    >>> as_call('compressor="int8"', ddp=True)
+    'mt.register_compression(ddp_model, compressor="int8")'
+    """
+    if not ddp:
+        return f"mt.DistributedOptimizer(optimizer, model{arguments and ', '}{arguments})"
+    if "synchronizer=" in arguments:
+        return f"mt.register_synchronizer(ddp_model, optimizer, {arguments})"
+    return f"mt.register_compression(ddp_model, {arguments})"
 
 
 def check(method: str, options: Options) -> None:
