@@ -41,13 +41,17 @@ ROUNDS = (
     "test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
     "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps"
 )
-# of these, what an odd number of ranks changes
+THREE = f"{ROUNDS} or test_ddp"
+# of ROUNDS, what an odd number of ranks changes
 ODD = "test_verbs or test_slots or test_joining or test_swap or twenty_steps"
 FAILURES = "test_faults or test_harness"  # they wait for deadlines
 ENDS = f"test_launch or test_exits or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
-FAULTS = "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning"
+FAULTS = (
+    "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning or "
+    "transformers"
+)
 FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
@@ -69,7 +73,7 @@ REST = [  # of a landing; what finds most comes first
         Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
         Suite("slurm", FAULTS, "not rare", note="(faults)"),
         Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
-        Suite("3", ROUNDS, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
+        Suite("3", THREE, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
     ],
     [Suite("rdma", marks="not rare")],
     [Suite("cluster", marks="not rare")],

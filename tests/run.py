@@ -156,6 +156,7 @@ class Running:
         code, found = self.process.returncode, read(self.report)
         if self.suite.name in SCRIPTS:
             found = {f"{self.suite.title}, by its exit code": "failed" if code else "passed"}
+        record_durations(self.suite, self.report)
         told = found or self.report.exists()
         if code not in (0, 1, 5) or not told or (code == 1 and "failed" not in found.values()):
             why = f"more than {self.limit} s" if self.late else f"exit code {code}"
@@ -254,6 +255,16 @@ def read(report):
         if outcomes.get(name) != "failed":
             outcomes[name] = outcome
     return outcomes
+
+
+def record_durations(suite, report):
+    """Write the seconds of the tests of a suite to build/durations/, the slowest first."""
+    cases = ET.parse(report).iter("testcase") if report.exists() else ()
+    rows = [(float(case.get("time", 0)), case.get("classname"), case.get("name")) for case in cases]
+    folder = ROOT / "build" / "durations"
+    folder.mkdir(parents=True, exist_ok=True)
+    lines = ["{:.2f} {}::{}\n".format(*row) for row in sorted(rows, reverse=True)]
+    (folder / f"{suite.title}.txt").write_text("".join(lines))
 
 
 def counts(outcomes):

@@ -159,6 +159,7 @@ def test_top_k_with_accumulation_and_clipping_equals_the_reference(group, view, 
     assert state.traffic.sent == pytest.approx(9 * step_bytes, abs=1)
 
 
+@pytest.mark.few(3)
 @pytest.mark.parametrize("name", compressors.TABLE)
 def test_every_compressor_keeps_replicas_equal_and_resumes_exactly(group, name):
     model, optimizer = make(group, momentum=0)
@@ -175,6 +176,7 @@ def test_every_compressor_keeps_replicas_equal_and_resumes_exactly(group, name):
 
 
 @pytest.mark.parametrize("name", ["int4", "power_sgd", "gtop_k"])
+@pytest.mark.long
 def test_gloo_gives_what_mpitrain_gives(gloo, name):
     results = []
     for group in (gloo, dist.group.WORLD):
@@ -331,6 +333,7 @@ def test_local_steps_equal_the_reference(group, method, share, reference):
     ],
     ids=lambda option: type(option).__name__,
 )
+@pytest.mark.few(2)
 def test_a_synchronizer_does_what_it_does_in_distributed_optimizer(group, method, compressor):
     model, optimizer = make(group)
     state = mt.register_synchronizer(model, optimizer, method, compressor=compressor)
@@ -415,6 +418,7 @@ def test_a_second_wrapper_with_the_same_optimizer_replaces_the_first(group):
     torch.testing.assert_close(values(model), Reference(every=2).train(range(4)))
 
 
+@pytest.mark.long
 def test_the_model_can_be_copied_and_is_freed(gloo):
     model, optimizer = make(None)
     state = weakref.ref(mt.register_synchronizer(model, optimizer, "local_sgd"))
