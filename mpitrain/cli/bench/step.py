@@ -24,7 +24,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
 
 MODELS = ("gpt", "gpt_small", "resnet50", "resnet50_32", "mlp")
-PEERS = ("ddp", "ddp_fp16", "ddp_mpitrain", "mpi", "horovod")
+PEERS = ("ddp", "ddp_fp16", "ddp_mpitrain", "mpi", "horovod", "horovod_mpitrain")
 SAME = 1e-3     # relative distance of models that add float32 gradients in different orders
 ALONE, FREE = "alone", "no_exchange"
 
@@ -44,7 +44,8 @@ def check(argv):
     add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
         "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, all over gloo; "
-        "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; mpi (one all-reduce of "
+        "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; horovod_mpitrain for "
+        "mpitrain.horovod; mpi (one all-reduce of "
         "the library after backward); more between commas (%(default)s)")
     add("--methods", default="", help="compressors and synchronizers to add: "
         "'int8,local_sgd(every=8)'; make --steps a multiple of their period")

@@ -6,6 +6,7 @@ And the Gauges that go with them: all gradients in one collective, with nothing 
 import copy
 import importlib
 import time
+from functools import partial
 
 import torch
 
@@ -234,11 +235,11 @@ def _best(way, comm, rounds=4):
     return comm.broadcast_object(min(SIZES, key=lambda size: median(taken[size])))
 
 
-def _horovod(way, comm, size):
+def _horovod(way, comm, size, module="horovod.torch"):
     """Let Horovod's optimizer exchange, with its own settings. Raises ImportError."""
     if size:
         raise UsageError(f"--peers=horovod:{size}: horovod takes no size; set HOROVOD_*")
-    horovod = importlib.import_module("horovod.torch")
+    horovod = importlib.import_module(module)
     horovod.init()
     horovod.broadcast_parameters(way.model.state_dict(), root_rank=0)
     way.optimizer = horovod.DistributedOptimizer(
@@ -272,4 +273,4 @@ def _ddp_mpitrain(way, comm, size):
 
 
 PEERS = {"ddp": _ddp, "ddp_fp16": _ddp_fp16, "ddp_mpitrain": _ddp_mpitrain, "mpi": _mpi,
-         "horovod": _horovod}
+         "horovod": _horovod, "horovod_mpitrain": partial(_horovod, module="mpitrain.horovod")}
