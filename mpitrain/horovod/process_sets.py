@@ -7,6 +7,7 @@ from typing import Any
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.horovod.negotiation import Negotiator
+from mpitrain.optim.double_reduction import track_wrappers
 from mpitrain.utils.protocols import Comm
 
 
@@ -126,6 +127,7 @@ def init(*args: Any, comm: Any = None, process_sets: Any = None) -> None:
         world.init_ranks([int(member) for member in comm])
     else:
         world.init(None if comm in ([], ()) else comm)
+    track_wrappers()  # DistributedOptimizer is not given the model, so it cannot look for DDP
     for process_set in process_sets:
         add_process_set(process_set)
 

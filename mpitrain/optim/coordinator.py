@@ -23,6 +23,7 @@ from mpitrain.gradients.reducer_state import ChangeTracker
 from mpitrain.gradients.rows import exchange_rows, sparse_parameters
 from mpitrain.optim import updates
 from mpitrain.optim.consistency import ConsistencyCheck
+from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
 from mpitrain.optim.strategy import Strategy
@@ -145,6 +146,20 @@ class Coordinator:
             for handle in UnsyncedWarning(rounds).watch(model) if warns else ():
                 cleanup.callback(handle.remove)
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
+        self._watch_for_ddp(comm)
+
+    def _watch_for_ddp(self, comm: Comm) -> None:
+        ranks, replica = getattr(comm, "_ranks", range(comm.size)), self.replica
+        self.double_reduction = DoubleReduction(
+            "mt.DistributedOptimizer",
+            replica.params,
+            ranks,
+            comm.rank,
+            replica.model,
+            self.gradients,
+        )
+        close = weakref.WeakMethod(self.double_reduction.close)  # it refers to the model
+        self._cleanup.callback(lambda: (method := close()) and method())
 
     def _watch_lazy_modules(self, callback: Callable[[], Callable[[], object] | None]) -> None:
         def hook(module: torch.nn.Module, args: object) -> None:  # runs after torch's own

@@ -339,6 +339,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._release()
         self._build(replica, old.replica)
         self._parts.strategy.continue_from(old.strategy)
+        self._parts.double_reduction.found = old.double_reduction.found
         self.gradients.syncing = old.gradients.syncing
 
     def _refresh(self) -> Coordinator:
@@ -511,8 +512,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @property
     def traffic(self) -> Traffic:
-        """The bytes that this rank has sent, compared with dense gradients in every step."""
-        return self._coordinator.strategy.traffic if self._coordinator else self._last_traffic
+        """The bytes that this rank has sent, compared with dense gradients in every step.
+
+        If a DDP wrapper repeats the reduction, its all-reduce counts too, as uncompressed.
+        """
+        if (parts := self._coordinator) is None:
+            return self._last_traffic
+        own = parts.strategy.traffic
+        return own._replace(sent=own.sent + own.dense) if parts.double_reduction.found else own
 
     @property
     def layout(self) -> dict[str, Any]:

@@ -130,6 +130,18 @@ def end_record(record: Any, future: Any) -> None:
         torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(record, future)
 
 
+def active_ddp() -> Any:
+    """Return the DistributedDataParallel wrapper whose forward is running, or None."""
+    return torch.nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def has_noop_hook(ddp: Any) -> bool:
+    """Return whether torch's `noop_hook` has replaced the all-reduce of a DDP wrapper."""
+    from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+
+    return any(hook is noop_hook for hook, _ in ddp._comm_hooks)
+
+
 def called_from_checkpoint() -> bool:
     """Return whether torch.distributed.checkpoint is on the call stack."""
     frame: FrameType | None = sys._getframe(1)
