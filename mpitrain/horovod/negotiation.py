@@ -16,6 +16,7 @@ from torch.distributed import AllreduceOptions, ReduceOp
 
 from mpitrain.backend.work import translate_errors
 from mpitrain.errors import Disagreement
+from mpitrain.horovod.buckets import finish_step
 
 if TYPE_CHECKING:
     from mpitrain.backend.process_group import Group
@@ -113,11 +114,25 @@ class Negotiator:
         ready = requests if all_equal else self._intersect(None if joined else dict(requests))
         for name, request in ready or ():
             handle = self._pending.pop(name, None) or Handle(
-                request, [torch.zeros(shape, dtype=request.dtype) for shape in request.shapes]
+                request, [_zeros(shape, request) for shape in request.shapes]
             )
-            handle.result = TABLE[request.kind](self.group, handle.tensors, *request.options)
+            # A rank that has joined has its zeros on the host, and all must use the same algorithm.
+            staged = any_joined or request.kind == "alltoall"
+            handle.result = self._run(request, handle.tensors, staged)
             handle.done = True
         return ready is not None
+
+    def _run(self, request: Request, tensors: Tensors, staged: bool) -> Any:
+        """Run an operation; if `staged`, on copies of device tensors in host memory."""
+        operation = TABLE[request.kind]
+        if not staged or all(x.is_cpu for x in tensors):
+            return operation(self.group, tensors, *request.options)
+        copies = [x.cpu() for x in tensors]
+        results = operation(self.group, copies, *request.options)
+        pairs = zip(tensors, results, strict=True)
+        if results is copies:  # it works in place
+            return [x.copy_(result) for x, result in pairs]
+        return type(results)(result.to(x.device) for x, result in pairs)
 
     @translate_errors()
     def _intersect(self, requests: dict[str, Request] | None) -> list[tuple[str, Request]] | None:
@@ -143,11 +158,15 @@ class Negotiator:
         return [(name, active[first][name]) for name in names]
 
 
+def _zeros(shape: tuple[int, ...], request: Request) -> torch.Tensor:
+    return torch.zeros(shape, dtype=request.dtype, device="cpu")
+
+
 # The operations of TABLE. They may overwrite their inputs.
 def allreduce(
     group: "Group", tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
-    _scale(tensors, prescale)
+    scale(tensors, prescale)
     if op == "Adasum":
         for x in tensors:
             x.copy_(_adasum(_gather_list(group, x)))
@@ -155,11 +174,11 @@ def allreduce(
         group.allreduce(tensors, OPS[op]).wait()
     else:
         group.allreduce_coalesced(tensors, OPS[op]).wait()
-    _scale(tensors, postscale)
+    scale(tensors, postscale)
     return tensors
 
 
-def _scale(tensors: Tensors, factor: float) -> None:
+def scale(tensors: Tensors, factor: float) -> None:
     for x in tensors if factor != 1 else ():
         x.copy_(x * factor)
 
@@ -219,14 +238,14 @@ def reducescatter(
     group: "Group", tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
     """Return this rank's rows of each reduced tensor; the first ranks get any extra rows."""
-    _scale(tensors, prescale)
+    scale(tensors, prescale)
     results = []
     for x in tensors:
         parts = list(x.tensor_split(group.size()))
         chunk = torch.empty_like(parts[group.rank()])
         group.reduce_scatter([chunk], [parts], OPS[op]).wait()
         results.append(chunk)
-    _scale(results, postscale)
+    scale(results, postscale)
     return results
 
 
@@ -236,5 +255,5 @@ def barrier(group: "Group", tensors: Tensors) -> None:
 
 TABLE: dict[str, Callable[..., Any]] = {
     call.__name__: call
-    for call in (allreduce, allgather, broadcast, alltoall, reducescatter, barrier)
+    for call in (allreduce, allgather, broadcast, alltoall, reducescatter, barrier, finish_step)
 }

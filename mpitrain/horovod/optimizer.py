@@ -1,7 +1,4 @@
-"""Horovod's DistributedOptimizer, which reduces gradients in `synchronize`, after backward.
-
-`mpitrain.DistributedOptimizer` overlaps that with backward, and tunes its buckets.
-"""
+"""Horovod's DistributedOptimizer: p.grad is local until `synchronize` or `step` reduces it."""
 
 import contextlib
 from collections import Counter
@@ -14,9 +11,11 @@ from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
 from mpitrain.horovod.compression import Compression
-from mpitrain.horovod.process_sets import ProcessSet, global_process_set
+from mpitrain.horovod.overlap import Overlap, split_buckets
+from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
+from mpitrain.optim.double_reduction import DoubleReduction
 
-FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce
+FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
 
 
 def DistributedOptimizer(
@@ -32,6 +31,9 @@ def DistributedOptimizer(
     process_set: ProcessSet = global_process_set,
 ) -> Any:
     """Wrap `optimizer` so that it steps on the gradients of all ranks.
+
+    From the second step on, gradients are all-reduced during backward, except with Adasum or a
+    custom compressor.
 
     Args:
         named_parameters: (name, parameter) pairs that cover the optimizer, or None.
@@ -55,6 +57,7 @@ def DistributedOptimizer(
     wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the original's step
     wrapped._reducer = GradientReducer(compression, op, factor, sparse_as_dense, process_set)
     wrapped.backward_passes_per_step = backward_passes_per_step
+    wrapped._reducer.attach(trainable_params(optimizer.param_groups))
     return wrapped
 
 
@@ -84,6 +87,20 @@ class GradientReducer:
         self._compression, self._sparse_as_dense = compression, as_dense
         factors = {"prescale_factor": 1 / predivide, "postscale_factor": predivide}
         self._options = {"op": op, "process_set": process_set, **factors}
+        # A custom compressor may have state or communicate, so it runs once per tensor and step.
+        overlaps = op != mpi_ops.Adasum and compression in (Compression.none, Compression.fp16)
+        self._overlap = Overlap(compression, op, predivide, process_set) if overlaps else None
+        self._double_reduction: DoubleReduction | None = None
+
+    def attach(self, params: list[Any]) -> None:
+        """Hook `params`, if this rank is known to reduce them with others. Local."""
+        members = self.process_set
+        registered = is_initialized() and members.process_set_id is not None
+        if registered and members.included() and members.size() > 1:
+            name, ranks = "hvd.DistributedOptimizer", members.ranks or []
+            self._double_reduction = DoubleReduction(name, params, ranks, members.rank())
+            if self._overlap is not None:
+                self._overlap.attach(params)
 
     @torch.no_grad()
     def prepare(self, params: list[Any], sparse_only: bool) -> None:
@@ -99,9 +116,13 @@ class GradientReducer:
                 p.grad = p.grad.to_dense()
 
     @torch.no_grad()
-    def reduce_gradients(self, params: list[Any]) -> None:
+    def reduce_gradients(self, params: list[Any], passes: int = 1) -> None:
         """Reduce the gradients; each keeps its layout."""
-        self.reduce([p.grad for p in params if not p.grad.is_sparse])
+        dense_params = [p for p in params if not p.grad.is_sparse]
+        if self._overlap is not None:
+            self._overlap.passes = passes
+            dense_params = self._overlap.reduce(dense_params)
+        self.reduce([p.grad for p in dense_params])
         for p in params:
             if p.grad.is_sparse and self._sparse_as_dense:
                 dense = p.grad.to_dense()
@@ -112,7 +133,7 @@ class GradientReducer:
 
     def reduce(self, tensors: list[torch.Tensor]) -> None:
         """Reduce dense tensors in place."""
-        for bucket in _buckets(tensors):
+        for bucket in split_buckets(tensors, FUSION_BYTES):
             compressed, contexts = zip(*map(self._compression.compress, bucket), strict=True)
             results = mpi_ops.grouped_allreduce_(compressed, **self._options)
             for x, result, ctx in zip(bucket, results, contexts, strict=True):
@@ -127,20 +148,6 @@ class GradientReducer:
         return loss
 
 
-def _buckets(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield consecutive tensors of one dtype: at most FUSION_BYTES, or a single tensor."""
-    bucket: list[torch.Tensor] = []
-    nbytes = 0
-    for x in tensors:
-        if bucket and (nbytes + x.nbytes > FUSION_BYTES or x.dtype != bucket[0].dtype):
-            yield bucket
-            bucket, nbytes = [], 0
-        bucket.append(x)
-        nbytes += x.nbytes
-    if bucket:
-        yield bucket
-
-
 class DistributedMixin(torch.optim.Optimizer):
     """The methods that DistributedOptimizer adds to the class of an optimizer."""
 
@@ -150,7 +157,7 @@ class DistributedMixin(torch.optim.Optimizer):
     def synchronize(self) -> None:
         """Reduce the gradients before `step`, for example to clip them."""
         if self._reducer.process_set.size() > 1:
-            self._reducer.reduce_gradients(self._prepare_gradients())
+            self._reducer.reduce_gradients(self._prepare_gradients(), self.backward_passes_per_step)
 
     def _prepare_gradients(self) -> list[Any]:
         params = trainable_params(self.param_groups)

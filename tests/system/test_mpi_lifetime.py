@@ -87,6 +87,28 @@ dist.destroy_process_group()
     assert ended.code == 0, ended
 
 
+@pytest.mark.long
+@pytest.mark.rare
+def test_a_horovod_rank_may_run_a_backward_alone_and_end_late(run):
+    ended = run(
+        2,
+        """
+import time, torch, mpitrain as mt, mpitrain.horovod as hvd
+comm, model = mt.init(), torch.nn.Linear(2, 1)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+model(torch.ones(2)).backward()
+optimizer.step()
+comm._engine.timeout = 1.0
+if hvd.rank() == 0:
+    model(torch.ones(2)).backward()  # launches a bucket that rank 1 knows nothing of
+    time.sleep(3)
+hvd.shutdown()
+model(torch.ones(2)).backward()
+""",
+    )
+    assert ended.code == 0, ended
+
+
 def test_ddp_names_a_late_rank(run):
     ended = run(
         2,
