@@ -52,7 +52,7 @@ def main(argv: list[str] | None = None) -> None:
     if args.should_save:
         tokenizer.save_pretrained(folder)
     if dense := metrics.get("dense_bytes"):
-        sent = metrics["sent_bytes"]
+        sent = metrics["sent_bytes"]  # since this start
         say(f"rank 0 sent {sent / 1e6:.1f} MB, {100 * sent / dense:.1f} % of dense gradients")
     say(f"held-out loss {before:.4f} before, {after:.4f} after; the model is in {folder}")
 
@@ -100,12 +100,12 @@ def training_arguments(options: argparse.Namespace) -> TrainingArguments:
         learning_rate=options.lr,
         eval_on_start=True,
         logging_steps=10,
+        log_on_each_node=False,
         save_steps=options.save_every,
         save_total_limit=2,
         disable_tqdm=True,
         # Each of these would add a collective to every step. All blocks have the same length.
         average_tokens_across_devices=False,
-        ddp_broadcast_buffers=False,
         ddp_find_unused_parameters=False,
     )
 
