@@ -34,6 +34,7 @@ OWN = {
     "sym_size.int",
     "_has_compatible_shallow_copy_type",
 }
+BETWEEN_DEVICES = {"copy_", "_to_copy", "_foreach_copy_", "index", "index_put_", "_index_put_impl_"}
 CALL = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
 _runtime = ctypes.CDLL("libcudart.so.13")
@@ -60,12 +61,19 @@ class Kernels(TorchDispatchMode):
         there = here if where is None else torch.device(where).type == "cuda"
         if not (here or there) or _is_own(func, args, kwargs):
             return func(*args, **kwargs)
+        _check_one_device(func, tensors)
+        gpu = next((x.device for x in tensors if x.is_cuda), where)
+        with torch.cuda.device(where if there and where is not None else gpu):
+            return self._run(func, args, kwargs, tensors, there)
+
+    def _run(self, func, args, kwargs, tensors, there):
         schema, func = func._schema, _for_cpus(func)
         host_args, host_kwargs = tree_map(_in_host_memory, (args, kwargs))
-        if where is not None:
+        if kwargs.get("device") is not None:
             host_kwargs["device"] = CPU
         if (
             schema.name.endswith("_")
+            and schema.is_mutable  # not `__and__`
             and all(x.is_cuda or not x.dim() for x in tensors)
             and not any(argument.name == "generator" for argument in schema.arguments)
         ):
@@ -82,6 +90,15 @@ class Kernels(TorchDispatchMode):
         writes = any(value.alias_info for value in schema.returns)
         found = func(*host_args, **host_kwargs)
         return tree_map(lambda x: _out(x, there, given if writes else {}), found)
+
+
+def _check_one_device(func, tensors):
+    """Raise as CUDA's kernels do. Scalars and indices may be in host memory."""
+    if func._schema.name.removeprefix("aten::") in BETWEEN_DEVICES:
+        return
+    devices = {str(x.device) for x in tensors if x.is_cuda or x.dim()}
+    if len(devices) > 1:
+        raise RuntimeError(f"{func}: expected all tensors on one device, found {sorted(devices)}")
 
 
 def _for_cpus(func):
@@ -172,13 +189,13 @@ def everywhere():
 
     device_folds.load = lambda: (None, "the stand-in runs no machine code")
     sys.setswitchinterval(1e-4)  # streams need the interpreter, too
-    run = threading.Thread.run
+    run = threading.Thread._bootstrap_inner  # subclasses replace `run`
 
     def within(thread):
         with Kernels():
             run(thread)
 
-    threading.Thread.run = within
+    threading.Thread._bootstrap_inner = within
     for kind in ("flash", "mem_efficient", "cudnn"):  # attention that there is for GPUs only
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)
     Kernels().__enter__()

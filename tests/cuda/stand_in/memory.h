@@ -23,6 +23,7 @@ constexpr size_t GRAIN = 2 << 20;       /* allocations begin at multiples of it 
 struct Allocation {
     size_t nbytes;
     bool managed;
+    int device;
 };
 std::mutex memory_lock;
 std::map<uintptr_t, Allocation> allocations; /* by address, in device memory */
@@ -64,8 +65,14 @@ void *allocate(size_t nbytes, bool managed = false) {
     if (device_used + rounded > DISTANCE) return nullptr;
     uintptr_t address = device_begin + device_used;
     device_used += rounded;
-    allocations[address] = {nbytes, managed};
+    allocations[address] = {nbytes, managed, current_device};
     return reinterpret_cast<void *>(address);
+}
+
+int device_of(const void *pointer) {
+    std::lock_guard<std::mutex> guard(memory_lock);
+    auto after = allocations.upper_bound(reinterpret_cast<uintptr_t>(pointer));
+    return after == allocations.begin() ? 0 : (--after)->second.device;
 }
 
 bool is_pinned(const void *pointer) {

@@ -5,7 +5,11 @@
  * than a GPU where CUDA leaves room: streams are late at times, host functions of all streams take
  * turns, and who frees memory holds the driver until all streams have ended.
  *
- * It does not know graphs, memory pools, several devices, or how long anything takes.
+ * It has two devices, which share their memory. As from CUDA 12 on, a thread starts on device 0 without
+ * a context; cudaSetDevice, or a runtime call that needs one, creates the device's context and binds it
+ * to the thread. The driver's calls fail in a thread that has none.
+ *
+ * It does not know graphs, memory pools, or how long anything takes.
  */
 #include <cuda.h>
 #include <dlfcn.h>
@@ -31,6 +35,7 @@ void not_in_host_function(const char *what) {
 std::mutex driver;
 void come_in(const char *what) {
     not_in_host_function(what);
+    bind_context();
     std::lock_guard<std::mutex> guard(driver);
 }
 
@@ -74,19 +79,23 @@ void stand_in_call(void *stream, void (*function)(void *), void *data) {
 
 /* -- the runtime: devices --------------------------------------------------------------------- */
 
-cudaError_t cudaGetDeviceCount(int *count) { return *count = 1, cudaSuccess; }
-cudaError_t cudaGetDevice(int *device) { return *device = 0, cudaSuccess; }
-cudaError_t cudaSetDevice(int) { return cudaSuccess; }
+cudaError_t cudaGetDeviceCount(int *count) { return *count = DEVICES, cudaSuccess; }
+cudaError_t cudaGetDevice(int *device) { return *device = current_device, cudaSuccess; }
+cudaError_t cudaSetDevice(int device) {
+    if (device < 0 || device >= DEVICES) return last_error = cudaErrorInvalidDevice;
+    return current_device = device, bind_context(), cudaSuccess;
+}
 cudaError_t cudaDriverGetVersion(int *version) { return *version = CUDART_VERSION, cudaSuccess; }
 cudaError_t cudaRuntimeGetVersion(int *version) { return *version = CUDART_VERSION, cudaSuccess; }
 cudaError_t cudaDeviceCanAccessPeer(int *can, int, int) { return *can = 0, cudaSuccess; }
 cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
     return *least = 0, *greatest = -5, cudaSuccess;
 }
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp *found, int) {
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp *found, int device) {
     memset(found, 0, sizeof *found);
     strcpy(found->name, "a stand-in for a GPU");
     memcpy(found->uuid.bytes, "mpitrain-standin", 16);
+    found->uuid.bytes[15] = static_cast<char>('0' + device);
     found->totalGlobalMem = DISTANCE;
     found->major = 9;
     found->warpSize = 32;
@@ -119,6 +128,7 @@ cudaError_t cudaPeekAtLastError() { return last_error; }
 /* -- the runtime: streams and events ---------------------------------------------------------- */
 
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned, int) {
+    bind_context();
     auto *made = new Stream;
     std::lock_guard<std::mutex> guard(streams_lock);
     streams.push_back(made);
@@ -136,6 +146,7 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
     return stream_of(stream)->mark()->wait(), cudaSuccess;
 }
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
+    bind_context();
     return stream_of(stream)->idle() ? cudaSuccess : cudaErrorNotReady;
 }
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status) {
@@ -153,6 +164,7 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void 
 }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t *event, unsigned) {
+    bind_context();
     return *event = reinterpret_cast<cudaEvent_t>(new Event), cudaSuccess;
 }
 cudaError_t cudaEventCreate(cudaEvent_t *event) { return cudaEventCreateWithFlags(event, 0); }
@@ -189,6 +201,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 /* -- the runtime: memory ---------------------------------------------------------------------- */
 
 cudaError_t cudaMalloc(void **pointer, size_t nbytes) {
+    bind_context();
     return (*pointer = allocate(nbytes)) ? cudaSuccess : cudaErrorMemoryAllocation;
 }
 cudaError_t cudaMallocManaged(void **pointer, size_t nbytes, unsigned) {
@@ -207,6 +220,7 @@ cudaError_t cudaFree(void *pointer) {
     return cudaSuccess;
 }
 cudaError_t cudaHostAlloc(void **pointer, size_t nbytes, unsigned) {
+    bind_context();
     if (posix_memalign(pointer, 4096, nbytes)) return cudaErrorMemoryAllocation;
     memset(*pointer, 0x5B, nbytes);
     std::lock_guard<std::mutex> guard(memory_lock);
@@ -233,6 +247,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *found, const void *p
     memset(found, 0, sizeof *found);
     found->type = on_device(pointer) ? cudaMemoryTypeDevice
                   : is_pinned(pointer) ? cudaMemoryTypeHost : cudaMemoryTypeUnregistered;
+    found->device = on_device(pointer) ? device_of(pointer) : current_device;
     found->devicePointer = found->hostPointer = const_cast<void *>(pointer);
     return cudaSuccess;
 }
@@ -293,8 +308,12 @@ cudaError_t cudaLaunchKernel(const void *stub, dim3, dim3, void **arguments, siz
 /* -- the driver: what torch and mpitrain ask of it themselves --------------------------------- */
 
 CUresult cuGetErrorString(CUresult, const char **text) { return *text = "a CUDA error", CUDA_SUCCESS; }
-CUresult cuDevicePrimaryCtxGetState(CUdevice, unsigned *flags, int *active) {
-    return *flags = 0, *active = 1, CUDA_SUCCESS;
+CUresult cuCtxGetCurrent(CUcontext *context) {
+    *context = thread_has_context ? reinterpret_cast<CUcontext>(&has_context[current_device]) : nullptr;
+    return CUDA_SUCCESS;
+}
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned *flags, int *active) {
+    return *flags = 0, *active = has_context[device], CUDA_SUCCESS;
 }
 CUresult cuPointerGetAttribute(void *value, CUpointer_attribute which, CUdeviceptr pointer) {
     std::lock_guard<std::mutex> guard(memory_lock);
@@ -311,21 +330,25 @@ CUresult cuMemGetAddressRange_v2(CUdeviceptr *begin, size_t *nbytes, CUdeviceptr
     return *begin = found->first, *nbytes = found->second.nbytes, CUDA_SUCCESS;
 }
 CUresult cuIpcGetMemHandle(CUipcMemHandle *handle, CUdeviceptr pointer) {
+    if (!thread_has_context) return CUDA_ERROR_INVALID_CONTEXT;
     std::lock_guard<std::mutex> guard(memory_lock);
     Shared shared = {getpid(), device_file, pointer - device_begin, allocations.at(pointer).nbytes};
     memcpy(handle, &shared, sizeof shared);
     return CUDA_SUCCESS;
 }
 CUresult cuIpcOpenMemHandle_v2(CUdeviceptr *pointer, CUipcMemHandle handle, unsigned) {
+    if (!thread_has_context) return CUDA_ERROR_INVALID_CONTEXT;
     Shared shared;
     memcpy(&shared, &handle, sizeof shared);
     *pointer = reinterpret_cast<CUdeviceptr>(open_shared(shared));
     return *pointer ? CUDA_SUCCESS : CUDA_ERROR_INVALID_HANDLE;
 }
 CUresult cuLaunchHostFunc(CUstream stream, CUhostFn function, void *data) {
+    if (!thread_has_context) return CUDA_ERROR_INVALID_CONTEXT;
     return call_host(stream, function, data), CUDA_SUCCESS;
 }
 CUresult cuStreamWriteValue32_v2(CUstream stream, CUdeviceptr pointer, cuuint32_t value, unsigned) {
+    if (!thread_has_context) return CUDA_ERROR_INVALID_CONTEXT;
     auto *word = reinterpret_cast<std::atomic<uint32_t> *>(usable(reinterpret_cast<char *>(pointer)));
     return stream_of(stream)->put([=] { word->store(value); }, false), CUDA_SUCCESS;
 }

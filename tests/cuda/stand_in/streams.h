@@ -3,7 +3,10 @@
 #include <cuda_runtime_api.h>
 #include <unistd.h>
 
+#include <array>
+#include <atomic>
 #include <condition_variable>
+#include <cstdlib>
 #include <deque>
 #include <functional>
 #include <memory>
@@ -13,6 +16,17 @@
 #include <vector>
 
 namespace stand_in {
+
+constexpr int DEVICES = 2;
+std::atomic<bool> has_context[DEVICES];
+thread_local int current_device = 0;
+thread_local bool thread_has_context = false;
+
+/* With STAND_IN_EXCLUSIVE=1 a context on a second device aborts, so that the stack shows who made it. */
+void bind_context() {
+    has_context[current_device] = thread_has_context = true;
+    if (has_context[0] && has_context[1] && getenv("STAND_IN_EXCLUSIVE")) abort();
+}
 
 struct Mark { /* a point in a stream */
     std::mutex lock;
@@ -102,14 +116,14 @@ std::mutex streams_lock;
 std::vector<Stream *> streams;
 
 Stream *stream_of(void *handle) {
-    static Stream *first = [] {
-        auto *made = new Stream;
+    static auto defaults = [] { /* one for each device */
+        std::array<Stream *, DEVICES> made;
         std::lock_guard<std::mutex> guard(streams_lock);
-        streams.push_back(made);
+        for (auto &stream : made) streams.push_back(stream = new Stream);
         return made;
     }();
     return handle == nullptr || handle == cudaStreamLegacy || handle == cudaStreamPerThread
-               ? first : static_cast<Stream *>(handle);
+               ? defaults[current_device] : static_cast<Stream *>(handle);
 }
 
 void wait_for_all() {
