@@ -16,7 +16,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from mpitrain.errors import Error, Timeout, UsageError
-from mpitrain.utils import torch_compat
+from mpitrain.utils import gpu_threads, torch_compat
 
 Finish = Callable[[], object] | None  # puts the result in place when the operation has completed
 _error_classes: dict[type[Error], type[Error]] = {}
@@ -255,7 +255,7 @@ def schedule(task: Callable[[], None], work: AsyncWork | None = None) -> None:
         return task()
     if not _callback_thread:
         _callback_thread.append(CallbackThread())
-    _callback_thread[0].tasks.put(task)
+    _callback_thread[0].tasks.put(gpu_threads.on_current_stream(task))
 
 
 torch_compat.skip_methods(AsyncWork, CompletedWork, Future)  # as for Group: DDP calls them

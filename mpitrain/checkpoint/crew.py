@@ -3,6 +3,8 @@
 import os
 import threading
 
+from mpitrain.utils import gpu_threads
+
 MOST = 4  # threads a rank: two use up what a core can read, the rest is for file systems that wait
 
 
@@ -31,7 +33,8 @@ def share(items, work, threads=1):
         except BaseException as error:  # noqa: BLE001 - raised below, in the caller's thread
             errors.append(error)
 
-    others = [threading.Thread(target=run, daemon=True) for _ in range(threads - 1)]
+    others = [threading.Thread(target=gpu_threads.inherit(run), daemon=True)
+              for _ in range(threads - 1)]
     for other in others:
         other.start()
     run()

@@ -22,6 +22,7 @@ from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import sync_schedulers
 from mpitrain.synchronizers.rank_status import RankStatus, StatusExchange
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils import gpu_threads
 
 ROUND_STEPS = 64  # of the fastest rank between two control all-reduces
 TRAINING, WAITING, DONE = range(3)  # phases of a rank; DONE: out of batches
@@ -73,7 +74,8 @@ class BackgroundThread:
         """Start the thread unless it is running. All ranks must call it."""
         if (thread := self._thread) is None:
             self._phase, self.round_due = TRAINING, False
-            thread = threading.Thread(target=self._run, name="mpitrain synchronizer", daemon=True)
+            run = gpu_threads.inherit(self._run)
+            thread = threading.Thread(target=run, name="mpitrain synchronizer", daemon=True)
             self._thread = thread
             thread.start()
         return thread

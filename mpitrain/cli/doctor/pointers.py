@@ -13,6 +13,9 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from mpitrain.utils import gpu_threads
 
 SECONDS = 60
 SIZES = (8, 4 << 10, 64 << 10, 1 << 20, 8 << 20)  # bytes: eager, rendezvous, in pieces
@@ -100,12 +103,26 @@ def trial(comm, memory, sizes=SIZES):
             target.write(bytes([0xEE]) * (nbytes + 2 * GUARD))
             requests = [comm.Irecv(target.buffer(GUARD, GUARD + nbytes), 1 - rank),
                         comm.Isend(source.buffer(0, nbytes), 1 - rank)]
-            for request in requests:
-                request.Wait()
+            _wait(requests, in_thread=repeat == REPEATS - 1)
             guard = bytes([0xEE]) * GUARD
             if target.read() != guard + pattern(1 - rank, nbytes, repeat) + guard:
                 return f"{nbytes} bytes from rank {1 - rank} to rank {rank}, time {repeat + 1}"
     return ""
+
+
+def _wait(requests, in_thread):
+    """Wait for `requests`; in_thread: as the engine does, in another thread if MPI allows it."""
+    from mpi4py import MPI
+
+    def wait():
+        for request in requests:
+            request.Wait()
+
+    if in_thread and MPI.Query_thread() >= MPI.THREAD_SERIALIZED:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(gpu_threads.inherit(wait)).result()
+    else:
+        wait()
 
 
 def pattern(rank, nbytes, repeat):
@@ -154,11 +171,10 @@ def say(what, rank, wrongs):
 
 
 if __name__ == "__main__":
-    import torch
-
+    from mpitrain.executors.devices import device
     from mpitrain.runtime.launch import identity, load_mpi
 
-    torch.cuda.set_device(identity().local_rank % torch.cuda.device_count())
+    device.take(identity().local_rank)
     report(load_mpi().COMM_WORLD, CudaMemory)
     load_mpi().Finalize()
     sys.exit(0)

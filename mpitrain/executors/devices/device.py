@@ -21,6 +21,7 @@ from typing import Protocol
 
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices import cuda_ipc
+from mpitrain.utils import gpu_threads
 
 _taken = None   # the torch.device of this process, once chosen
 IS_MANAGED = 8  # CU_POINTER_ATTRIBUTE_IS_MANAGED
@@ -48,6 +49,7 @@ def take(local_rank):
         wanted = torch.device("cuda", chosen or local_rank % count)
         try:
             torch.cuda.set_device(wanted)
+            gpu_threads.select(wanted)
         except RuntimeError as error:  # another process has it for itself, say
             print(f"mpitrain: local rank {local_rank} stays on the CPU, {wanted} cannot be used: "
                   f"{error}", file=sys.stderr, flush=True)
@@ -137,13 +139,15 @@ class TorchDevice(Device):
         self._torch = torch
         self._module = torch.get_device_module(device.type)
         self._where = device
+        gpu_threads.select(device)  # the program may use another GPU than `take` chose
         self._inward = self._module.Stream(device)
         self._outward = self._module.Stream(device)
         self._folding = self._module.Stream(device)
         self._opened = {}  # memory of other processes: see `cuda_ipc.find`
 
     def host(self, flat):
-        return self._torch.empty(flat.numel(), dtype=flat.dtype, device="cpu", pin_memory=True)
+        with self._module.device(self._where):  # the allocator queries events
+            return self._torch.empty(flat.numel(), dtype=flat.dtype, device="cpu", pin_memory=True)
 
     def give_back(self, host, after):
         """Nothing: torch lends pinned memory again only when the copies have ended."""
@@ -164,7 +168,7 @@ class TorchDevice(Device):
 
     def _copy(self, stream, flat, copies, after, copy):
         stream = self._module.current_stream(self._where) if after is None else stream
-        with self._module.stream(stream):
+        with self._on(stream):
             if after is not None:
                 stream.wait_event(after)
             for place in copies:
@@ -176,11 +180,21 @@ class TorchDevice(Device):
             flat.record_stream(stream)
         return event
 
+    @contextlib.contextmanager
+    def _on(self, stream):
+        """Make `stream` current, in any thread.
+
+        Leaving torch's stream context sets the thread's previous device, which creates a CUDA
+        context there. Leaving the device context does not.
+        """
+        with self._module.device(self._where), self._module.stream(stream):
+            yield
+
     def address(self, flat):
         return flat.data_ptr()
 
     def compute(self, function, tensors, after):
-        with self._module.stream(self._folding):
+        with self._on(self._folding):
             if after is not None:
                 self._folding.wait_event(after)
             function(*tensors)
@@ -214,7 +228,7 @@ class TorchDevice(Device):
             yield
 
     def ended(self, event):
-        with self._module.device(self._where):  # in the engine's thread, another one is current
+        with self._module.device(self._where):  # another one may be current in this thread
             return event.query()
 
     def order(self, event):

@@ -18,6 +18,8 @@ import threading
 from collections import deque
 from threading import get_ident
 
+from mpitrain.utils import gpu_threads
+
 SLICE = 0.1  # seconds: the longest stay in a poll, so that Python signal handlers run
 
 
@@ -180,6 +182,7 @@ class Seat:
                     continue
                 self.take()
                 while self.busy() and not (self.claims or self._closing):
+                    gpu_threads.bind()
                     self._drive()
                 self.driver = None
                 self.changed.notify_all()

@@ -34,6 +34,7 @@ from mpitrain.executors.watchdog.status import (
     publish_page,
     read_pages,
 )
+from mpitrain.utils import gpu_threads
 
 PERIOD = 1.0         # seconds between two looks
 COPY_EVERY = 5.0     # seconds between two copies into the run directory
@@ -179,6 +180,7 @@ class Watch:
     def _watch(self):
         while not self._closing:
             self._wanted.wait(PERIOD)
+            gpu_threads.bind()  # its MPI calls also advance transfers of device memory
             try:
                 self._write()
                 trace.flush()

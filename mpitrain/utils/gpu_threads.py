@@ -1,0 +1,77 @@
+"""Makes the rank's GPU the current device of mpitrain's own threads.
+
+The current device belongs to a thread, and a new thread starts on GPU 0. There it would create a
+second CUDA context, which costs memory and fails in exclusive-process mode, and a CUDA-aware MPI
+would be called in the wrong context. This module does not import torch or initialize CUDA.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+
+_selected: torch.device | None = None
+_thread = threading.local()
+
+
+def select(device: torch.device) -> None:
+    """Record the GPU that this process communicates on."""
+    global _selected
+    _selected = device
+
+
+def selected() -> torch.device | None:
+    return _selected
+
+
+def bind() -> None:
+    """Make the selected GPU current in this thread, if there is one.
+
+    Long-lived threads call it before each piece of work, because they may start before the GPU is
+    selected. It calls torch only when the selection has changed.
+    """
+    if _selected is not None and getattr(_thread, "device", None) is not _selected:
+        _set_device(_selected)
+
+
+def inherit(target: Callable[[], None]) -> Callable[[], None]:
+    """Return `target` for a new thread, to run on the calling thread's GPU."""
+    device, torch = _selected, sys.modules.get("torch")
+    # GPU 0 is also current in a thread that has chosen none, so it says nothing.
+    if torch and torch.cuda.is_initialized() and (index := torch.cuda.current_device()):
+        device = torch.device("cuda", index)
+
+    def run() -> None:
+        if device is not None:
+            _set_device(device)
+        target()
+
+    return run
+
+
+def on_current_stream(task: Callable[[], None]) -> Callable[[], None]:
+    """Return `task` for a long-lived thread, to run on the calling thread's current stream."""
+    if _selected is None:
+        return task
+    module = sys.modules["torch"].get_device_module(_selected.type)
+    stream = module.current_stream(_selected)
+
+    def run() -> None:
+        bind()
+        with module.stream(stream):
+            task()
+
+    return run
+
+
+def _set_device(device: torch.device) -> None:
+    _thread.device = device
+    # The thread must survive a failed GPU. The next operation on it reports the error.
+    with contextlib.suppress(RuntimeError):
+        sys.modules["torch"].get_device_module(device.type).set_device(device)
