@@ -1,13 +1,17 @@
 """Python objects between ranks: pickled, so only between ranks that run the same trusted code.
 
-Not for tensors or large data: the verbs of Communicator move those without copies.
+Not for tensors or large data: the verbs of Communicator move those without copies. A CUDA
+tensor in an object arrives on the receiver's GPU.
 """
 
+import io
 import pickle
+import sys
 
 import numpy
 
 from mpitrain.errors import UsageError
+from mpitrain.utils import gpu_threads
 
 LIMIT = 1 << 30  # bytes of one pickled object
 
@@ -40,7 +44,22 @@ def all_gather_object(comm, o):
 
 
 def _pickled(o):
-    return numpy.frombuffer(bytearray(pickle.dumps(o, protocol=5)), numpy.uint8)
+    file = io.BytesIO()
+    (pickle.Pickler if gpu_threads.selected() is None else _GpuPickler)(file, protocol=5).dump(o)
+    return numpy.frombuffer(file.getbuffer(), numpy.uint8)
+
+
+class _GpuPickler(pickle.Pickler):
+    """torch would restore a tensor on the sender's GPU, and so create a CUDA context there."""
+
+    def reducer_override(self, o):
+        if type(o) is sys.modules["torch"].Tensor and o.is_cuda:
+            return _on_own_gpu, (o.detach().cpu(), o.requires_grad)
+        return NotImplemented
+
+
+def _on_own_gpu(x, requires_grad):
+    return x.to(gpu_threads.selected() or "cpu").requires_grad_(requires_grad)
 
 
 def _check(nbytes, rank):

@@ -81,3 +81,5 @@ def device(request, monkeypatch):
     caller._calls.clear()
     yield Gpu(comm.device)
     caller._calls.clear()
+    contexts = [n for n in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(n)]
+    assert contexts == [comm.device.index], "the rank has a CUDA context on another rank's GPU"
