@@ -10,6 +10,16 @@ from dataclasses import dataclass
 
 from mpitrain.errors import UsageError
 
+# The variables that decide whether an MPI library accepts device pointers: its switches for GPUs,
+# and its choice of transports.
+GPU_VARIABLES = (
+    "MPICH_GPU_SUPPORT_ENABLED", "MPICH_GPU_IPC_ENABLED", "MPIR_CVAR_ENABLE_GPU",
+    "MPIR_CVAR_CH4_OFI_ENABLE_HMEM", "MV2_USE_CUDA", "MVP_USE_CUDA", "MVP_ENABLE_GPU",
+    "I_MPI_OFFLOAD", "I_MPI_FABRICS", "I_MPI_OFI_PROVIDER", "OMPI_MCA_pml", "OMPI_MCA_btl",
+    "OMPI_MCA_mtl", "OMPI_MCA_accelerator", "OMPI_MCA_opal_cuda_support",
+    "OMPI_MCA_mpi_cuda_support", "UCX_TLS", "UCX_MEMTYPE_CACHE", "FI_PROVIDER", "FI_HMEM",
+    "PSM2_CUDA", "PSM3_CUDA", "PSP_CUDA")
+
 
 def check_choice(option, value, known):
     """Return `value` if it is one of `known`, else raise a UsageError naming the nearest."""
@@ -68,6 +78,11 @@ def child_environment(without=(), **settings):
     """Return the variables for a process of our own: these, but for prefixes, and `settings`."""
     return {name: value for name, value in os.environ.items()
             if not name.startswith(tuple(without))} | settings
+
+
+def gpu_variables(variables=os.environ):
+    """Return those of GPU_VARIABLES that are set, with their values. Local."""
+    return {name: variables[name] for name in GPU_VARIABLES if name in variables}
 
 
 def timeout_or(default, variables=os.environ):

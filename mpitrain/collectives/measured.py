@@ -3,13 +3,15 @@
     {"measured": {"when": "2026-01-31", "where": "2 nodes of ...", "how": "mpitrain tune ..."},
      "machine": {"intra": [alpha, beta], "inter": [alpha, beta], "gamma": gamma, "adapters": 1},
      "best": {"all_reduce": [[ranks, nodes, bytes_upto, name], ...], ...},
-     "aware": ["intra"], "mapped": false, "gates": false}
+     "aware": ["intra"], "mapped": false, "gates": false,
+     "aware_with": {"library": "Open MPI v5.0.8, ...", "path": "/.../libmpi.so", "UCX_TLS": "all"}}
 
 A row of best: on so many ranks on so many nodes, `name` was fastest for messages up to `bytes_upto`
 bytes, null for all longer ones; `name` is a row of the collective's table, or library. What may be
 left out: `aware`, the kinds of link on which MPI takes pointers to device memory, `mapped`, whether
 the ranks of a node can map each other's, and `gates`, whether a device's streams can wait for the
-host. Seconds, seconds a byte. Nothing here reads a file: the caller parses the JSON.
+host. `aware_with` is the MPI library and the variables with which `aware` was verified; a job with
+others ignores `aware`. Seconds, seconds a byte. Nothing here reads a file: the caller parses it.
 """
 
 from dataclasses import dataclass
@@ -30,6 +32,7 @@ class Measured:
     aware: tuple = ()
     mapped: bool = False
     gates: bool = False
+    aware_with: tuple = ()  # sorted (name, text)
 
     def takes_pointers(self, nodes):
         """Say whether MPI takes pointers to device memory on all links between ranks on `nodes`."""
@@ -51,10 +54,13 @@ def measured(document, table):
     table: {collective: names}, as `collectives.TABLE` is.
     """
     parts = {"measured": dict, "machine": dict, "best": dict}
-    _check_keys("table", document, parts, may=("aware", "mapped", "gates"))
+    _check_keys("table", document, parts, may=("aware", "aware_with", "mapped", "gates"))
     aware = document.get("aware", [])
     if not isinstance(aware, list) or not all(kind in LINKS for kind in aware):
         raise ValueError(f"aware={aware!r}: a list of {', '.join(LINKS)} is expected")
+    setup = document.get("aware_with", {})
+    if not isinstance(setup, dict) or not all(isinstance(text, str) for text in setup.values()):
+        raise ValueError(f"aware_with={setup!r}: an object of strings is expected")
     for name in ("mapped", "gates"):
         if not isinstance(document.get(name, False), bool):
             raise ValueError(f"{name}={document[name]!r}: true or false is expected")
@@ -74,7 +80,7 @@ def measured(document, table):
                  for place, entry in enumerate(entries)]
     return Measured(tuple(about[name] for name in PROVENANCE), _machine(document["machine"]),
                     tuple(sorted(rows)), tuple(aware), document.get("mapped", False),
-                    document.get("gates", False))
+                    document.get("gates", False), tuple(sorted(setup.items())))
 
 
 def _row(collective, place, entry, names):

@@ -9,12 +9,15 @@ named after the MPI and the host, without the digits that number a cluster's nod
 import json
 import os
 import platform
+from dataclasses import replace
 from pathlib import Path
 
+from mpitrain import config
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.measured import measured
 from mpitrain.errors import UsageError
-from mpitrain.utils import filesystem, textfile
+from mpitrain.runtime import mpi_lifecycle
+from mpitrain.utils import filesystem, mpi_library, textfile
 
 
 def usual_place(environment, vendor):
@@ -88,4 +91,39 @@ def shared(mpi_comm, environment):
     table, error = mpi_comm.bcast((table, error))
     if error:
         raise UsageError(error)
-    return table
+    return _checked(table, mpi_comm) if table and table.aware else table
+
+
+def mpi_setup():
+    """Return what decides whether MPI takes device pointers here, as `aware_with` holds it."""
+    from mpi4py import MPI
+
+    version = MPI.Get_library_version().strip("\0\n ").partition("\n")[0]
+    return {"library": " ".join(version.split()), "path": mpi_library.loaded_path(),
+            **config.gpu_variables()}
+
+
+def _checked(table, mpi_comm):
+    """Return `table`, without `aware` unless every rank has the setup that was tried. Collective.
+
+    An MPI that does not take device pointers crashes on them. Ranks may differ: some launchers do
+    not pass variables on to other nodes.
+    """
+    from mpi4py import MPI
+
+    rank, size = mpi_comm.Get_rank(), mpi_comm.Get_size()
+    tried, here = dict(table.aware_with), mpi_setup()
+    changed = [name for name in sorted({*tried, *here}) if tried.get(name) != here.get(name)]
+    first = mpi_comm.allreduce(rank if changed else size, MPI.MIN)
+    if first == size:
+        return table
+    if rank == first:
+        def said(setup):
+            return ", ".join(f"{name}={setup[name]!r}" if name in setup else f"no {name}"
+                             for name in changed)
+
+        reason = (f"it was verified with {said(tried)}, and this rank has {said(here)}" if tried
+                  else "the tuning table does not say with which MPI library it was verified")
+        mpi_lifecycle.warn(rank, f"CUDA-aware MPI is not used: {reason}; run `mpitrain tune` again "
+                           "in this environment")
+    return replace(table, aware=())

@@ -1,5 +1,7 @@
 """The measured table in ranks: one reads, all obey; what is measured makes a valid table."""
 
+import json
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -38,6 +40,36 @@ def test_only_rank_0_reads_and_all_have_the_same(comm, tmp_path):
     found = table.shared(comm.mpi, variables(path))
     assert found.find("all_reduce", comm.size, comm.node_count, 5) == "torus"
     assert len(set(comm.all_gather_object(found))) == 1
+
+
+@pytest.mark.parametrize(
+    "change, reason",
+    [
+        ("nothing", None),
+        ("released table", "does not say with which MPI library"),
+        ("library", "verified with library='Other MPI 1.0', and this rank has library="),
+        ("path", "verified with path='/other/libmpi.so', and this rank has path='/"),
+        ("variable", "MPICH_GPU_SUPPORT_ENABLED='1', and this rank has no MPICH_GPU_SUPPORT"),
+    ],
+)
+def test_mpi_gets_device_pointers_only_in_the_setup_that_was_verified(
+    comm, tmp_path, monkeypatch, capfd, change, reason
+):
+    monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", "1")
+    released = Path(__file__).parents[1] / "pure/released/table.json"
+    document = {**json.loads(released.read_text()), "aware": ["intra", "inter"], "mapped": True}
+    other = {"library": {"library": "Other MPI 1.0"}, "path": {"path": "/other/libmpi.so"}}
+    if change != "released table":
+        document["aware_with"] = table.mpi_setup() | other.get(change, {})
+    table.write(tmp_path / "table.json", document)
+    first = comm.size - 1 if change == "variable" else 0
+    if change == "variable" and comm.rank == first:
+        monkeypatch.delenv("MPICH_GPU_SUPPORT_ENABLED")
+    found = table.shared(comm.mpi, variables(tmp_path / "table.json"))
+    assert found.takes_pointers((0, 0)) == (reason is None)
+    assert found.best and found.mapped
+    printed = capfd.readouterr().err
+    assert reason in printed if reason and comm.rank == first else not printed
 
 
 def test_an_unfit_table_stops_every_rank(comm, tmp_path):

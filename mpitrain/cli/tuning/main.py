@@ -84,7 +84,8 @@ def run(argv):
     about["where"] = "; ".join([about["where"], *notes])
     if comm.rank == 0:
         save({**document(about, measured, found), "aware": chosen.aware, "mapped": chosen.mapped,
-              "gates": chosen.gates}, chosen)
+              "gates": chosen.gates, **({"aware_with": table.mpi_setup()} if chosen.aware else {})},
+             chosen)
     mpitrain.shutdown()
     return 0
 

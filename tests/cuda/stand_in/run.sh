@@ -48,7 +48,7 @@ fi
 
 # What `mpitrain tune` would note after its trials, which look for the files of a GPU.
 export MPITRAIN_TABLE=$built/table.json
-if [[ ! -e $MPITRAIN_TABLE ]]; then
+if ! grep -qs aware_with "$MPITRAIN_TABLE"; then
     "$python" -m mpitrain tune -n 2 --aware intra --mapped --gates --pairs 6 --sizes 4K \
         --collectives all_reduce --output "$MPITRAIN_TABLE"
 fi

@@ -1,0 +1,26 @@
+"""Identifies the MPI library that this process has loaded. MPI need not be initialized."""
+
+import re
+from pathlib import Path
+
+
+def loaded_path() -> str:
+    """Return the path of the library's file, or "" if it is unknown."""
+    try:
+        mapped = Path("/proc/self/maps").read_text()
+    except OSError:
+        return ""
+    found = re.search(r" (/.*/libmpi(?:ch)?(?:_cray|_gnu|_intel|_nvidia)?[_\d]*\.so\S*)", mapped)
+    return found[1] if found else ""
+
+
+def is_from_wheel(path: str, distribution: str) -> bool:
+    """Return whether pip installed the library at `path` as part of `distribution`."""
+    from importlib import metadata
+
+    try:
+        files = metadata.files(distribution) or []
+    except metadata.PackageNotFoundError:
+        return False
+    library = Path(path)
+    return any(f.name == library.name and Path(f.locate()).resolve() == library for f in files)
