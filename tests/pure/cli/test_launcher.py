@@ -14,6 +14,7 @@ from mpitrain.cli.launcher.terminal import Passthrough
 from mpitrain.runtime import cause, launch
 from mpitrain.runtime.cause import Death
 from mpitrain.runtime.records import Failure, Process
+from mpitrain.utils import mpi_library
 
 OPEN_MPI_KILL = """--------------------------------------------------------------------------
 prterun noticed that process rank 2 with PID 7487 on node n1 exited on
@@ -288,9 +289,24 @@ def test_a_live_line_never_fills_the_terminal(monkeypatch, said):
     assert live.count("\x1b[32m") == live.count("\x1b[0m") == said.count("\x1b[0m")
 
 
-def local(vendor, version, ranks, cores, root=False):
-    library = command.Library(vendor, version, "")
+def local(vendor, version, ranks, cores, root=False, wheel=True):
+    library = command.Library(vendor, version, "", wheel)
     return command.local("mpiexec", library, ranks, cores, ["prog"], root)
+
+
+def test_the_open_mpi_of_a_site_chooses_its_own_transports():
+    assert "OMPI_MCA_btl" not in local("Open MPI", (5, 0, 11), 2, 2, wheel=False).settings
+
+
+def test_only_a_library_that_pip_installed_is_a_wheel(tmp_path, monkeypatch):
+    record = tmp_path / "lib/python/site-packages/some_mpi-5.0.dist-info/RECORD"
+    record.parent.mkdir(parents=True)
+    record.write_text("../../libmpi.so.40,,\n")
+    (library := tmp_path / "lib/libmpi.so.40").touch()
+    assert not mpi_library.is_from_wheel(str(library), "some_mpi")
+    monkeypatch.syspath_prepend(record.parents[1])
+    assert mpi_library.is_from_wheel(str(library), "some_mpi")
+    assert not mpi_library.is_from_wheel("/opt/site/lib/libmpi.so.40", "some_mpi")
 
 
 def test_open_mpi_5_gets_what_it_needs_and_4_what_it_can_stand():
