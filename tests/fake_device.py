@@ -7,6 +7,8 @@ random delay. What torch does with a FakeTensor is done on the current stream.
 The detector orders accesses as streams and events do (vector clocks), not as they happened to take
 place: two accesses of one place, one of them a write, with no event between them raise Hazard, each
 time. Host memory is filled with POISON before anything is copied there.
+
+`FakeDevice.waits` lists the calls in which the host would wait for a GPU.
 """
 
 import contextlib
@@ -15,6 +17,7 @@ import functools
 import random
 import tempfile
 import threading
+import types
 
 import torch
 from fake_streams import Stream, join
@@ -69,7 +72,11 @@ _FREE = {
     "view_as",
     "__hash__",
     "is_inference",
+    "zeros_like",
 }
+# what returns values to the host, or a tensor whose size depends on them
+_WAITS = {"item", "tolist", "__bool__", "__int__", "__float__", "__index__", "equal", "allclose"}
+_WAITS |= {"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "isin"}
 
 
 class Hazard(AssertionError):
@@ -89,6 +96,7 @@ class FakeDevice(devices.Device):
         self._accesses = []  # (storage, begin, end, stream name, number, whether it writes)
         self._lock = threading.RLock()
         self.copied_in = self.copied_out = 0  # elements
+        self.waits = []  # names of torch's functions
 
     # -- the Device ------------------------------------------------------------------------------
 
@@ -217,6 +225,15 @@ class FakeDevice(devices.Device):
             self._note(self.current, written, True)
         self.current.drain()
 
+    def synchronize(self, where):
+        """Wait for all streams, as torch.cuda.synchronize does."""
+        self.waits.append("synchronize")
+        for stream in (self.current, self._in, self._out, self._fold):
+            with self._lock:
+                event = stream.put(lambda: None, late=False)
+            event.done.wait()
+            self.ended(event)
+
     def close(self):
         """End the streams."""
         for stream in (self.current, self._in, self._out, self._fold):
@@ -289,7 +306,7 @@ class FakeTensor(torch.Tensor):
     device = property(lambda self: WHERE)
 
     def data_ptr(self):
-        return NOT_AN_ADDRESS
+        return NOT_AN_ADDRESS + _raw(self).data_ptr()
 
     def cpu(self):
         return self.to("cpu")
@@ -300,6 +317,8 @@ class FakeTensor(torch.Tensor):
     @classmethod
     def __torch_function__(cls, func, types, args=(), kwargs=None):
         kwargs = _here(kwargs or {})
+        if _waits(func.__name__, args, kwargs):
+            _device.waits.append(func.__name__)
         if func.__name__ not in _FREE:
             leaves = [x for x in _pytree.tree_leaves((args, kwargs)) if isinstance(x, FakeTensor)]
             writes = func.__name__.endswith("_") or func.__name__ == "__setitem__"
@@ -309,7 +328,21 @@ class FakeTensor(torch.Tensor):
         found = super().__torch_function__(func, types, args, kwargs)
         if func.__name__ == "to" and "cpu" in map(str, (*args[1:], *kwargs.values())):
             return _raw(found).clone()
+        if func.__name__ == "copy_":
+            return args[0]  # which may be in host memory
         return found
+
+
+def _waits(name, args, kwargs):
+    """Return whether this call would wait for the current stream with CUDA tensors."""
+    if name in ("__getitem__", "__setitem__"):
+        indices = [x for x in _pytree.tree_leaves(args[1]) if isinstance(x, torch.Tensor)]
+        uploads = name == "__setitem__" and not isinstance(args[2], FakeTensor)  # even a number
+        return any(uploads or x.dtype is torch.bool for x in indices)
+    if name == "copy_":
+        between = isinstance(args[0], FakeTensor) != isinstance(args[1], FakeTensor)
+        return between and not kwargs.get("non_blocking")
+    return name in _WAITS or name == "to" and "cpu" in map(str, (*args[1:], *kwargs.values()))
 
 
 def _maker(make):
@@ -318,6 +351,8 @@ def _maker(make):
     @functools.wraps(make)  # torch hands it on by its name
     def made(*args, **kwargs):
         there = kwargs.get("device") == WHERE or WHERE in args[1:]
+        if there and args and isinstance(args[0], FakeTensor):  # `to`, and it is there already
+            args = (_raw(args[0]), *args[1:])
         args = [torch.device("cpu") if arg is WHERE else arg for arg in args]
         found = make(*args, **_here(kwargs))
         return found.as_subclass(FakeTensor) if there else found
@@ -331,8 +366,11 @@ def install(monkeypatch, made=None):
     _device = made or FakeDevice()
     monkeypatch.setitem(devices.DRIVERS, WHERE.type, lambda _: _device)
     monkeypatch.delitem(devices._made, WHERE, raising=False)
-    for name in ("empty", "zeros", "ones", "full", "tensor"):
+    for name in ("empty", "zeros", "ones", "full", "tensor", "arange"):
         monkeypatch.setattr(torch, name, _maker(getattr(torch, name)))
+    module = types.SimpleNamespace(synchronize=_device.synchronize)
+    monkeypatch.setattr(torch, WHERE.type, module, raising=False)
+    monkeypatch.setattr(torch, "get_device_module", torch.get_device_module.__wrapped__)  # no cache
     monkeypatch.setattr(torch.amp, "is_autocast_available", lambda kind: kind == "cpu")
     monkeypatch.setattr(torch.Tensor, "to", _maker(torch.Tensor.to))
     wrapper = torch.Tensor._make_wrapper_subclass

@@ -91,4 +91,4 @@ class _MaskingTopK:
         self._top_k.encode(values, message, left)
         momentum = next(self._segments).notes.get("momentum")
         if momentum is not None:
-            momentum[split_message(message)[1].long()] = 0
+            momentum.index_fill_(0, split_message(message)[1].long(), 0)

@@ -121,9 +121,13 @@ class ResidualBuffer:
         """Return the current residual of a gradient span, and where to write the next one."""
         where = slice(span.storage_offset(), span.storage_offset() + span.numel())
         committed, pending = self._committed[kind][where], self._pending[kind][where]
+        if not self.accumulating:
+            return committed, pending
         # After an overflow, a program may zero the gradients itself, without `discard`.
-        continues = self.accumulating and bool(pending.sum().isfinite())
-        return pending if continues else committed, pending
+        finite = pending.sum().isfinite()
+        if finite.is_cpu:  # reading it from a GPU would wait for the device
+            return pending if finite else committed, pending
+        return torch.where(finite, pending, committed), pending
 
     def commit(self) -> None:
         if self._passes:

@@ -2,6 +2,7 @@
 
 Pairs of ranks swap their k values and indices and keep the k largest sums, in log2 p rounds.
 Ranks beyond a power of two merge with a partner first, and receive the result from it at the end.
+No tensor's size depends on the values, so the host never waits for a GPU.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from mpitrain.compressors.top_k import Sparsifier, select, select_segments, writ
 
 class Selection(NamedTuple):
     values: Tensor  # float32
-    indices: Tensor  # int32
+    indices: Tensor  # int32, ascending
     counts: list[int]  # how many belong to each segment
 
 
@@ -62,15 +63,16 @@ class GTopK(Sparsifier):
         first, survived = top, torch.ones_like(top.indices, dtype=torch.bool)
         for bit in range(core.bit_length() - 1):
             top = yield from _merge(top, rank ^ 1 << bit if rank < core else rank, rank)
-            survived &= torch.isin(first.indices, top.indices)
+            survived &= _find(first.indices, top.indices)[0]
         if size > core:
             parts = [top.values, top.indices.view(torch.float32), survived.float()]
             received = yield from _swap(parts, partner)
             if rank >= core:
                 top = Selection(received[0], received[1].view(torch.int32), counts)
                 survived = received[2] > 0
-        applied = torch.isin(own.indices, first.indices[survived])
-        write_residual(residual, values, own.indices[applied], own.values[applied])
+        merged, positions = _find(own.indices, first.indices)
+        applied = torch.where(merged & survived[positions], own.values, 0)
+        write_residual(residual, values, own.indices, applied)
         values.zero_()[top.indices.long()] = top.values.to(values.dtype) / size
 
 
@@ -79,17 +81,41 @@ def _merge(own: Selection, peer: int, rank: int) -> Generator[Request, Tensor, S
     values, indices = yield from _swap([own.values, own.indices.view(torch.float32)], peer)
     if peer == rank:
         return own
-    top_values, top_indices = [], []
-    tensors = own.values, values, own.indices, indices.view(torch.int32)
-    for parts in zip(*(tensor.split(own.counts) for tensor in tensors), strict=True):
-        union, inverse = torch.cat(parts[2:]).unique(return_inverse=True)
-        sums = torch.zeros_like(union, dtype=torch.float32)
-        sums.index_add_(0, inverse, torch.cat(parts[:2]))
-        largest, chosen = torch.empty_like(parts[0]), torch.empty_like(parts[2])
-        select(sums, largest, chosen, None)
-        top_values.append(largest)
-        top_indices.append(union[chosen.long()])
-    return Selection(torch.cat(top_values), torch.cat(top_indices), own.counts)
+    both = _sum_by_index(own, Selection(values, indices.view(torch.int32), own.counts))
+    largest, chosen = torch.empty_like(own.values), torch.empty_like(own.indices)
+    top_indices = []
+    for sums, union, its_largest, its_chosen in zip(
+        both.values.split(both.counts),
+        both.indices.split(both.counts),
+        largest.split(own.counts),
+        chosen.split(own.counts),
+        strict=True,
+    ):
+        select(sums, its_largest, its_chosen, None)
+        top_indices.append(union.index_select(0, its_chosen))
+    return Selection(largest, torch.cat(top_indices), own.counts)
+
+
+def _sum_by_index(first: Selection, second: Selection) -> Selection:
+    """Return each segment's distinct indices in ascending order, with the sum of their values.
+
+    Segments are padded with zeros to twice their count. `select` prefers any earlier entry.
+    """
+    indices, order = torch.cat([first.indices, second.indices]).sort()
+    values = torch.cat([first.values, second.values])[order]
+    positions = (indices.diff(prepend=indices[:1]) > 0).cumsum(0)
+    counts, start = [2 * count for count in first.counts], 0
+    for segment in positions.split(counts):
+        segment -= segment[0] - start
+        start += len(segment)
+    union = torch.zeros_like(indices).scatter_(0, positions, indices)
+    return Selection(torch.zeros_like(values).index_add_(0, positions, values), union, counts)
+
+
+def _find(indices: Tensor, ascending: Tensor) -> tuple[Tensor, Tensor]:
+    """Return whether each of `indices` is in `ascending`, and if so at which position."""
+    positions = torch.searchsorted(ascending, indices).clamp_(max=len(ascending) - 1)
+    return ascending[positions] == indices, positions
 
 
 def _swap(parts: list[Tensor], peer: int) -> Generator[Request, Tensor, Sequence[Tensor]]:

@@ -89,9 +89,19 @@ class PowerSGD:
     def _initial_q(self, segment: Segment, matrix: Tensor, ctx: RankContext) -> Tensor:
         """Return the last step's Q if it is usable, or else a random one, equal on all ranks."""
         q, shape = segment.notes.get("factor"), (matrix.shape[1], self.rank)
-        if q is None or q.shape != shape or not (q.isfinite().all() and q.any()):
-            q = torch.randn(shape, generator=torch.Generator().manual_seed(ctx.seed(segment.begin)))
-        return q.to(matrix)
+        if q is None or q.shape != shape:
+            return _random_like(matrix, shape, ctx.seed(segment.begin))
+        usable, q = q.isfinite().all() & q.any(), q.to(matrix)
+        if usable.is_cpu and usable:  # reading it from a GPU would wait for the device
+            return q
+        return torch.where(usable, q, _random_like(matrix, shape, ctx.seed(segment.begin)))
+
+
+def _random_like(matrix: Tensor, shape: tuple[int, ...], seed: int) -> Tensor:
+    """Return normal values that do not depend on the device, without waiting for it."""
+    values = torch.randn(shape, generator=torch.Generator().manual_seed(seed), device="cpu")
+    values = values.to(matrix.dtype)
+    return (values.pin_memory() if matrix.is_cuda else values).to(matrix.device, non_blocking=True)
 
 
 def _average(parts: list[Tensor]) -> Generator[Request, Tensor, list[Tensor]]:

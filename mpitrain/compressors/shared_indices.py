@@ -80,7 +80,7 @@ def _average_at(indices: Tensor, values: Tensor, residual: Residual) -> Exchange
     """Average `values` at `indices` and set the rest to zero."""
     sent = values[indices]
     if residual is not None:
-        residual.copy_(values)[indices] = 0
+        residual.copy_(values).index_fill_(0, indices, 0)
     # An overflow at any other index must also reach all ranks in this step.
     sent[:1] += torch.where(values.sum().isfinite(), 0.0, torch.nan)
     yield Request("all_reduce", sent)

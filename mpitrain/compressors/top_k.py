@@ -85,13 +85,22 @@ def select(values: Tensor, largest: Tensor, indices: Tensor, residual: Residual)
         return
     magnitudes = values.abs()
     magnitudes.masked_fill_(magnitudes.isnan(), torch.inf)
-    cutoff = torch.topk(magnitudes, count, sorted=False).values.min()
-    above = (magnitudes > cutoff).nonzero()[:, 0]
-    equal = (magnitudes == cutoff).nonzero()[: count - len(above), 0]
-    chosen = torch.cat([above, equal]).sort().values
+    top = torch.topk(magnitudes, count, sorted=False)
+    cutoff = top.values.min()
+    # topk breaks ties arbitrarily, so its n-th tie is replaced by the n-th of all ties.
+    tied = top.values == cutoff
+    first_ties = _nth_true(magnitudes == cutoff, tied.cumsum(0, dtype=torch.int32))
+    chosen = torch.where(tied, first_ties, top.indices).sort().values
     indices.copy_(chosen)
     largest.copy_(values[chosen])
     write_residual(residual, values, chosen, largest)
+
+
+def _nth_true(mask: Tensor, n: Tensor) -> Tensor:
+    """Return the index of the n-th true element of `mask`, counting from 1, for each of `n`."""
+    if mask.is_cpu:  # faster there, but on a GPU `nonzero` waits for the device
+        return mask.nonzero()[:, 0][n - 1]
+    return torch.searchsorted(mask.cumsum(0, dtype=torch.int32), n)
 
 
 def select_segments(values: Tensor, segments: Segments, counts: list[int]) -> tuple[Tensor, Tensor]:
