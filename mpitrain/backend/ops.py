@@ -1,7 +1,7 @@
 """The collectives of a process group, with the semantics of torch.distributed.
 
 Tensors may be strided and of any dtype. Arguments are checked before anything is sent. Where the
-engine has no algorithm, the MPI library's collective is used.
+engine has no algorithm, the MPI library's collective is used, on host memory.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 from mpitrain.backend.context import Context
+from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_host
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.all_to_all import Blocks, Direct, beats_library
@@ -252,7 +253,8 @@ def all_gather_coalesced(ctx: Context, outputs: Lists, sources: Tensors, opts: A
 
 
 def gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWork:
-    source, root = _flat_input("gather", single(sources)).contiguous(), root_of(ctx, opts)
+    root = root_of(ctx, opts)
+    source = to_host(_flat_input("gather", single(sources)), "gather").contiguous()
     label = f"gather {dtype_name(source)} x {source.numel()} to rank {root}"
     send = _message(source)
     if ctx.rank != root:
@@ -263,8 +265,9 @@ def gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWo
     bounds = bounds_of(chunks)
     flat = source.new_empty(bounds[-1])
     recv = _message(flat, bounds)
+    finish = in_stream_order(chunks[0], "gather", lambda: copy_chunks(flat, bounds, chunks))
     work = ctx.start_mpi(opts, label, lambda comm: comm.Igatherv(send, recv, root), (source, flat))
-    return ctx.wrap(opts, work, list(chunks), lambda: copy_chunks(flat, bounds, chunks))
+    return ctx.wrap(opts, work, list(chunks), finish)
 
 
 def gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
@@ -281,13 +284,13 @@ def gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> As
 def scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncWork:
     output, root = single(outputs), root_of(ctx, opts)
     _check_storage("scatter", output)
-    buffer, finish = _output_buffer(output)
+    buffer, finish = receive_buffer(output, "scatter")
     label = f"scatter {dtype_name(output)} x {output.numel()} from rank {root}"
     flat, send, recv = None, None, _message(buffer)
     if ctx.rank == root:
         chunks = single(sources)
         check_list(ctx, chunks, "input")
-        flat = torch.cat([_flat_input("scatter", chunk) for chunk in chunks])
+        flat = to_host(torch.cat([_flat_input("scatter", chunk) for chunk in chunks]), "scatter")
         send = [mpi_buffer(flat), counts(bounds := bounds_of(chunks)), bounds[:-1], recv[-1]]
     work = ctx.start_mpi(opts, label, lambda comm: comm.Iscatterv(send, recv, root), (buffer, flat))
     return ctx.wrap(opts, work, [output], finish)
@@ -298,7 +301,8 @@ def all_to_all_single(
 ) -> AsyncWork:
     sent = row_bounds(ctx, source, in_splits, "input")
     received = row_bounds(ctx, output, out_splits, "output")
-    buffer, finish = _output_buffer(output)
+    _check_storage("all_to_all", output)
+    buffer, finish = receive_buffer(output, "all_to_all")
     flat = _flat_input("all_to_all", source).contiguous()
     return ctx.wrap(opts, _all_to_all(ctx, buffer, flat, received, sent, opts), [output], finish)
 
@@ -307,26 +311,29 @@ def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> A
     check_list(ctx, outputs, "output")
     check_list(ctx, sources, "input")
     bounds = bounds_of(outputs)
-    buffer = outputs[0].new_empty(bounds[-1])
+    _check_storage("all_to_all", outputs[0])
+    buffer = torch.empty(bounds[-1], dtype=outputs[0].dtype, device="cpu")
+    finish = in_stream_order(outputs[0], "all_to_all", lambda: copy_chunks(buffer, bounds, outputs))
     flat = torch.cat([_flat_input("all_to_all", source) for source in sources])
     work = _all_to_all(ctx, buffer, flat, bounds, bounds_of(sources), opts)
-    return ctx.wrap(opts, work, list(outputs), lambda: copy_chunks(buffer, bounds, outputs))
+    return ctx.wrap(opts, work, list(outputs), finish)
 
 
 def _all_to_all(
     ctx: Context, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
 ) -> Work:
-    _check_storage("all_to_all", output)
+    """`output` is contiguous host memory."""
     own_sent, own_received = counts(sent)[ctx.rank], counts(received)[ctx.rank]
     if own_sent != own_received or flat.element_size() != output.element_size():
         raise UsageError(
             f"all_to_all: rank {ctx.rank} sends itself {own_sent} of {dtype_name(flat)} and "
             f"expects {own_received} of {dtype_name(output)}; input and output must agree"
         )
+    flat = to_host(flat, "all_to_all")
     if flat.data_ptr() == output.data_ptr():  # received chunks would overwrite unsent ones
         flat = flat.clone()
     label, keep = f"all_to_all {dtype_name(flat)}", (flat, output)
-    if beats_library(ctx.caller.nodes) and flat.is_cpu and output.is_cpu:
+    if beats_library(ctx.caller.nodes):
         source, target = (
             Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
             for x, bounds in ((flat, sent), (output, received))

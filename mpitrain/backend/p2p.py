@@ -9,13 +9,15 @@ from datetime import timedelta
 from typing import Any
 
 from mpi4py import MPI
+from torch import Tensor
 
+from mpitrain.backend.host_staging import receive_buffer, to_host
 from mpitrain.backend.work import AsyncWork
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import Error, Timeout, UsageError
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.runners.library import Call
-from mpitrain.executors.runners.spans import span_of
+from mpitrain.executors.runners.spans import check_one, span_of
 
 CHUNK_BYTES = 1 << 30  # longer messages are split, because some MPIs count in a C int
 DRAIN_SECONDS = 2.0  # for sends that are still in flight when the program ends
@@ -57,7 +59,7 @@ class ChunkedWork:
 
 
 class Messages:
-    """Nonblocking send and receive of host tensors and arrays. All ranks must construct it."""
+    """Nonblocking send and receive of tensors and arrays. All ranks must construct it."""
 
     def __init__(self, comm: Communicator, name: str) -> None:
         self.engine, mpi = comm._engine, comm._duplicate(name)
@@ -89,7 +91,11 @@ class Messages:
         self._check_tag(tag)
         if not 0 <= peer < self._size:
             raise UsageError(f"{label}: give a rank from 0 to {self._size - 1}")
-        span = span_of(x, "send" if is_send else "recv", writable=not is_send)
+        name, to_device = "send" if is_send else "recv", None
+        if isinstance(x, Tensor) and not x.is_cpu:
+            check_one(x, name)
+            x, to_device = (to_host(x, name), None) if is_send else receive_buffer(x, name)
+        span = span_of(x, name, writable=not is_send)
         channel, nbytes = self._channel, span.count * span.dtype.itemsize
 
         def submit(offset: int) -> Work:
@@ -106,7 +112,7 @@ class Messages:
 
         works = [submit(offset) for offset in range(0, max(nbytes, 1), CHUNK_BYTES)]
         if not is_send:
-            works[-1]._settle = span.settle
+            works[-1]._settle = to_device or span.settle
         return works[0] if len(works) == 1 else ChunkedWork(works)
 
 
