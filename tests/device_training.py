@@ -16,14 +16,14 @@ KINDS = {
 }
 
 
-def model(device=None):
+def model(device=None, width=24):
     generator = torch.Generator().manual_seed(3)
     made = torch.nn.Sequential(
-        torch.nn.Linear(8, 24),
+        torch.nn.Linear(8, width),
         torch.nn.Tanh(),
-        torch.nn.Linear(24, 24),
+        torch.nn.Linear(width, width),
         torch.nn.Tanh(),
-        torch.nn.Linear(24, 3),
+        torch.nn.Linear(width, 3),
     )
     for module in made:
         for name, param in list(module.named_parameters()):

@@ -1,0 +1,42 @@
+"""Compressors, synchronizers and torch.distributed on the fake device. No GPU is used."""
+
+import fake_device
+import pytest
+from fake_device import FakeDevice
+
+pytest.register_assert_rewrite("device_backend", "device_methods")
+from device_backend import *  # noqa: E402, F403
+from device_methods import (  # noqa: E402
+    DDP_METHODS,
+    METHODS,
+    assert_trains_as_on_the_cpu,
+    with_ddp,
+    with_optimizer,
+)
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+
+@pytest.fixture
+def device(monkeypatch, comm):
+    comm._caller._calls.clear()
+    made = fake_device.install(monkeypatch, FakeDevice(comm.rank))
+    yield made
+    comm._caller._calls.clear()
+    made.close()
+
+
+def cases(names, usual=(), long=()):
+    """A case takes a second, so most are rare. tests/pure has every compressor on the fake."""
+    marks = dict.fromkeys(usual, ()) | dict.fromkeys(long, pytest.mark.long)
+    return [pytest.param(name, marks=marks.get(name, pytest.mark.rare)) for name in names]
+
+
+@pytest.mark.parametrize("name", cases(METHODS, long=["power_sgd", "gossip+int8", "asp"]))
+def test_a_method_trains_as_on_the_cpu(comm, device, name):
+    assert_trains_as_on_the_cpu(comm, device, with_optimizer, name)
+
+
+@pytest.mark.parametrize("name", cases(DDP_METHODS, ["top_k"], ["int8", "diloco+top_k"]))
+def test_the_ddp_hook_trains_as_on_the_cpu(comm, device, group, name):
+    assert_trains_as_on_the_cpu(comm, device, with_ddp, name)
