@@ -75,6 +75,7 @@ nav:
       - ddp.md
       - torch-distributed.md
       - transformers.md
+      - lightning.md
       - horovod.md
       - gpus.md
       - rdma.md

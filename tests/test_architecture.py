@@ -21,7 +21,7 @@ LAYERS = [
     {"gradients", "batch_norm", "data"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
-    {"horovod", "start", "transformers"},
+    {"horovod", "lightning", "start", "transformers"},
     {"cli"},
     {"__main__"},
 ]
@@ -41,6 +41,7 @@ THIRD_PARTY = {
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
     "transformers": {"torch", "transformers"},
+    "lightning": {"torch", "lightning"},
     "cli": None,
 }
 ENVIRONMENT = {"config", "runtime.launch", "runtime.pmi_proxy"}  # the modules that read it

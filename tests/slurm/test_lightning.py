@@ -1,4 +1,4 @@
-"""An unchanged Lightning program in jobs of `mpitrain submit`."""
+"""Lightning programs, with and without MPITrainStrategy, in jobs of `mpitrain submit`."""
 
 import sys
 from collections import defaultdict
@@ -19,7 +19,40 @@ def samples(job):
     return {key: sorted(values) for key, values in found.items()}
 
 
-@pytest.mark.parametrize("nodes, devices", [(1, 2), pytest.param(3, 1, marks=pytest.mark.rare)])
+@pytest.mark.parametrize("by", ["warning", pytest.param("clock", marks=pytest.mark.rare)])
+def test_lightning_with_the_strategy_survives_two_time_limits(slurm, tmp_path, by):
+    program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2"]
+    limit = {"minutes": 2, "warn_seconds": 0} if by == "clock" else {}
+    job = slurm.submit(tmp_path, 0, pace=0.5, program=program, **limit)
+    for start in (0, 1) if by == "warning" else ():
+        job.until((job.out / f"training.{start}").exists, "training")
+        slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
+    job.until(lambda: job.text().count("outcome: requeue") >= 2, "two stops")
+    slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
+    job.until_said("outcome: done")
+    job.wait("COMPLETED")
+    assert job.restarts() == 2 and "auto-requeue signal" not in job.text(), job.text()
+    assert len(list(job.out.glob("stopped-*.ckpt"))) == 2
+    assert (job.out / "resumed.bytes").read_bytes() == (job.out / "straight.bytes").read_bytes()
+
+
+@pytest.mark.rare
+def test_lightning_with_the_strategy_requeues_itself_in_a_plain_batch_script(slurm, tmp_path):
+    program = f"{sys.executable} {HERE / 'programs' / 'lit_strategy.py'} {tmp_path} 1"
+    options = ["--parsable", "--ntasks-per-node=1", "--job-name=lit", "--output=%x-%j.log"]
+    options += ["--requeue", "--open-mode=append", f"--wrap=PACE=0.5 srun {program}"]
+    job = Job(slurm, int(slurm.run("sbatch", *options, cwd=tmp_path)), tmp_path, "lit")
+    for start in (0, 1):
+        job.until((tmp_path / f"training.{start}").exists, "training")
+        slurm.run("scancel", "--signal=USR1", job.number)
+    job.until((tmp_path / "straight.bytes").exists, "the end")
+    job.wait("COMPLETED")
+    assert job.text().count("Handling auto-requeue signal") == 2, job.text()
+    assert (tmp_path / "resumed.bytes").read_bytes() == (tmp_path / "straight.bytes").read_bytes()
+
+
+@pytest.mark.rare
+@pytest.mark.parametrize("nodes, devices", [(1, 2), (3, 1)])
 def test_lightning_trains_on_every_sample_and_requeues_itself_when_warned(
     slurm, tmp_path, nodes, devices
 ):

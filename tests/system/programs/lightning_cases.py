@@ -1,0 +1,347 @@
+"""Checks MPITrainStrategy: lightning_cases.py OUT BACKEND:CASE,CASE... BACKEND:CASE...
+
+The references simulate all ranks in this process, in plain torch.
+"""
+
+import copy
+import logging
+import math
+import os
+import signal
+import sys
+import warnings
+from pathlib import Path
+
+import lightning
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins import MixedPrecision
+from lightning.pytorch.strategies import DDPStrategy
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import mpitrain as mt
+from mpitrain.lightning import MPITrainStrategy, last_checkpoint
+
+RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+ACCUMULATE, CLIP, EPOCHS, SHARE = 2, 0.05, 2, 0.05
+DATA = torch.randn(48, 16, generator=torch.Generator().manual_seed(1))
+DATA[:, 0] = torch.arange(48) / 48  # names the sample
+STEPS = 48 // (2 * SIZE * ACCUMULATE)  # in an epoch
+DILOCO = {"synchronizer": mt.DiLoCo(every=2, lr=0.7, momentum=0.9)}
+TOP_K = {"compressor": mt.TopK(SHARE)}
+
+
+def network():
+    """Small enough that rounding does not change which elements are the largest."""
+    torch.manual_seed(0)
+    linear = [torch.nn.Linear(16, 32, bias=False), torch.nn.Linear(32, 16, bias=False)]
+    return torch.nn.Sequential(linear[0], torch.nn.Tanh(), linear[1])
+
+
+def loss_of(net, batch):
+    return (net(batch).float() - batch).square().mean()
+
+
+def sgd(parameters):
+    return torch.optim.SGD(parameters, 0.5, momentum=0.5)
+
+
+class Module(lightning.LightningModule):
+    """The last rank signals itself in batch number `signal_at` of the run."""
+
+    def __init__(self, dropout=0.0, signal_at=None, number=signal.SIGUSR1, overflow_at=None):
+        super().__init__()
+        self.net, self.dropout, self.seen, self.validated = network(), dropout, [], []
+        self.signal_at, self.number, self.overflow_at = signal_at, number, overflow_at
+        torch.manual_seed(RANK)
+
+    def training_step(self, batch, index):
+        position = self.current_epoch * STEPS * ACCUMULATE + index
+        if position == self.signal_at and RANK == SIZE - 1:
+            os.kill(os.getpid(), self.number)
+        self.seen.append((self.current_epoch, (batch[:, 0] * 48).round().int().tolist()))
+        loss = loss_of(self.net, torch.nn.functional.dropout(batch, self.dropout))
+        return loss * math.inf if position == self.overflow_at and RANK == 0 else loss
+
+    def validation_step(self, batch, index):
+        assert_replicas_equal(self)
+        self.validated.append(self.global_step)
+
+    def configure_optimizers(self):
+        return sgd(self.parameters())
+
+
+class TwoOptimizers(Module):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, index):
+        self.manual_backward(loss_of(self.net, batch) / ACCUMULATE)
+        for optimizer in self.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def configure_optimizers(self):
+        return [sgd(self.net[0].parameters()), sgd(self.net[2].parameters())]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(DATA[RANK::SIZE])
+
+
+class SaveAt(lightning.Callback):
+    def __init__(self, *steps):
+        self.steps = set(steps)
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step in self.steps:
+            self.steps.remove(trainer.global_step)
+            trainer.save_checkpoint(Path(trainer.default_root_dir) / "unused.ckpt")
+
+
+def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, **options):
+    """Train or resume; return the trainer, whose `code` is the exit code or None."""
+    kind = DDPStrategy if method is None else MPITrainStrategy
+    options = {
+        "max_epochs": EPOCHS,
+        "accumulate_grad_batches": ACCUMULATE,
+        "gradient_clip_val": CLIP,
+        "enable_checkpointing": False,
+        "limit_val_batches": int(validate),
+        **options,
+    }
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=SIZE,
+        strategy=kind(process_group_backend=backend, **(method or {})),
+        default_root_dir=out / backend / name,
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **options,
+    )
+    loader, trainer.code = DataLoader(DATA, 2) if loader is None else loader, None
+    try:
+        path = ckpt_path or last_checkpoint(trainer)
+        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=True)
+    except SystemExit as stop:
+        trainer.code = stop.code
+    return trainer
+
+
+def flat(module):
+    return torch.cat([p.detach().flatten() for p in module.parameters()])
+
+
+def assert_replicas_equal(module):
+    first = flat(module)
+    dist.broadcast(first, 0)
+    assert torch.equal(first, flat(module))
+
+
+def assert_close(module, net):
+    assert (flat(net) - flat(network())).abs().max() > 1e-3, "it must have trained"
+    torch.testing.assert_close(flat(module), flat(net), rtol=0, atol=1e-6)
+
+
+def all_steps(accumulate=ACCUMULATE):
+    """Yield the batches of each rank for each optimizer step."""
+    for epoch in range(EPOCHS):
+        batches = []
+        for rank in range(SIZE):
+            sampler = DistributedSampler(DATA, SIZE, rank)
+            sampler.set_epoch(epoch)
+            batches.append(DATA[list(sampler)].split(2))
+        for first in range(0, len(batches[0]), accumulate):
+            yield [own[first : first + accumulate] for own in batches]
+
+
+def gradients(net, batches):
+    loss = sum(loss_of(net, batch) / ACCUMULATE for batch in batches)
+    return torch.autograd.grad(loss, list(net.parameters()))
+
+
+def step(net, optimizer, grads, clip=CLIP):
+    for parameter, gradient in zip(net.parameters(), grads, strict=True):
+        parameter.grad = gradient.clone()
+    norm = torch.nn.utils.clip_grad_norm_(net.parameters(), clip)
+    assert clip == math.inf or norm > clip, "clipping must matter"
+    optimizer.step()
+
+
+def top_k_reference(accumulate=ACCUMULATE, clip=CLIP, skipped=None):
+    net = network()
+    optimizer = sgd(net.parameters())
+    residuals = [[torch.zeros(p.numel()) for p in net.parameters()] for _ in range(SIZE)]
+    for number, batches in enumerate(all_steps(accumulate)):
+        if number == skipped:
+            continue
+        means = [torch.zeros_like(p) for p in net.parameters()]
+        for own, left in zip(batches, residuals, strict=True):
+            for gradient, residual, mean in zip(gradients(net, own), left, means, strict=True):
+                residual += gradient.flatten()
+                count = math.ceil(SHARE * len(residual)) if SIZE > 1 else len(residual)
+                chosen = residual.abs().topk(count).indices
+                mean.view(-1)[chosen] += residual[chosen] / SIZE
+                residual[chosen] = 0
+        step(net, optimizer, means, clip)
+    return net
+
+
+def diloco_reference():
+    shared = network()
+    outer = torch.optim.SGD(shared.parameters(), 0.7, momentum=0.9, nesterov=True)
+    nets = [copy.deepcopy(shared) for _ in range(SIZE)]
+    inner = [sgd(net.parameters()) for net in nets]
+    for number, batches in enumerate(all_steps(), 1):
+        for net, optimizer, own in zip(nets, inner, batches, strict=True):
+            step(net, optimizer, gradients(net, own))
+        if number % 2 == 0:
+            for start, *ends in zip(*(net.parameters() for net in [shared, *nets]), strict=True):
+                start.grad = (start - sum(ends) / SIZE).detach()
+            outer.step()
+            for net in nets:
+                net.load_state_dict(shared.state_dict())
+    return shared
+
+
+def plain():
+    """Without a method the parameters are those of DDPStrategy over the first backend, gloo."""
+    if "plain" not in results:
+        results["plain"] = fit("ddp", Module()).lightning_module
+    assert_close(fit("plain", Module(), {}).lightning_module, results["plain"])
+
+
+def methods():
+    before = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGUSR1)]
+    trainer = fit("top_k", Module(), TOP_K)
+    assert_close(trainer.lightning_module, top_k_reference())
+    assert_close(fit("diloco", Module(), DILOCO).lightning_module, diloco_reference())
+    assert before == [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGUSR1)]
+    odd = fit("odd", Module(), {"synchronizer": mt.LocalSGD(every=5)}, validate=True, max_steps=7)
+    assert odd.lightning_module.validated
+    assert_replicas_equal(odd.lightning_module)
+
+
+def scaler():
+    class Scaled(MixedPrecision):
+        """Lightning's 16-mixed with float32 arithmetic, so that the reference stays exact."""
+
+        def autocast_context_manager(self):
+            return torch.autocast("cpu", enabled=False)
+
+    def precision(kind=Scaled):
+        return [kind("16-mixed", "cpu", torch.amp.GradScaler("cpu", 256.0, growth_interval=2))]
+
+    trainer = fit("scaled", Module(overflow_at=4), TOP_K, plugins=precision())
+    assert_close(trainer.lightning_module, top_k_reference(skipped=2))
+    trainer = fit("scaled diloco", Module(), DILOCO, plugins=precision())
+    assert_close(trainer.lightning_module, diloco_reference())
+    trainer = fit("half", Module(overflow_at=4), DILOCO, plugins=precision(MixedPrecision))
+    assert_replicas_equal(trainer.lightning_module)
+
+
+def optimizers():
+    manual = {"accumulate_grad_batches": 1, "gradient_clip_val": None}
+    trainer = fit("two", TwoOptimizers(), TOP_K, **manual)
+    assert_close(trainer.lightning_module, top_k_reference(1, math.inf))
+    with pytest.raises(mt.errors.UsageError, match="needs one optimizer.* returns 2"):
+        fit("two", TwoOptimizers(), DILOCO, **manual)
+    with pytest.raises(mt.errors.UsageError, match="start_method='spawn'"):
+        MPITrainStrategy(start_method="spawn")
+
+
+def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, dropout=0.2, **options):
+    first = fit(name, Module(dropout, at, number), method, loader(), **options)
+    assert first.code == ((75 if number == signal.SIGUSR1 else 76) if RANK == 0 else 0), name
+    assert last_checkpoint(first).endswith(f"stopped-step={first.global_step}.ckpt")
+    second = fit(name, Module(dropout), method, loader(), **options).lightning_module
+    saving = [SaveAt(first.global_step)]
+    whole = fit(f"{name} whole", Module(dropout), method, loader(), callbacks=saving, **options)
+    whole, first = whole.lightning_module, first.lightning_module
+    assert first.seen + second.seen == whole.seen, (name, first.seen, second.seen, whole.seen)
+    assert first.validated + second.validated == whole.validated, name
+    assert torch.equal(flat(second), flat(whole)), name
+
+
+def resume():
+    last = STEPS * ACCUMULATE - 1
+    both = {"synchronizer": mt.DiLoCo(every=3), "compressor": "int8"}
+    stop_and_resume("resume", TOP_K, lambda: None, 0)
+    stop_and_resume("second epoch", both, lambda: None, last + 1, signal.SIGTERM)
+    for at in (last - 2, last):  # the request shows in the last step of the epoch, or the next
+        stop_and_resume(f"epoch {at}", DILOCO, lambda: None, at, validate=True)
+    trainer = fit("last step", Module(signal_at=2 * last + 1), TOP_K)
+    assert trainer.code is None and trainer.global_step == EPOCHS * STEPS
+
+
+def loaders():
+    at = STEPS * ACCUMULATE
+    stop_and_resume("workers", TOP_K, lambda: DataLoader(DATA, 2, num_workers=1), at)
+    stop_and_resume("stream", TOP_K, lambda: DataLoader(Stream(), 2), at, signal.SIGINT)
+    stop_and_resume("stateful", TOP_K, lambda: StatefulDataLoader(DATA, 2), at)
+    stop_and_resume("steps", TOP_K, lambda: None, at, max_epochs=-1, max_steps=2 * STEPS + 1)
+    stop_and_resume("interval", DILOCO, lambda: None, 0, validate=True, val_check_interval=4)
+
+
+def model_checkpoint():
+    """Every checkpoint of ModelCheckpoint resumes, within an epoch and at its end."""
+    for name, validate, when in [
+        ("steps", False, {"every_n_train_steps": STEPS // 2}),
+        ("epochs", False, {}),
+        ("validations", True, {}),
+    ]:
+
+        def run(label, ckpt_path=None, validate=validate, when=when):
+            saver = ModelCheckpoint(out / backend / label, "{step:03d}", save_top_k=-1, **when)
+            options = {"callbacks": [saver], "enable_checkpointing": True, "validate": validate}
+            return fit(label, Module(0.2), TOP_K, ckpt_path=ckpt_path, **options)
+
+        whole = run(f"saved {name}")
+        paths = sorted((out / backend / f"saved {name}").glob("*.ckpt"))
+        assert len(paths) >= 2 and last_checkpoint(whole) == str(paths[-1])
+        for path in paths[:-1]:
+            resumed = run(f"{name} {path.stem}", path).lightning_module
+            assert resumed.seen == whole.lightning_module.seen[-len(resumed.seen) :], path
+            assert torch.equal(flat(resumed), flat(whole.lightning_module)), path
+
+
+def stop_for_other_ranks():
+    trainer = fit("ranks", Module(signal_at=0), DILOCO)
+    torch.save(trainer.lightning_module.seen, out / f"seen.{RANK}")
+
+
+def resume_on_other_ranks():
+    """It has the outer momentum, and trains on exactly the rest of the epoch."""
+    before = [batch for path in out.glob("seen.*") for batch in torch.load(path)]
+    path = next((out / backend / "ranks").glob("stopped*"))
+    saved = torch.load(path)["mpitrain"]["method"]["kept"]["outer momentum"]
+
+    class Check(lightning.Callback):
+        def on_train_start(self, trainer, _):
+            loaded = trainer.strategy.method.state_dict()["kept"]["outer momentum"]
+            tensors = [name for name in saved if torch.is_tensor(saved[name])]
+            assert tensors and all(torch.equal(loaded[name], saved[name]) for name in tensors)
+
+    after = fit("ranks", Module(), DILOCO, callbacks=[Check()]).lightning_module.seen
+    first_epoch = [sample for epoch, batch in before + after if epoch == 0 for sample in batch]
+    assert before and sorted(first_epoch) == list(range(48))
+
+
+if __name__ == "__main__":
+    out, results = Path(sys.argv[1]), {}
+    os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    warnings.simplefilter("ignore")
+    for backend, cases in (word.split(":") for word in sys.argv[2:]):
+        for case in cases.split(","):
+            globals()[case]()
+            assert dist.get_backend() == backend
+            print("passed", backend, case, flush=True)
+        dist.barrier()
+        dist.destroy_process_group()
