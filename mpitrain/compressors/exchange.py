@@ -86,12 +86,8 @@ def all_gather(
     messages = (yield Request("all_gather", messages)).view_as(messages)
     for rank, chunk in enumerate(chunks):
         codec.sum(messages[rank : rank + 1], values[chunk])
-    edges = [Segment(0, 0), *segments, Segment(values.numel(), 0)] if segments else []
-    for before, after in pairwise(edges):
-        if after.begin > before.end:
-            values[before.end : after.begin] = 0
-            if residual is not None:
-                residual[before.end : after.begin] = 0
+    if segments:
+        _zero_padding(values, residual, segments)
 
 
 @_released_keywords
@@ -104,13 +100,11 @@ def gathered(
         yield from dense(values, residual)
         return
     messages = _empty_messages(values, ctx, sum(lengths))
-    if residual is not None:
-        residual.zero_()  # including the padding
+    _zero_padding(values, residual, segments)
     spans = [slice(segment.begin, segment.end) for segment in segments]
     for message, span in zip(messages[ctx.rank].split(lengths), spans, strict=True):
         codec.encode(values[span], message, None if residual is None else residual[span])
     messages = (yield Request("all_gather", messages)).view_as(messages)
-    values.zero_()
     for columns, span in zip(messages.split(lengths, dim=1), spans, strict=True):
         codec.sum(columns, values[span])
     values.div_(ctx.size)
@@ -141,6 +135,14 @@ def chunk_bounds(count: int, size: int, unit: int) -> list[int]:
     """
     chunk = -(-count // (size * unit)) * unit
     return [min(rank * chunk, count) for rank in range(size + 1)]
+
+
+def _zero_padding(values: Tensor, residual: Residual, segments: Segments) -> None:
+    for before, after in pairwise([Segment(0, 0), *segments, Segment(values.numel(), 0)]):
+        if after.begin > before.end:
+            values[before.end : after.begin] = 0
+            if residual is not None:
+                residual[before.end : after.begin] = 0
 
 
 def _seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:
