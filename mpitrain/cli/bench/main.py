@@ -18,6 +18,7 @@ BENCHMARKS = {
     "ckpt": ("mpitrain.cli.bench.ckpt", "saving and loading a checkpoint"),
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
              "communication"),
+    "finetune": ("mpitrain.cli.bench.finetune", "time to a held-out loss, against DDP's hooks"),
     "codes": ("mpitrain.cli.bench.compressors", "throughput of the compressors, in one process"),
 }
 WITHOUT_RANKS = {"codes"}

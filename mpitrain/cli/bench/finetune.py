@@ -1,0 +1,143 @@
+"""`mpitrain bench finetune`: the time that a fine-tune takes to reach a held-out loss.
+
+This module has the options and the report. `finetune_loop` trains.
+"""
+
+import json
+import math
+import shlex
+from argparse import Namespace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mpitrain import config
+from mpitrain.cli.common.args import Parser
+from mpitrain.cli.common.statistics import median, quartiles
+from mpitrain.errors import UsageError
+
+if TYPE_CHECKING:
+    from mpitrain.cli.bench.finetune_loop import Result
+
+CONTENDERS = "hook:power_sgd(rank=16,warmup=0),gloo:power_sgd(rank=16),gloo:fp16,gloo:dense"
+COLUMNS = "{:>11} {:>5} {:>8} {:>7} {:>7} {:>13} {:>9} {:>12}  {}"
+HEADER = "target", "steps", "seconds", "loss", "step s", "quartiles", "sent MB", "interface MB"
+
+
+def check(argv: list[str]) -> Namespace:
+    """Return the options of `mpitrain bench finetune ...`, or raise UsageError."""
+    parser = Parser(
+        prog="mpitrain bench",
+        allow_abbrev=False,
+        usage="%(prog)s finetune [options]",
+        description="Time the fine-tune of a Hugging Face language model to a held-out loss.",
+    )
+
+    def add(flag: str, default: Any, text: str) -> None:
+        shown = " (%(default)s)" if default != "" else ""
+        parser.add_argument(flag, default=default, type=type(default), help=text + shown)
+
+    parser.add_argument("benchmark")
+    parser.add_argument("-n", "--ranks", help="ranks to start, outside a job; default 2")
+    add(
+        "--contenders",
+        CONTENDERS,
+        "gloo:METHOD is DDP over gloo, with dense, fp16 or power_sgd(rank=R) for torch's hooks; "
+        "hook:METHOD is DDP with any method of mpitrain; optimizer:METHOD is DistributedOptimizer",
+    )
+    add("--model", "distilbert/distilgpt2", "name or folder of a causal language model")
+    add("--data", "", "a UTF-8 text file; by default Python's language reference")
+    add("--target", 3.52, "held-out loss at which a run ends, in nats per token; 0 for none")
+    add("--steps", 24, "steps after which a run ends without reaching the target")
+    add("--batch", 2, "sequences per rank and step")
+    add("--context", 128, "tokens per sequence")
+    add("--lr", 5e-5, "AdamW's learning rate, constant")
+    add("--held-out", 12, "sequences to evaluate, which are not trained on")
+    add("--eval-from", 10, "first step after which to evaluate")
+    add("--eval-every", 2, "steps between evaluations")
+    add("--seed", 1, "of the data order and dropout")
+    add("--json", "", "file for the results, rewritten after each contender")
+    options = parser.parse(argv)
+    _check_values(options)
+    options.contenders = _parse_contenders(options.contenders)
+    return options
+
+
+def _check_values(options: Namespace) -> None:
+    least = {"steps": 1, "batch": 1, "context": 2, "held_out": 1, "eval_from": 1, "eval_every": 1}
+    for name, bound in (least | {"lr": 0, "target": 0, "seed": 0}).items():
+        if not bound <= (value := getattr(options, name)) < math.inf:
+            raise UsageError(f"--{name.replace('_', '-')}={value}: give at least {bound}")
+    if options.data and not Path(options.data).is_file():
+        raise UsageError(f"--data={options.data!r}: no such file")
+    if options.json and (Path(options.json).is_dir() or not Path(options.json).parent.is_dir()):
+        raise UsageError(f"--json={options.json!r}: give a file in a folder that exists")
+    if find_spec("transformers") is None:
+        raise UsageError("finetune needs Transformers: pip install 'mpitrain[transformers]'")
+
+
+def _parse_contenders(text: str) -> list[str]:
+    from mpitrain.cli.common import method_spec  # it loads torch
+
+    contenders = method_spec.split(text)
+    for contender in contenders or [""]:
+        kind, _, method = contender.partition(":")
+        if kind not in ("gloo", "hook", "optimizer") or not method:
+            raise UsageError(
+                f"contender {contender!r}: write gloo:METHOD, hook:METHOD or optimizer:METHOD"
+            )
+        method_spec.options(method)
+        if kind == "gloo":
+            name = "+".join(method_spec.part_names(method))
+            config.check_choice("the method of gloo", name, ("dense", "fp16", "power_sgd"))
+            if "warmup" in method:
+                raise UsageError(f"contender {contender!r}: it starts at step 3; give only a rank")
+    return contenders
+
+
+def main(argv: list[str]) -> int:
+    """Train each contender in turn; rank 0 reports. All ranks must call it."""
+    options = check(argv)
+    import torch.distributed as dist
+
+    import mpitrain
+    from mpitrain.cli.bench.finetune_loop import FineTune
+    from mpitrain.cli.bench.provenance import provenance
+
+    comm = mpitrain.init()
+    if comm.size < 2:
+        raise UsageError("a fine-tune on one rank has no communication to time: give -n 2")
+    measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
+    dist.init_process_group("mpitrain")
+    finetune = FineTune(options, comm)
+    report = {"measured": measured, "options": vars(options), "first_loss": finetune.first_loss}
+    if comm.rank == 0:
+        print(f"{measured['when']}: {measured['how']}\non {measured['where']}")
+        print(f"held-out loss {finetune.first_loss:.4f} at the start, target {options.target}")
+        print(COLUMNS.format(*HEADER, "contender"), flush=True)
+    rows = []
+    for contender in options.contenders:
+        result = finetune.run(contender)
+        rows.append(result._asdict())
+        if comm.rank == 0:
+            print(format_row(result), flush=True)
+            if options.json:
+                Path(options.json).write_text(json.dumps({**report, "rows": rows}) + "\n")
+    dist.destroy_process_group()
+    mpitrain.shutdown()
+    return 0
+
+
+def format_row(result: "Result") -> str:
+    """Return the line of the report for one contender."""
+    last = result.evaluations[-1]
+    return COLUMNS.format(
+        "reached" if result.reached else "not reached",
+        last["step"],
+        f"{last['seconds']:.1f}",
+        f"{last['loss']:.4f}",
+        f"{median(result.step_seconds):.2f}",
+        "{:.2f} {:.2f}".format(*quartiles(result.step_seconds)),
+        *("-" if n is None else f"{n / 1e6:.1f}" for n in (result.sent, result.interface)),
+        result.contender,
+    )

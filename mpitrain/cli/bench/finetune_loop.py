@@ -1,0 +1,205 @@
+"""The training loop of `mpitrain bench finetune`, which all contenders share.
+
+They start from the same weights, and get the same batches, dropout masks, optimizer and clipping.
+The clock runs from the first forward. It stops for an evaluation once all ranks have synchronized.
+"""
+
+import copy
+import gc
+import re
+import time
+from argparse import Namespace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+import mpitrain
+from mpitrain.cli.common import method_spec
+from mpitrain.compressors import PowerSGD
+from mpitrain.errors import UsageError
+from mpitrain.utils.protocols import Comm
+
+
+class Result(NamedTuple):
+    """What rank 0 measured of one contender."""
+
+    contender: str
+    reached: bool
+    evaluations: list[dict[str, float]]  # step, training seconds until then, held-out loss
+    step_seconds: list[float]
+    sent: int | None  # bytes by `traffic`, which torch's hooks do not have
+    interface: int | None  # bytes by the counters of the node's network interfaces
+
+
+class FineTune:
+    """Holds the pretrained model and the data. All ranks must construct it and call `run`."""
+
+    def __init__(self, options: Namespace, comm: Comm) -> None:
+        self._options, self._comm = options, comm
+        self._model, tokens = _load(options)
+        batches, held_out = split_tokens(tokens, options, comm.size)
+        self._batches, self._held_out = batches[:, comm.rank], held_out[comm.rank :: comm.size]
+        self._gloo = dist.new_group(backend="gloo")
+        self.first_loss = self._evaluate(self._model)
+        # The first contender would otherwise pay for torch's initialization on first use.
+        _loss(self._model, self._batches[0]).backward()
+        self._model.zero_grad()
+
+    def run(self, contender: str) -> Result:
+        """Train a copy of the model until it reaches the target, or for all steps."""
+        gc.collect()  # the last contender's model and buffers
+        options, model = self._options, copy.deepcopy(self._model)
+        forward, optimizer, state = self._distribute(contender, model)
+        torch.manual_seed(options.seed * self._comm.size + self._comm.rank)
+        evaluations: list[dict[str, float]] = []
+        step_seconds = []
+        self._comm.barrier()
+        before = transmitted_bytes()
+        for step, batch in enumerate(self._batches, 1):
+            due = step >= options.eval_from and (step - options.eval_from) % options.eval_every == 0
+            evaluate = due or step == options.steps
+            start = time.perf_counter()
+            _loss(forward, batch).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            if evaluate:
+                if state is not None:
+                    state.synchronize()
+                self._comm.barrier()
+            step_seconds.append(time.perf_counter() - start)
+            if evaluate:
+                loss = self._evaluate(model)
+                evaluations.append({"step": step, "seconds": sum(step_seconds), "loss": loss})
+                if loss <= options.target:
+                    break
+        after = transmitted_bytes()
+        interface = None if before is None or after is None else after - before
+        sent = None if state is None else state.traffic.sent
+        if isinstance(optimizer, mpitrain.DistributedOptimizer):
+            optimizer.close()
+        return Result(contender, loss <= options.target, evaluations, step_seconds, sent, interface)
+
+    def _distribute(self, contender: str, model: torch.nn.Module) -> tuple[Any, Any, Any]:
+        """Return the module to call, the optimizer, and the object that has `traffic`, if any."""
+        kind, _, method = contender.partition(":")
+        chosen = method_spec.options(method)
+        optimizer = torch.optim.AdamW(
+            model.parameters(), self._options.lr, weight_decay=0.0, fused=True
+        )
+        if kind == "optimizer":  # on DDP's schedule; "auto" would spend these few steps tuning
+            wrapper = mpitrain.DistributedOptimizer(
+                optimizer, model, schedule="wait_free", **chosen
+            )
+            return model, wrapper, wrapper
+        group = self._gloo if kind == "gloo" else None
+        ddp = DistributedDataParallel(  # all ranks loaded the same weights, so none are broadcast
+            model, process_group=group, gradient_as_bucket_view=True, init_sync=False
+        )
+        state = None
+        if kind == "gloo":
+            _register_torch_hook(ddp, group, chosen.get("compressor"))
+        elif "synchronizer" in chosen:
+            state = mpitrain.register_synchronizer(ddp, optimizer, **chosen)
+        elif chosen:
+            state = mpitrain.register_compression(ddp, **chosen, optimizer=optimizer)
+        return ddp, optimizer, state
+
+    @torch.no_grad()
+    def _evaluate(self, model: torch.nn.Module) -> float:
+        model.eval()
+        total = sum(float(_loss(model, sequence[None])) for sequence in self._held_out)
+        model.train()
+        return sum(self._comm.all_gather_object(total)) / self._options.held_out
+
+
+def _loss(model: torch.nn.Module, batch: Tensor) -> Tensor:
+    return model(input_ids=batch, labels=batch, use_cache=False).loss
+
+
+def _register_torch_hook(ddp: DistributedDataParallel, group: Any, compressor: object) -> None:
+    """Register the hook of torch that corresponds to one of our compressors."""
+    if isinstance(compressor, PowerSGD):
+        # With error feedback and warm start, torch requires at least two uncompressed steps.
+        state = powerSGD_hook.PowerSGDState(group, compressor.rank, start_powerSGD_iter=2)
+        in_flight: list[Future[Tensor]] = []
+
+        def hook(state: Any, bucket: dist.GradBucket) -> Future[Tensor]:
+            # Torch's hook launches collectives from gloo's threads and blocks there. With several
+            # buckets in flight it deadlocks, or the ranks' collectives do not match.
+            if in_flight:
+                in_flight.pop().wait()
+            in_flight.append(powerSGD_hook.powerSGD_hook(state, bucket))
+            return in_flight[0]
+
+        ddp.register_comm_hook(state, hook)
+    elif compressor is not None:
+        ddp.register_comm_hook(group, default_hooks.fp16_compress_hook)
+
+
+def _load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:
+    """Return the pretrained model in float32, and the tokens of the text."""
+    import transformers
+
+    transformers.logging.disable_progress_bar()
+    transformers.logging.set_verbosity_error()
+    try:
+        text = Path(options.data).read_text("utf-8") if options.data else _language_reference()
+    except (OSError, UnicodeError) as error:
+        raise UsageError(f"--data={options.data!r}: give a text file in UTF-8; {error}") from None
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
+        model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype="float32")
+    except (OSError, ValueError) as error:
+        raise UsageError(f"--model={options.model!r} cannot be loaded: {error}") from None
+    longest = getattr(model.config, "max_position_embeddings", options.context)
+    if options.context > longest:
+        raise UsageError(f"--context={options.context}: this model takes at most {longest}")
+    return model, torch.tensor(tokenizer(text)["input_ids"])
+
+
+def _language_reference() -> str:
+    """Return CPython's language reference, without the paragraphs that its topics repeat.
+
+    Runs of spaces are collapsed: each space would be a token, and tables would dominate a batch.
+    """
+    from pydoc_data.topics import topics
+
+    paragraphs = "\n\n".join(topics[name] for name in sorted(topics)).split("\n\n")
+    unique = dict.fromkeys(text.strip("\n") for text in paragraphs)
+    return re.sub(" +", " ", "\n\n".join(unique))
+
+
+def split_tokens(tokens: Tensor, options: Namespace, size: int) -> tuple[Tensor, Tensor]:
+    """Return batches (steps, size, batch, context) and held-out sequences (held_out, context).
+
+    The held-out ones are evenly spaced in `tokens`. No token is used twice.
+    """
+    count = len(tokens) // options.context
+    sequences = tokens[: count * options.context].view(count, options.context)
+    needed = options.steps * size * options.batch
+    if count < needed + options.held_out:
+        raise UsageError(
+            f"the text has {count} sequences, but training takes {needed} and evaluation "
+            f"{options.held_out}: give more --data, or lower --steps, --batch or --held-out"
+        )
+    held_out = torch.zeros(count, dtype=torch.bool)
+    held_out[torch.arange(options.held_out) * count // options.held_out] = True
+    train = sequences[~held_out]
+    order = torch.randperm(len(train), generator=torch.Generator().manual_seed(options.seed))
+    batches = train[order[:needed]].view(options.steps, size, options.batch, options.context)
+    return batches, sequences[held_out]
+
+
+def transmitted_bytes(counters: Path = Path("/proc/net/dev")) -> int | None:
+    """Return the bytes that this node's interfaces other than loopback have sent, on Linux."""
+    if not counters.exists():
+        return None
+    rows = (line.split(":") for line in counters.read_text().splitlines()[2:])
+    return sum(int(numbers.split()[8]) for name, numbers in rows if name.strip() != "lo")

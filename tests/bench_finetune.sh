@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# The fine-tune of docs/performance.md on two emulated nodes. Root only, on an idle machine.
+#
+#   tests/bench_finetune.sh FOLDER [options of mpitrain bench finetune]
+#
+# FOLDER gets a log and a JSON file of each series. The most important series come first, and all
+# end after BENCH_SECONDS. A series that fails or is cut short keeps its finished contenders.
+set -euo pipefail
+folder=$(realpath -m "${1:?give a folder for the results}")
+shift
+options=("$@")
+cd "$(dirname "$0")/.."
+mkdir -p "$folder"
+unset PYTHONDONTWRITEBYTECODE
+export MPITRAIN_CLUSTER=${MPITRAIN_CLUSTER:-finetune} OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0
+export HF_HUB_OFFLINE=1  # the nodes reach only each other
+CLUSTER=tests/cluster/cluster.sh
+METHOD='power_sgd(rank=16,warmup=0)'
+PEER='gloo:power_sgd(rank=16)'
+status=0
+
+# series NAME RATE SECONDS CONTENDERS [options]
+series() {
+    local name=$1 rate=$2 limit=$3 contenders=$4 left=$((${BENCH_SECONDS:-1920} - SECONDS))
+    shift 4
+    printf '\n== %s, after %d s\n' "$name" $SECONDS
+    [ $left -gt 60 ] || { echo "no time is left"; status=1; return; }
+    $CLUSTER shape "$rate"
+    $CLUSTER exec 1 timeout -k 5 $((limit < left ? limit : left)) .venv/bin/mpiexec -n 2 \
+        -launcher ssh -launcher-exec "$PWD/tests/cluster/agent" -hosts node1,node2 \
+        "$PWD/.venv/bin/python" -m mpi4py -m mpitrain.cli.bench finetune "${options[@]}" "$@" \
+        --contenders "$contenders" --json "$folder/$name.json" < /dev/null 2>&1 |
+        tee "$folder/$name.log" || { status=1; $CLUSTER kill 1; $CLUSTER kill 2; }
+}
+
+tests/cluster/install.sh
+if [[ " $* " != *" --model"* ]]; then  # download the default model, unless it is in the cache
+    fetch=(.venv/bin/python -c "import transformers as t
+for auto in t.AutoTokenizer, t.AutoModelForCausalLM: auto.from_pretrained('distilbert/distilgpt2')")
+    "${fetch[@]}" 2> /dev/null || HF_HUB_OFFLINE=0 timeout 900 "${fetch[@]}"
+fi
+$CLUSTER up 2
+trap '$CLUSTER down' EXIT
+trap 'exit 143' INT TERM
+
+series 1gbit 1gbit 600 "hook:$METHOD,$PEER,gloo:fp16,gloo:dense"
+series 100mbit 100mbit 1400 "hook:$METHOD,$PEER,gloo:dense,gloo:fp16"
+series unlimited none 300 "hook:$METHOD,gloo:dense"
+series hook 1gbit 300 "hook:$METHOD,optimizer:$METHOD,hook:int8,optimizer:int8" --steps 7 --target 0
+series 1gbit-again 1gbit 400 "gloo:fp16,$PEER,hook:$METHOD"
+exit $status

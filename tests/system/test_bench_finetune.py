@@ -1,0 +1,69 @@
+"""`mpitrain bench finetune` with a tiny GPT-2, against plain torch in one process."""
+
+import json
+from argparse import Namespace
+
+import pytest
+import torch
+from launched import mpitrain
+
+from mpitrain.cli.bench.finetune_loop import split_tokens
+
+TEXT = " ".join(f"the square of {n} is {n * n}." for n in range(300))
+SETTINGS = {"steps": 8, "batch": 2, "context": 32, "held_out": 4, "seed": 1, "lr": 0.01}
+EXACT = ["gloo:dense", "hook:dense", "optimizer:dense"]
+LOSSY = ["gloo:fp16", "gloo:power_sgd(rank=4)", "hook:int8", "hook:local_sgd(every=3)+int8"]
+
+
+def tiny_model(folder):
+    """Save a GPT-2 without dropout and a byte tokenizer; return the model and TEXT's tokens."""
+    from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    dropout = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop"], 0.0)
+    sizes = {"vocab_size": 384, "n_positions": 128, "n_embd": 64, "n_layer": 1, "n_head": 2}
+    model = GPT2LMHeadModel(GPT2Config(**sizes, **dropout, bos_token_id=1, eos_token_id=1))
+    tokenizer = ByT5Tokenizer()
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return model, torch.tensor(tokenizer(TEXT)["input_ids"])
+
+
+def reference_losses(model, tokens, ranks):
+    """Return the held-out loss after each step of one process with the batches of all ranks."""
+    batches, held_out = split_tokens(tokens, Namespace(**SETTINGS), ranks)
+    optimizer = torch.optim.AdamW(model.parameters(), SETTINGS["lr"], weight_decay=0)
+    losses = {}
+    for step, batch in enumerate(batches.flatten(1, 2), 1):
+        optimizer.zero_grad()
+        model(batch, labels=batch).loss.backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        losses[step] = model(held_out, labels=held_out).loss.item()
+    return losses
+
+
+@pytest.mark.long
+@pytest.mark.rare
+def test_contenders_train_alike_and_stop_at_the_target(environ, tmp_path):
+    model, tokens = tiny_model(tmp_path / "model")
+    losses = reference_losses(model, tokens, 3)
+    (tmp_path / "text").write_text(TEXT)
+    options = SETTINGS | {"model": tmp_path / "model", "data": tmp_path / "text"}
+    options |= {"target": (losses[2] + losses[4]) / 2, "eval_from": 2, "eval_every": 2}
+    options |= {"contenders": ",".join(EXACT + LOSSY), "json": tmp_path / "results.json"}
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+
+    ended = mpitrain("bench", "finetune", "-n", 3, *flags, environ=environ, code=0)
+
+    rows = {row["contender"]: row for row in json.loads(options["json"].read_text())["rows"]}
+    assert [line.split()[-1] for line in ended.stdout.splitlines()[4:]] == EXACT + LOSSY
+    assert all(row["reached"] for row in rows.values())
+    expected = pytest.approx({2: losses[2], 4: losses[4]}, abs=1e-4)
+    for name, row in rows.items():
+        measured = {entry["step"]: entry["loss"] for entry in row["evaluations"]}
+        assert name not in EXACT or measured == expected
+        assert name not in LOSSY or measured[4] != rows["gloo:dense"]["evaluations"][1]["loss"]
+    dense = 4 * 2 * (2 / 3) * 4 * sum(param.numel() for param in model.parameters())
+    assert rows["optimizer:dense"]["sent"] == pytest.approx(dense, rel=0.02)
+    assert 0.25 * dense < rows["hook:int8"]["sent"] < 0.3 * dense
