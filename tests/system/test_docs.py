@@ -284,3 +284,66 @@ if __name__ == "__main__":
     assert sorted(comm.all_gather(labels).flatten().tolist()) == list(range(32))
 """
     run_on_two_ranks(program, environ, tmp_path)
+
+
+DDP_SETUP = """
+import os, signal, sys
+sys.modules["mpi4py"] = None  # importing it is an error
+import torch
+import torch.distributed as dist
+import mpitrain as mt
+dist.init_process_group("gloo")
+
+def begin():
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 32))
+    return model, torch.optim.AdamW(model.parameters())
+
+def train_step(step):
+    generator = torch.Generator().manual_seed(2 * step + dist.get_rank())
+    optimizer.zero_grad()
+    model(torch.randn(4, 32, generator=generator)).square().mean().backward()
+    optimizer.step()
+    if (step, dist.get_rank()) == (5, 1):
+        os.kill(os.getpid(), signal.SIGUSR1)
+steps = 20
+"""
+DDP_CHECK = """
+saved = step + 1
+assert saved < 10 and state.in_sync and 0 < state.traffic.sent < state.traffic.dense / 4
+results = []
+for resumed in (False, True):
+    if resumed:
+        model, optimizer = begin()
+        REGISTER
+        assert checkpoints.load(model=model, optimizer=optimizer, state={"method": state}) == saved
+    for step in range(saved, 15):
+        train_step(step)
+    results.append(model.module.weight.detach().clone())
+assert results[0].equal(results[1])
+checkpoints.close()
+dist.barrier()
+os._exit(0)  # gloo's threads sometimes abort while Python ends
+"""
+
+
+@pytest.mark.long
+def test_the_ddp_page_stops_and_resumes_under_torchrun_without_mpi(environ, tmp_path):
+    register, loop = snippets("ddp.md")
+    register = register.replace("every=100", "every=4")
+    check = DDP_CHECK.replace("REGISTER", register)
+    (tmp_path / "ddp.py").write_text(
+        f"{DDP_SETUP}model, optimizer = begin()\n{register}{loop}{check}"
+    )
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    done = subprocess.run(
+        [*command, "ddp.py"],
+        cwd=tmp_path,
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert len(list((tmp_path / "runs/mine").glob("step-*.h5"))) == 1
