@@ -6,6 +6,7 @@ checkpoint of step 6, and the parameters that the same run had after step 12. Ne
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy
 import pytest
@@ -78,6 +79,31 @@ def test_convert_keeps_the_state_of_every_method(tmp_path, option, method):
     assert list(differences(saved, sharded)) == []
     wider = verify_file(convert.rewrite(sharded, tmp_path / "wider", 3, "shared"))
     assert [line for line in differences(saved, wider) if not line.startswith("/rng/")] == []
+
+
+@pytest.mark.long
+def test_a_wrapped_optimizer_keeps_its_method_state_or_warns(tmp_path, caplog):
+    from accelerate.optimizer import AcceleratedOptimizer
+
+    def program(comm):
+        model = torch.nn.Linear(600, 2)
+        optimizer = mt.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), 0.1), model, comm, synchronizer="diloco"
+        )
+        accelerated = object.__new__(AcceleratedOptimizer)  # its constructor sets global state
+        accelerated.optimizer = optimizer
+        other = SimpleNamespace(
+            state_dict=optimizer.state_dict, param_groups=optimizer.param_groups
+        )
+        checkpoints = mt.Checkpoints(tmp_path, comm=comm)
+        path = checkpoints.save(1, model=model, optimizer=accelerated)
+        assert checkpoints.load(model=model, optimizer=accelerated) == 1
+        assert "wraps a DistributedOptimizer" not in caplog.text
+        checkpoints.save(2, model=model, optimizer=other)
+        return path
+
+    assert "/documents/communication" in verify_file(run(1, program)[0]).datasets
+    assert "SimpleNamespace wraps a DistributedOptimizer" in caplog.text
 
 
 if __name__ == "__main__":
