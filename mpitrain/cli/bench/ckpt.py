@@ -51,6 +51,7 @@ def check(argv):
     add("--directory", default="bench-ckpt.tmp", help="a new directory on the file system to time; "
         "it is removed afterwards")
     add("--cold", action="store_true", help="drop files from the page cache before they are read")
+    add("--dtensors", action="store_true", help="shard each tensor over the ranks, as FSDP2 does")
     chosen = parser.parse(argv)
     for option in ("mib", "tensors", "rounds"):
         if getattr(chosen, option) < 1:
@@ -58,6 +59,8 @@ def check(argv):
     if os.path.exists(chosen.directory):
         raise UsageError(f"--directory={chosen.directory!r} is there already, and would be removed")
     chosen.peers = parse_names("peer", chosen.peers, PEERS)
+    if chosen.dtensors and "torch_save" in chosen.peers:
+        raise UsageError("--peers=torch_save saves rank 0's tensors only: leave out --dtensors")
     return chosen
 
 
@@ -96,6 +99,9 @@ def made(comm, chosen):
     model = torch.nn.ParameterDict({f"layer{k:04d}": torch.nn.Parameter(torch.randn(count))
                                     for k in range(chosen.tensors)})
     state = Own(comm, chosen.directory, model)
+    if chosen.dtensors:
+        gloo_group(comm)
+        state.shard()
     ways = {name: getattr(state, name) for name in OURS if name != "async"}
     ways["async"] = state.asynchronous
     if "dcp" in chosen.peers:
@@ -126,7 +132,18 @@ class Own:
         self.share = memoryview(flat[lo:hi].copy()).cast("B")
         self.spare = numpy.zeros(len(self.share), numpy.uint8)
         self.whole = memoryview(numpy.zeros(total, numpy.float32)).cast("B")
-        self.start = 4 * lo
+        self.start, self.read_from = 4 * lo, 0
+
+    def shard(self):
+        """Keep only this rank's shard of each tensor; `raw_read` then reads its share."""
+        import torch
+        from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
+
+        mesh = init_device_mesh("cpu", (self.comm.size,))
+        for name, whole in self.model.items():
+            self.model[name] = torch.nn.Parameter(
+                distribute_tensor(whole.detach(), mesh, [Shard(0)], src_data_rank=None))
+        self.whole, self.read_from = memoryview(self.spare), self.start
 
     def close(self):
         """End the writer processes."""
@@ -186,6 +203,7 @@ class Own:
         """Read the whole file."""
         with open(self.path("raw"), "rb", buffering=0) as file:
             view = self.whole
+            file.seek(self.read_from)
             while len(view):
                 view = view[file.readinto(view[:8 << 20]):]
 
@@ -281,8 +299,9 @@ def measured(comm, ways, chosen):
 
 def table(samples, chosen, where):
     """Return what rank 0 prints."""
+    kind = "DTensors" if chosen.dtensors else "tensors"
     lines = [*where.values(),
-             f"{chosen.mib} MiB in {chosen.tensors} tensors, {chosen.rounds} rounds, reads "
+             f"{chosen.mib} MiB in {chosen.tensors} {kind}, {chosen.rounds} rounds, reads "
              f"{'from disk' if chosen.cold else 'from the page cache'}; seconds of the slowest "
              "rank, median and quartiles; relative speed: median of the ratios per round",
              f"{'':<12} {'s':>8} {'quartiles':>17} {'GiB/s':>7} {'removal':>8}  relative speed"]
