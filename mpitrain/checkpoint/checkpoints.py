@@ -4,8 +4,19 @@ import importlib.util
 import os
 import time
 
+import torch.distributed as dist
+
 from mpitrain import trace
-from mpitrain.checkpoint import collective, dtensors, exchange, files, names, per_rank, streams
+from mpitrain.checkpoint import (
+    collective,
+    dtensors,
+    exchange,
+    files,
+    names,
+    per_rank,
+    ranks,
+    streams,
+)
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import LOG, Directory
@@ -18,7 +29,8 @@ from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
 from mpitrain.checkpoint.training_state import TrainingState
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm.alone import Alone
+from mpitrain.comm.process_group import comm_of
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.runtime.preemption import outcome
@@ -38,7 +50,9 @@ class Checkpoints:
         keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
-        comm: Default: the Communicator of `mpitrain.init`, or a single process.
+        comm: A Communicator or a torch process group. Default: the Communicator of
+            `mpitrain.init`, or the default process group. Under torchrun each process works alone
+            by default, until it passes DTensors or collective state.
         keep_every: Also keep every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -62,7 +76,8 @@ class Checkpoints:
             raise UsageError("checkpoints are HDF5 files, and h5py is not installed: pip install "
                              "h5py")
         self.mode = check_choice("mode", mode, MODES)
-        self._comm = communicator_or_alone(comm)
+        self._comm = ranks.find(comm)
+        self._may_join = comm is None and isinstance(self._comm, Alone)
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
@@ -76,11 +91,9 @@ class Checkpoints:
         self.skipped = []
         self.waited = 0.0
         self._beyond = set()  # steps above what was saved, of which a warning has told
-        self._warned_of_blocking = False
-        mount_types = self._claim()
-        if coherent is None:
-            coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
-        self._single_writer = not coherent and mode != "sharded"
+        self._warned_of_blocking = self._warned_of_alone = False
+        self._coherent = coherent
+        self._choose_writers()
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
         if there:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
@@ -117,7 +130,8 @@ class Checkpoints:
         if type(step) is not int or not 0 <= step < 10 ** 18:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
         per_rank.check_objects(state)
-        dtensors.reshard(model)
+        self._prepare(model, state)
+        self._warn_if_alone()
         optimizer = names.unwrapped_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
@@ -168,7 +182,7 @@ class Checkpoints:
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
         per_rank.check_objects(state)
-        dtensors.reshard(model)
+        self._prepare(model, state)
         self._finish()
         self.skipped = []
         training = TrainingState(parts, self._streams)
@@ -204,6 +218,30 @@ class Checkpoints:
 
     def __exit__(self, *_):
         self.close()
+
+    def _prepare(self, model, state):
+        """Reshard the model, and join the other ranks of torch if the arguments need them."""
+        dtensors.reshard(model)
+        if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
+            self._finish()
+            self._comm, self._may_join = comm_of(), False
+            self._choose_writers()
+
+    def _warn_if_alone(self):
+        """Warn on rank 1 only: that it saves too is the sign that all ranks do."""
+        if (self._may_join and not self._warned_of_alone and ranks.torch_size() > 1
+                and dist.get_rank() == 1):
+            self._warned_of_alone = True
+            LOG.warning("each rank that saves to %s writes a whole checkpoint by itself, with only "
+                        "its own random generators and state; to save together, give Checkpoints "
+                        "comm=torch.distributed.group.WORLD", self._directory.path)
+
+    def _choose_writers(self):
+        """Check the directory on all ranks, and decide whether rank 0 writes alone."""
+        mount_types, coherent = self._claim(), self._coherent
+        if coherent is None:
+            coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
+        self._single_writer = not coherent and self.mode != "sharded"
 
     def _look_beyond(self, step):
         """Warn of steps above `step` that a load would prefer: of another run, most likely."""

@@ -1,5 +1,6 @@
 """Checkpoints of jobs that end badly: real processes, a real MPI, a real SIGKILL."""
 
+import json
 import os
 import re
 import subprocess
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, mpitrain, until
+
+from mpitrain.checkpoint.verify import verify_file
 
 
 def saves(environ, directory, mode, *arguments, ranks=3):
@@ -145,3 +148,29 @@ def test_bench_ckpt_times_every_way_beside_its_peers_and_leaves_nothing(environ,
         assert 0 < float(rows[name][2]) <= float(rows[name][1]) <= float(rows[name][3])
     assert all(rows[name][-1] == "raw_write" for name in writes - {"raw_write"})
     assert not (tmp_path / "bench").exists()
+
+
+@pytest.mark.long
+@pytest.mark.rare
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"],
+        [*COMMAND, "launch", "-n", "2"],
+    ],
+    ids=["torchrun", "launch"],
+)
+def test_ranks_of_gloo_find_each_other_and_hold_only_their_shards(environ, tmp_path, launcher):
+    mib, command = 512, [*launcher, PROGRAMS / "sharded_state.py", tmp_path]
+    ended = subprocess.run(
+        [*command, str(mib)], env=environ, capture_output=True, text=True, timeout=LIMIT
+    )
+    assert ended.returncode == 0, ended.stderr
+    torchrun = "--standalone" in launcher
+    for name, size in {"group": 2, "one writer": 2, **({"alone": 1} if torchrun else {})}.items():
+        assert verify_file(str(tmp_path / name / "step-00000001.h5")).world_size == size
+    assert ended.stderr.count("comm=torch.distributed.group.WORLD") == torchrun
+    for rank in range(2):  # a whole tensor has mib / 4, and so has a rank's new momentum
+        peaks = json.loads((tmp_path / f"peaks{rank}.json").read_text())
+        assert peaks["save one writer"] < mib / 4
+        assert peaks["load one writer"] < mib / 4 + mib / 8
