@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 
+pytest.register_assert_rewrite("device_training")  # several modules import it
+
 if "CUDA_STAND_IN" in os.environ:
     from stand_in.kernels import everywhere
 

@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-for shared in ("device_verbs", "device_training"):
-    pytest.register_assert_rewrite(shared)
+pytest.register_assert_rewrite("device_verbs")
 from device_training import *  # noqa: E402, F403
 from device_verbs import *  # noqa: E402, F403
 

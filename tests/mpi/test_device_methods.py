@@ -26,9 +26,9 @@ def device(monkeypatch, comm):
     made.close()
 
 
-def cases(names, usual=(), long=()):
+def cases(names, long):
     """A case takes a second, so most are rare. tests/pure has every compressor on the fake."""
-    marks = dict.fromkeys(usual, ()) | dict.fromkeys(long, pytest.mark.long)
+    marks = dict.fromkeys(long, pytest.mark.long)
     return [pytest.param(name, marks=marks.get(name, pytest.mark.rare)) for name in names]
 
 
@@ -37,6 +37,6 @@ def test_a_method_trains_as_on_the_cpu(comm, device, name):
     assert_trains_as_on_the_cpu(comm, device, with_optimizer, name)
 
 
-@pytest.mark.parametrize("name", cases(DDP_METHODS, ["top_k"], ["int8", "diloco+top_k"]))
+@pytest.mark.parametrize("name", cases(DDP_METHODS, long=["int8", "diloco+top_k"]))
 def test_the_ddp_hook_trains_as_on_the_cpu(comm, device, group, name):
     assert_trains_as_on_the_cpu(comm, device, with_ddp, name)
