@@ -87,7 +87,7 @@ def all_gather(
     for rank, chunk in enumerate(chunks):
         codec.sum(messages[rank : rank + 1], values[chunk])
     if segments:
-        _zero_padding(values, residual, segments)
+        zero_outside(segments, values, residual)
 
 
 @_released_keywords
@@ -100,7 +100,7 @@ def gathered(
         yield from dense(values, residual)
         return
     messages = _empty_messages(values, ctx, sum(lengths))
-    _zero_padding(values, residual, segments)
+    zero_outside(segments, values, residual)
     spans = [slice(segment.begin, segment.end) for segment in segments]
     for message, span in zip(messages[ctx.rank].split(lengths), spans, strict=True):
         codec.encode(values[span], message, None if residual is None else residual[span])
@@ -137,12 +137,12 @@ def chunk_bounds(count: int, size: int, unit: int) -> list[int]:
     return [min(rank * chunk, count) for rank in range(size + 1)]
 
 
-def _zero_padding(values: Tensor, residual: Residual, segments: Segments) -> None:
-    for before, after in pairwise([Segment(0, 0), *segments, Segment(values.numel(), 0)]):
-        if after.begin > before.end:
-            values[before.end : after.begin] = 0
-            if residual is not None:
-                residual[before.end : after.begin] = 0
+def zero_outside(segments: Segments, *buffers: Tensor | None) -> None:
+    """Zero the elements that are in none of the `segments`, such as padding."""
+    for buffer in (buffer for buffer in buffers if buffer is not None):
+        for before, after in pairwise([Segment(0, 0), *segments, Segment(buffer.numel(), 0)]):
+            if after.begin > before.end:
+                buffer[before.end : after.begin] = 0
 
 
 def _seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:

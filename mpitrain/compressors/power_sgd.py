@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain.compressors.exchange import dense
+from mpitrain.compressors.exchange import dense, zero_outside
 from mpitrain.compressors.protocol import (
     ExchangeSteps,
     RankContext,
@@ -72,7 +72,7 @@ class PowerSGD:
         ps = [torch.linalg.qr(p).Q for p in means[: len(factored)]]
         qs = [(p.T.contiguous() @ m).T for m, p in zip(matrices, ps, strict=True)]
         if residual is not None:
-            residual.zero_()
+            zero_outside(factored, residual)
             for s, m, p, q in zip(factored, matrices, ps, qs, strict=True):
                 torch.addmm(m, p, q.T, alpha=-1, out=residual[s.begin : s.end].view_as(m))
         qs = yield from _average(qs)
