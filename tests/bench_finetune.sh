@@ -47,5 +47,5 @@ series 1gbit 1gbit 600 "hook:$METHOD,$PEER,gloo:fp16,gloo:dense"
 series 100mbit 100mbit 1400 "hook:$METHOD,$PEER,gloo:dense,gloo:fp16"
 series unlimited none 300 "hook:$METHOD,gloo:dense"
 series hook 1gbit 300 "hook:$METHOD,optimizer:$METHOD,hook:int8,optimizer:int8" --steps 7 --target 0
-series 1gbit-again 1gbit 400 "gloo:fp16,$PEER,hook:$METHOD"
+series 1gbit-again 1gbit 400 "gloo:fp16,hook:$METHOD,gloo:power_sgd(rank=4)"
 exit $status
