@@ -295,7 +295,7 @@ def a_gradient_scaler_changes_nothing():
 
 
 @case
-def local_steps_add_no_collective_of_torch_distributed():
+def local_steps_have_only_the_documented_collectives():
     def count_calls(steps, **options):
         trainer = make("quiet", max_steps=steps, per_device_train_batch_size=1, **options)
         trainer.model_accepts_loss_kwargs = True  # as a language model does
@@ -304,8 +304,9 @@ def local_steps_add_no_collective_of_torch_distributed():
         return sum(event.name.startswith(("mpi:", "gloo:")) for event in profile.events())
 
     quiet = {"average_tokens_across_devices": False, "ddp_find_unused_parameters": False}
-    assert count_calls(5) - count_calls(3) == 2 * 2
-    assert count_calls(5, **quiet) == count_calls(3, **quiet)
+    polls = int(dist.get_backend() == "gloo")  # over MPI, should_stop bypasses torch
+    assert count_calls(5) - count_calls(3) == 2 * (2 + polls)
+    assert count_calls(5, **quiet) - count_calls(3, **quiet) == 2 * polls
 
 
 @case
