@@ -31,7 +31,7 @@ NOT_MEASURED = {
     "data": 'data was not measured and is part of other; mark it with trace.span("data")',
     "checkpoint": "checkp. was not measured: no step has a Checkpoints.save or a "
                   'trace.span("checkpoint")',
-    "hidden": "hidden was not measured: mpitrain did not send the gradients",
+    "hidden": "hidden was not measured: no gradients went over mpitrain's backend",
 }
 
 
@@ -205,8 +205,8 @@ def moved(ranks):
     hosts = len({rank.host for rank in ranks})
     found = traffic(ranks[0], hosts)
     if not found:
-        return ["", f"communication of rank {ranks[0].rank}: not measured; none went through "
-                "mpitrain"]
+        return ["", f"communication of rank {ranks[0].rank}: not measured; no collective "
+                "used mpitrain's backend"]
     rows = [(*one[:5], f"{one.nbytes / 1e6:.2f}",
              f"{one.nbytes / one.seconds / 1e9:.3f}" if one.seconds else "")
             for one in found[:SHOWN]]
