@@ -68,6 +68,16 @@ WAYS = {
 }  # what `mpitrain tune` calls them in its table
 
 
+@pytest.fixture
+def gloo():
+    """For tests that give gloo CUDA tensors: its worker threads create a context on GPU 0."""
+
+
+def pytest_collection_modifyitems(items):
+    """Run those last, because that context would hide one of ours."""
+    items.sort(key=lambda item: "gloo" in item.fixturenames)
+
+
 @pytest.fixture(params=WAYS)
 def device(request, monkeypatch):
     """This rank's GPU; skips without one, and what `mpitrain tune` has not found to be right."""
@@ -83,5 +93,7 @@ def device(request, monkeypatch):
     caller._calls.clear()
     yield Gpu(comm.device)
     caller._calls.clear()
+    if "gloo" in request.fixturenames:
+        return
     contexts = [n for n in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(n)]
     assert contexts == [comm.device.index], "the rank has a CUDA context on another rank's GPU"

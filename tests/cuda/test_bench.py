@@ -31,7 +31,7 @@ def test_what_cannot_be_measured_there_says_why(comm, device):
         peers.peer(task, "mpi")
 
 
-def test_a_step_is_timed_beside_ddp_and_all_ways_hold_the_same_model(comm, device):
+def test_a_step_is_timed_beside_ddp_and_all_ways_hold_the_same_model(comm, device, gloo):
     chosen = step.check(
         [
             "step",
