@@ -78,7 +78,7 @@ class ProcessGroupComm:
         self._channel.all_reduce(x, op).wait(block=True)
         return x
 
-    def broadcast(self, x: T, root: int = 0) -> T:
+    def broadcast(self, x: Tensor, root: int = 0) -> Tensor:
         self._channel.broadcast(x, root).wait(block=True)
         return x
 
@@ -172,9 +172,11 @@ class Channel:
         work.value = received
         return work
 
-    def _all_to_all(self, out: Tensor, flat: Tensor, *sizes: list[int] | None) -> Work:
-        x, operands = self._stage(out), (_bytes(self._stage(flat)), *sizes)
-        work = dist.all_to_all_single(_bytes(x), *operands, group=self._comm.group, async_op=True)
+    def _all_to_all(
+        self, out: Tensor, flat: Tensor, out_sizes: list[int] | None, sizes: list[int] | None
+    ) -> Work:
+        x, sent, group = self._stage(out), _bytes(self._stage(flat)), self._comm.group
+        work = dist.all_to_all_single(_bytes(x), sent, out_sizes, sizes, group, async_op=True)
         return Work(self, work, x, out)
 
     def _stage(self, x: Tensor) -> Tensor:

@@ -153,7 +153,8 @@ class DDPState:
         self._release = weakref.finalize(self, cleanup.close)
         self._release.atexit = False
         parts = self.comm, ddp.module, optimizer, params, names, options
-        sync = SchedulerSync(optimizer and weakref.proxy(optimizer), scaler)  # `cleanup` holds it
+        weak_optimizer: Any = optimizer and weakref.proxy(optimizer)  # `cleanup` refers to `sync`
+        sync = SchedulerSync(weak_optimizer, scaler)
         self._strategy = strategy = Strategy(*parts, sync, lambda on: None, cleanup)
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         reducer.strategy, reducer.finish = strategy, self._end_backward
