@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 
 from mpitrain import config, trace
 from mpitrain.gradients.phases import Phases
-from mpitrain.utils.torch_compat import disable_dynamo, queue_callback
+from mpitrain.utils.torch_compat import disable_dynamo, queue_callback, skip_methods
 
 QUANTILES = 50  # a step records when each such share of the gradient bytes was ready
 
@@ -150,4 +150,5 @@ def describe_gradients(models: list[ModelHooks], now: float) -> dict[str, Any]:
 
 @cache
 def _steps() -> Steps:
+    skip_methods(Phases, ModelHooks)  # autograd may call them within a compiled function
     return Steps()

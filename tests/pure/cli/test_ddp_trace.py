@@ -5,6 +5,7 @@ import copy
 import gc
 import json
 import pickle
+import time
 import types
 import weakref
 
@@ -192,6 +193,51 @@ def test_copies_have_no_hooks_and_a_dropped_model_is_freed(run):
     del model
     gc.collect()
     assert dropped() is None and not module.weight._post_accumulate_grad_hooks
+
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+def train_compiled(what):
+    """Return the weights after three steps, and the number of operations that were compiled."""
+    torch.compiler.reset()
+    torch.manual_seed(0)
+    calls = []
+
+    def backend(graph, _):
+        calls.extend(node for node in graph.graph.nodes if node.op.startswith("call"))
+        return graph
+
+    def compiled(name, function):
+        return torch.compile(function, backend=backend) if name == what else function
+
+    net = Net(4, 4)
+    model = compiled("ddp", DistributedDataParallel(compiled("module", net)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def step():
+        model(torch.ones(2, 4)).sum().backward()
+        optimizer.step()
+
+    step = compiled("step", step)
+    for _ in range(3):
+        step()
+    return net.weight.tolist(), len(calls)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("what", ["module", "ddp", "step"])
+def test_tracing_changes_nothing_that_is_compiled(run, monkeypatch, recwarn, what):
+    monkeypatch.setattr(trace, "now", time.monotonic)
+    with monkeypatch.context() as patch:
+        patch.delenv("MPITRAIN_TRACE")
+        untraced = train_compiled(what)
+    assert untraced[1] and train_compiled(what) == untraced
+    trace.stop()
+    assert len(steps.splits(read.ranks(run / "trace")[0])) == 3
+    assert not [warning for warning in recwarn if "monotonic" in str(warning.message)]
 
 
 def test_a_directory_that_cannot_be_written_only_warns(run, caplog):
