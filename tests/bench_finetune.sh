@@ -3,8 +3,8 @@
 #
 #   tests/bench_finetune.sh FOLDER [options of mpitrain bench finetune]
 #
-# FOLDER gets a log and a JSON file of each series. The most important series come first, and all
-# end after BENCH_SECONDS. A series that fails or is cut short keeps its finished contenders.
+# FOLDER gets a log and a JSON file of each series. SERIES names those to run, by default all, which
+# takes 45 minutes. A series that fails keeps its finished contenders.
 set -euo pipefail
 folder=$(realpath -m "${1:?give a folder for the results}")
 shift
@@ -19,16 +19,15 @@ METHOD='power_sgd(rank=16,warmup=0)'
 PEER='gloo:power_sgd(rank=16)'
 status=0
 
-# series NAME RATE SECONDS CONTENDERS [options]
+# series NAME RATE SECONDS CONTENDERS
 series() {
-    local name=$1 rate=$2 limit=$3 contenders=$4 left=$((${BENCH_SECONDS:-1920} - SECONDS))
-    shift 4
+    local name=$1 rate=$2 limit=$3 contenders=$4
+    [[ " ${SERIES:-$name} " == *" $name "* ]] || return 0
     printf '\n== %s, after %d s\n' "$name" $SECONDS
-    [ $left -gt 60 ] || { echo "no time is left"; status=1; return; }
     $CLUSTER shape "$rate"
-    $CLUSTER exec 1 timeout -k 5 $((limit < left ? limit : left)) .venv/bin/mpiexec -n 2 \
+    $CLUSTER exec 1 timeout -k 5 "$limit" .venv/bin/mpiexec -n 2 \
         -launcher ssh -launcher-exec "$PWD/tests/cluster/agent" -hosts node1,node2 \
-        "$PWD/.venv/bin/python" -m mpi4py -m mpitrain.cli.bench finetune "${options[@]}" "$@" \
+        "$PWD/.venv/bin/python" -m mpi4py -m mpitrain.cli.bench finetune "${options[@]}" \
         --contenders "$contenders" --json "$folder/$name.json" < /dev/null 2>&1 |
         tee "$folder/$name.log" || { status=1; $CLUSTER kill 1; $CLUSTER kill 2; }
 }
@@ -43,9 +42,8 @@ $CLUSTER up 2
 trap '$CLUSTER down' EXIT
 trap 'exit 143' INT TERM
 
-series 1gbit 1gbit 600 "hook:$METHOD,$PEER,gloo:fp16,gloo:dense"
-series 100mbit 100mbit 1400 "hook:$METHOD,$PEER,gloo:dense,gloo:fp16"
-series unlimited none 300 "hook:$METHOD,gloo:dense"
-series hook 1gbit 300 "hook:$METHOD,optimizer:$METHOD,hook:int8,optimizer:int8" --steps 7 --target 0
-series 1gbit-again 1gbit 400 "gloo:fp16,hook:$METHOD,gloo:power_sgd(rank=4)"
+series 1gbit 1gbit 900 "hook:$METHOD,$PEER,gloo:fp16,gloo:dense"
+series 100mbit 100mbit 2000 "hook:$METHOD,$PEER,gloo:dense,gloo:fp16"
+series unlimited none 500 "hook:$METHOD,gloo:dense"
+series hook 1gbit 1000 "hook:int8,gloo:fp16,optimizer:int8,optimizer:$METHOD,hook:$METHOD"
 exit $status

@@ -67,6 +67,7 @@ class ProcessGroupComm:
         self._channel = Channel(self)
         place = self.rank, self.size
         self.control = Control(self._channel, [], config.environment().run_dir, place)
+        self.control.timed = "nccl" not in dist.get_backend_config(group)  # its waits do not block
 
     @property
     def group(self) -> Any:

@@ -28,6 +28,7 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy
 
@@ -43,7 +44,7 @@ from mpitrain.runtime.preemption.ending import Ending
 # Calls that are further apart wait for their own all-reduce. Answering a call later would use up
 # the 30 s that follow a SIGTERM.
 SLOW_SECONDS = 10.0
-_monitors: dict[Any, StopMonitor] = {}  # of `should_stop`, by group
+_monitors: WeakKeyDictionary[Any, StopMonitor] = WeakKeyDictionary()  # of `should_stop`, by group
 
 
 def should_stop(group: Any = None) -> bool:
@@ -57,7 +58,7 @@ def should_stop(group: Any = None) -> bool:
     The first call replaces the handlers of these signals; a second signal of a kind reaches the
     previous handler. Each call starts a 16-byte all-reduce and reads that of the call before, so a
     request shows one call late, and a rank waits only for ranks that are a whole call behind.
-    Calls that are more than 10 s apart are not late.
+    While calls are more than 10 s apart, they are not late.
 
     Args:
         group: A torch process group of any backend, or a Communicator. Default: the ranks of
@@ -74,9 +75,10 @@ def should_stop(group: Any = None) -> bool:
                 break
     """
     group = _resolve(group)
-    if group not in _monitors:
-        _monitors[group] = StopMonitor(group)
-    return _monitors[group].should_stop()
+    key = StopMonitor if group is None else group  # None cannot be referenced weakly
+    if key not in _monitors:
+        _monitors[key] = StopMonitor(group)
+    return _monitors[key].should_stop()
 
 
 class StopMonitor:
@@ -112,7 +114,7 @@ class StopMonitor:
         if self._channel is not None:
             comm.control.apart(self._channel.lane)  # ranks in local steps differ in their calls
         if self._run_dir and not launch.launched():
-            atexit.register(_record_done, self._run_dir)
+            atexit.register(self._record_at_exit)
 
     @property
     def exit_code(self) -> int:
@@ -145,7 +147,7 @@ class StopMonitor:
         The outcome is then `done` if the program exits with 0.
         """
         if self.outcome is not None and self._run_dir:
-            outcome.remove(self._run_dir, outcome.HEEDED if launch.launched() else outcome.OUTCOME)
+            outcome.remove(self._run_dir, outcome.HEEDED)
         self.outcome = None
         self.close()
 
@@ -190,21 +192,17 @@ class StopMonitor:
         return bool(self.comm.control.stop)
 
     def _record(self, result: outcome.Outcome) -> None:
-        if not self._run_dir:
-            return
-        if not launch.launched():  # the batch script reads nothing else
-            outcome.write(self._run_dir, result)
+        if not (self._run_dir and launch.launched()):
             return
         # Not as the outcome: the launcher must still report a save that fails.
         outcome.ask(self._run_dir, *result)
         outcome.remove(self._run_dir, outcome.HEEDED)
         outcome.note(self._run_dir, outcome.HEEDED, outcome.POLLED)
 
-
-def _record_done(run_dir: str) -> None:
-    """Stand in for the launcher at exit: a batch script requeues a job that leaves no outcome."""
-    if not hasattr(sys, "last_value") and outcome.read(run_dir) is None:
-        outcome.write(run_dir, outcome.Outcome(outcome.DONE))
+    def _record_at_exit(self) -> None:
+        """Stand in for the launcher, unless an exception such as a failed save ends the program."""
+        if not hasattr(sys, "last_value") and (self.outcome or not outcome.read(self._run_dir)):
+            outcome.write(self._run_dir, self.outcome or outcome.Outcome(outcome.DONE))
 
 
 def _resolve(group: Any) -> Any:

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -32,7 +33,7 @@ from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
 from mpitrain.utils.user_code import warn
 
-_states: weakref.WeakValueDictionary[int, DDPState] = weakref.WeakValueDictionary()  # by optimizer
+_states: weakref.WeakSet[DDPState] = weakref.WeakSet()  # those with step hooks
 
 
 def register_compression(
@@ -145,10 +146,12 @@ class DDPState:
                 "the model has a communication hook already, and DDP allows one: remove the other, "
                 "or pass compressor= to register_synchronizer to combine two methods"
             ) from error
-        if (previous := _states.get(id(optimizer))) is not None:
-            previous._detach()  # of an earlier DDP wrapper, as when a framework trains twice
-        self._ddp, self._optimizer, self._scaler = weakref.ref(ddp), optimizer, scaler
-        self._stepping = self._warned = False
+        for other in list(_states):
+            if set(map(id, other._params)) & set(map(id, params)):
+                other._detach()  # of an earlier DDP wrapper, as when a framework trains twice
+        self._ddp, self._params = weakref.ref(ddp), params
+        self._optimizer, self._scaler = optimizer, scaler
+        self._stepping = self._warned = self._awaits_step = False
         cleanup = ExitStack()  # no callback may refer to this object
         self._release = weakref.finalize(self, cleanup.close)
         self._release.atexit = False
@@ -163,9 +166,12 @@ class DDPState:
     def _add_hooks(self, ddp: DistributedDataParallel, cleanup: ExitStack) -> None:
         handles, rounds = [], self._strategy.rounds
         if self._optimizer is not None:
-            _states[id(self._optimizer)] = self
+            _states.add(self)
             handles.append(self._optimizer.register_step_pre_hook(self._before_step))
             handles.append(self._optimizer.register_step_post_hook(self._after_step))
+            for param in self._params if self._strategy.keeps_state else ():
+                node = get_gradient_edge(param).node  # DDP keeps it alive
+                handles.append(node.register_prehook(self._before_gradient))
         self._owns_buffers = isinstance(rounds, LocalRounds) and ddp.broadcast_buffers
         if isinstance(rounds, LocalRounds):
             ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
@@ -177,9 +183,18 @@ class DDPState:
 
     # -- a training step -------------------------------------------------------------------------
 
+    @torch_compat.disable_dynamo
+    def _before_gradient(self, _: object) -> None:
+        """Drop the residuals of a backward whose gradients the program cleared without a step."""
+        if self._awaits_step:
+            self._awaits_step = False
+            if not any(p.grad is not None and p.grad.to_dense().any() for p in self._params):
+                self._reducer.accumulating = False
+                self._strategy.zero_grad()
+
     def _end_backward(self, gradients: list[torch.Tensor]) -> None:
         strategy = self._strategy
-        if self._optimizer is not None and torch_compat.has_joined(self._ddp()):
+        if self._optimizer is not None and torch_compat.is_out_of_batches(self._ddp()):
             raise UsageError(
                 "DDP's join() runs no optimizer steps on a rank without batches: use "
                 "register_compression without optimizer=, or DistributedOptimizer.join()"
@@ -190,7 +205,7 @@ class DDPState:
             finite = not strategy.keeps_state or _all_finite(gradients)
             if not finite and strategy.needs_scale:
                 self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
-        self._reducer.accumulating = finite
+        self._reducer.accumulating = self._awaits_step = finite
         if not finite:
             strategy.zero_grad()
         elif self._optimizer is None:
@@ -227,7 +242,8 @@ class DDPState:
 
     @torch.no_grad()
     def _step(self) -> None:
-        strategy, self._reducer.accumulating = self._strategy, False
+        strategy = self._strategy
+        self._reducer.accumulating = self._awaits_step = False
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.start()
             strategy.buffers.finish()
@@ -290,6 +306,7 @@ class DDPState:
                 self._detach()
 
     def _detach(self) -> None:
+        _states.discard(self)
         self._release()
         self._reducer.release()
         if self._owns_buffers and (ddp := self._ddp()) is not None:
@@ -298,7 +315,7 @@ class DDPState:
     def _open(self) -> Strategy:
         if not self._release.alive:
             raise UsageError(
-                "this state is closed, by close() or by a later registration with its optimizer"
+                "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
 
@@ -359,13 +376,23 @@ def _check_options(
             "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
             "local steps: use a plain torch optimizer"
         )
-    known = set(map(id, named.values()))
-    for number, group in enumerate(groups.param_groups):
-        if any(param.requires_grad and id(param) not in known for param in group["params"]):
-            raise UsageError(
-                f"parameter group {number} has a parameter that DDP does not synchronize: give "
-                "such parameters an optimizer of their own"
-            )
+    stepped = {id(p) for group in groups.param_groups for p in group["params"] if p.requires_grad}
+    for name in (name for name, param in named.items() if id(param) not in stepped):
+        raise UsageError(
+            f"the optimizer lacks parameter {name!r}, and a synchronizer needs one optimizer for "
+            "the whole model: use parameter groups, or freeze it before you create the DDP model"
+        )
+    if stepped - set(map(id, named.values())):
+        raise UsageError(
+            "the optimizer has a parameter that DDP does not synchronize: give such parameters an "
+            "optimizer of their own"
+        )
+    ignored = [name for name, _ in ddp.module.named_buffers() if name in ddp.parameters_to_ignore]
+    if ignored and ddp.broadcast_buffers:
+        raise UsageError(
+            f"DDP ignores buffer {ignored[0]!r}, but a synchronizer broadcasts all buffers or "
+            "none: turn off DDP's synchronization of buffers"
+        )
     return options
 
 

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Slot, flat_view
 from mpitrain.optim.strategy import Strategy
 
@@ -37,6 +38,7 @@ class BucketReducer:
         self.accumulating = False  # whether an earlier backward of this step has been reduced
         self._group, self._params = group, params
         self._order = [index for index in reversed(range(len(params))) if index not in sparse]
+        self._unseen, self._checked = set(map(id, params)), False  # for the first backward
         self._arena: Arena | None = None
         self._slots: dict[int, Slot] = {}  # by id of the parameter
         self._futures: list[tuple[Future[Tensor], Tensor]] = []
@@ -46,6 +48,8 @@ class BucketReducer:
         strategy, buffer = self.strategy, bucket.buffer()
         if strategy is None:
             return _all_reduce(buffer, self._group)
+        if not self._checked:
+            self._check_parameters(bucket)
         if bucket.index() == 0:
             self._begin(strategy)
         future: Future[Tensor] = Future()
@@ -62,6 +66,16 @@ class BucketReducer:
     def release(self) -> None:
         self.strategy, self.finish = None, lambda buffers: None
         self._arena, self._slots = None, {}
+
+    def _check_parameters(self, bucket: dist.GradBucket) -> None:
+        ids = set(map(id, bucket.parameters()))
+        unseen = self._unseen - ids
+        if ids - set(map(id, self._params)) or unseen and bucket.is_last():
+            raise UsageError(
+                "parameters were frozen or unfrozen between creating the DDP model and registering "
+                "the method: register it right after creating the model"
+            )
+        self._unseen, self._checked = unseen, bucket.is_last()
 
     def _begin(self, strategy: Strategy) -> None:
         self._futures, self._copies = [], []

@@ -417,13 +417,18 @@ def rank_environment(settings, variables=os.environ):
     return {**settings, **theirs}
 
 
+def by_torchrun(variables=os.environ):
+    """Say whether torchrun has started this process."""
+    return "TORCHELASTIC_RUN_ID" in variables
+
+
 def by_mpi(variables=os.environ):
     """Say whether MPI can bring this process together with the others of its job. Local.
 
     srun starts other things, too: there a MASTER_ADDR says that the program meets without MPI,
     unless it was ours to set. So does torchrun, whoever has started that.
     """
-    if "TORCHELASTIC_RUN_ID" in variables or is_child():
+    if by_torchrun(variables) or is_child():
         return False
     started = identity(variables).source
     return "MPITRAIN_LAUNCH" in variables or started not in ("none", "srun") or (

@@ -162,6 +162,6 @@ def uncompiled(model: Any) -> Any:
     return getattr(model, "_orig_mod", model)
 
 
-def has_joined(ddp: Any) -> bool:
-    """Return whether a DistributedDataParallel model has entered `join`."""
-    return bool(ddp._join_config.enable)
+def is_out_of_batches(ddp: Any) -> bool:
+    """Return whether `join` has called the hook of a DDP model in place of a backward."""
+    return ddp._join_config.enable and current_graph_task_id() == -1

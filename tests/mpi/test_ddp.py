@@ -238,13 +238,29 @@ def test_a_scaler_that_was_not_passed_is_named_at_its_first_overflow(group):
     assert values(model).isfinite().all()
 
 
-def test_accumulation_without_no_sync_loses_nothing(group):
-    model, _ = make(group)
-    state = mt.register_compression(model, mt.TopK(SHARE))
+@pytest.mark.parametrize("view, set_to_none", [(False, True), (True, True), (True, False)])
+def test_discarded_gradients_leave_no_residual(gloo, view, set_to_none):
+    model, optimizer = make(None, gradient_as_bucket_view=view)
+    mt.register_compression(model, mt.TopK(SHARE), optimizer=optimizer)
+    for step in range(4):
+        loss = loss_of(model, dist.get_rank(), step)
+        optimizer.zero_grad(set_to_none)
+        loss.backward()
+        if step != 1:
+            optimizer.step()
+    torch.testing.assert_close(values(model), Reference(SHARE).train([0, 2, 3]), **CLOSE)
+
+
+@pytest.mark.parametrize("with_optimizer", [False, True])
+def test_accumulation_without_no_sync_loses_nothing(group, with_optimizer):
+    model, optimizer = make(group)
+    optional = {"optimizer": optimizer} if with_optimizer else {}
+    state = mt.register_compression(model, mt.TopK(SHARE), **optional)
     plain, size = network(), dist.get_world_size()
     for part in range(3):
         loss_of(model, dist.get_rank(), 0, part).backward()
         sum(loss_of(plain, rank, 0, part) / size for rank in range(size)).backward()
+    optimizer.step()
     residual = state.full_state_dict()["kept"]["gradients"]["2.weight"]
     torch.testing.assert_close(
         model.module[2].weight.grad + residual, plain[2].weight.grad, **CLOSE
@@ -433,7 +449,8 @@ def test_the_model_can_be_copied_and_is_freed(gloo):
 
 def test_mistakes_are_named(gloo):
     model, optimizer = make(gloo)
-    foreign = torch.optim.SGD(network().parameters())
+    foreign = torch.optim.SGD([*model.parameters(), *network().parameters()])
+    head = torch.optim.SGD(model.module[4].parameters())
     for call, message in [
         (lambda: mt.register_compression(network(), "int8"), "pass the DistributedDataParallel"),
         (lambda: mt.register_compression(model, "int7"), "int8"),
@@ -442,6 +459,7 @@ def test_mistakes_are_named(gloo):
         (lambda: mt.register_compression(model, "int8", scaler=2.0), "scaler=2.0"),
         (lambda: mt.register_synchronizer(model, "local_sgd", optimizer), "plain torch optimizer"),
         (lambda: mt.register_synchronizer(model, optimizer, "ssp"), "replaces optimizer.step"),
+        (lambda: mt.register_synchronizer(model, head, "diloco"), "lacks parameter '0.weight'"),
         (lambda: mt.register_synchronizer(model, foreign, "diloco"), "DDP does not synchronize"),
         (lambda: mt.register_synchronizer(model, optimizer, mt.Gossip(waits=False)), "order"),
     ]:
@@ -454,8 +472,35 @@ def test_mistakes_are_named(gloo):
         mt.register_compression(model, "int8")
     with pytest.raises(UsageError, match="is not the state dict"):
         state.load_state_dict(optimizer.state_dict())
-    with pytest.raises(UsageError, match="join"), model.join():
+    with pytest.raises(UsageError, match="join" if dist.get_rank() == 0 else "left"), model.join():
+        train(model, optimizer, range(1 + (dist.get_rank() > 0)))
+        if dist.get_rank() > 0:
+            raise UsageError("left without waiting for rank 0")
+
+
+@pytest.mark.parametrize("frozen_for_ddp", [False, True])
+def test_freezing_between_ddp_and_the_registration_is_named(gloo, frozen_for_ddp):
+    net = network()
+    net[2].requires_grad_(not frozen_for_ddp)
+    model, optimizer = make(gloo, net, find_unused_parameters=True)
+    net[2].requires_grad_(frozen_for_ddp)
+    mt.register_synchronizer(model, optimizer, "local_sgd")
+    with pytest.raises(UsageError, match="frozen or unfrozen"):
         train(model, optimizer, range(1))
+
+
+def test_two_models_may_share_an_optimizer(gloo):
+    models = [make(None)[0] for _ in range(2)]
+    optimizer = torch.optim.SGD([p for model in models for p in model.parameters()], 0.3, 0.5)
+    for model in models:
+        mt.register_compression(model, mt.TopK(SHARE), optimizer=optimizer)
+    for step in range(3):
+        optimizer.zero_grad()
+        for model in models:
+            loss_of(model, dist.get_rank(), step).backward()
+        optimizer.step()
+    for model in models:
+        torch.testing.assert_close(values(model), Reference(SHARE).train(range(3)), **CLOSE)
 
 
 def test_a_process_group_carries_stop_requests_and_swaps(gloo):

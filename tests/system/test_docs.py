@@ -305,7 +305,8 @@ def train_step(step):
     model(torch.randn(4, 32, generator=generator)).square().mean().backward()
     optimizer.step()
     if (step, dist.get_rank()) == (5, 1):
-        os.kill(os.getpid(), signal.SIGUSR1)
+        for _ in range(2):  # from Slurm, and from torchrun
+            signal.raise_signal(signal.SIGTERM)
 steps = 20
 """
 DDP_CHECK = """

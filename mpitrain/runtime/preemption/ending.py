@@ -186,7 +186,9 @@ class Ending:
         """Let the first signal ask for a stop; a second of its kind does what it did before."""
         def ask(number, frame):
             self._ask(OF_SIGNAL[number])
-            signal.signal(number, before[number])
+            # Under srun, torchrun repeats the SIGTERM that every process of the job gets.
+            if not (number == signal.SIGTERM and launch.by_torchrun()):
+                signal.signal(number, before[number])
             if hasattr(before[number], "restore"):  # of another Ending, which must know too
                 before[number](number, frame)
 
