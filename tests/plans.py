@@ -41,7 +41,7 @@ ROUNDS = (
     "test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
     "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps"
 )
-THREE = f"{ROUNDS} or test_ddp"
+THREE = f"{ROUNDS} or clipping_equals_the_reference or local_steps_equal_the_reference"
 # of ROUNDS, what an odd number of ranks changes
 ODD = "test_verbs or test_slots or test_joining or test_swap or twenty_steps"
 FAILURES = "test_faults or test_harness"  # they wait for deadlines

@@ -59,7 +59,7 @@ def test_a_job_is_warned_saves_is_requeued_and_ends_with_the_same_bits(queue, st
     assert processes_with(f"SLURM_JOB_ID={job.number}\0") == []
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(queue, straight, tmp_path):
     links = submit_all(queue, tmp_path, STEPS, pace=PACE, words=["--chain=3"])
     links[0].until(lambda: links[0].saved() >= 5, "a checkpoint")

@@ -48,7 +48,7 @@ def test_a_mistake_costs_no_start_of_ranks(environ, words, said):
     assert said in ended.stderr and ended.stdout == ""
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_plot_writes_a_picture(environ, tmp_path):
     mpitrain(
         "bench",
@@ -74,7 +74,7 @@ def test_plot_without_matplotlib_says_what_to_install(environ, tmp_path):
     assert (ended.returncode, "pip install matplotlib" in ended.stderr) == (2, True)
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     environ = {**environ, "XDG_CONFIG_HOME": str(tmp_path)}
     mpitrain(

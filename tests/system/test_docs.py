@@ -182,7 +182,7 @@ def test_the_names_of_the_table_exist():
         assert hasattr(Communicator, name), name
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp_path):
     def printed(name, stop):
         folder = tmp_path / f"{name}-{stop}"
@@ -259,7 +259,9 @@ def test_the_examples_of_the_methods_leave_equal_replicas(environ, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+@pytest.mark.parametrize(
+    "start_method", ["fork", pytest.param("forkserver", marks=pytest.mark.rare)]
+)
 def test_the_hdf5_dataset_is_read_by_workers(start_method, environ, tmp_path):
     with h5py.File(tmp_path / "images.h5", "w") as file:
         file["labels"] = numpy.arange(32)

@@ -44,7 +44,7 @@ def test_no_schedule_keeps_a_second_copy_of_the_gradients(schedule, environ, tmp
     assert peak(schedule, environ, tmp_path)[0] < plain + 0.75 * copy  # runs vary by 0.2 of it
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_dear_takes_less_than_plain_torch_by_a_quarter_of_the_state(environ, tmp_path):
     plain, state = peak("plain", environ, tmp_path)
     mine, _ = peak("dear", environ, tmp_path)

@@ -208,7 +208,7 @@ def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(tmp_path):
     assert checkpoint(out, step).exists()
 
 
-@pytest.mark.long
+@pytest.mark.rare
 def test_two_hundred_short_steps_beat_the_bigram_model_on_held_out_text(tmp_path):
     last = finished("--steps=200", "--layers=2", "--context=64", f"--out={tmp_path}").splitlines()[
         -1
