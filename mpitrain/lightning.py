@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 import signal
+import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -52,7 +53,11 @@ def last_checkpoint(trainer: Trainer) -> str | None:
     It considers all complete checkpoints that `MPITrainStrategy` has saved with the same
     `default_root_dir`, at a stop or for `ModelCheckpoint`. Pass it to `fit` as `ckpt_path`.
     """
-    return next(reversed(_read_history(trainer.default_root_dir)), None)
+    for path in reversed(_read_history(trainer.default_root_dir)):
+        if not _is_truncated(path):
+            return path
+        rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
+    return None
 
 
 class MPITrainStrategy(DDPStrategy):
@@ -246,6 +251,8 @@ class MPITrainStrategy(DDPStrategy):
                 "the checkpoint's residuals or outer momentum are dropped: MPITrainStrategy has no "
                 "compressor or synchronizer"
             )
+        if self._trainer.train_dataloader is not None:
+            _reload_train_loader(self._trainer)
 
     def process_dataloader(self, dataloader: object) -> object:
         """After a resume, skip the batches that are done: Lightning would repeat them."""
@@ -303,8 +310,12 @@ class _ResumedLoader:
     def __init__(
         self, loader: Any, batches_done: Callable[[], int], restore_generators: Callable[[], None]
     ) -> None:
-        self._loader = loader
-        self._batches_done, self._restore_generators = batches_done, restore_generators
+        vars(self).update(
+            _loader=loader, _batches_done=batches_done, _restore_generators=restore_generators
+        )
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_loader"), name)
@@ -337,6 +348,16 @@ def _skip(loader: Any, count: int) -> Iterator[Any]:
     return batches
 
 
+def _reload_train_loader(trainer: Any) -> None:
+    """Replace a loader that `estimated_stepping_batches` started before the position was known."""
+    every = trainer.reload_dataloaders_every_n_epochs
+    trainer.reload_dataloaders_every_n_epochs = -sys.maxsize  # due in any epoch
+    try:
+        trainer.fit_loop.setup_data()
+    finally:
+        trainer.reload_dataloaders_every_n_epochs = every
+
+
 def _set_epoch(loader: Any, epoch: int) -> None:
     for owner in (loader, getattr(loader, "batch_sampler", None)):
         sampler: Any = getattr(owner, "sampler", None)
@@ -353,10 +374,33 @@ def _validates_after(trainer: Trainer, batch_idx: int) -> bool:
 
 def _read_history(root: str) -> list[str]:
     """Return the listed checkpoints that exist. `ModelCheckpoint` removes old ones."""
-    filesystem, path = get_filesystem(root), os.path.join(root, HISTORY)
-    lines = filesystem.read_text(path).splitlines() if filesystem.exists(path) else []
+    path = os.path.join(root, HISTORY)
+    lines = get_filesystem(root).read_text(path).splitlines() if _exists(path) else []
     paths = [line if "://" in line else os.path.join(root, line) for line in lines]
-    return [path for path in paths if get_filesystem(path).exists(path)]
+    return [path for path in paths if _exists(path)]
+
+
+def _exists(path: str) -> bool:
+    """Raise I/O errors, which the `exists` of fsspec takes for a missing file."""
+    try:
+        get_filesystem(path).info(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def _is_truncated(path: str) -> bool:
+    """Return whether a file begins like the zip archive of `torch.save`, but lacks its end.
+
+    Lightning overwrites `last.ckpt` with a copy from the temporary directory, which a kill cuts.
+    """
+    filesystem = get_filesystem(path)
+    if filesystem.info(path)["type"] == "directory":  # of another CheckpointIO
+        return False
+    with filesystem.open(path, "rb") as file:
+        is_zip = b"PK\3\4".startswith(file.read(4))
+        file.seek(max(file.size - 22, 0))  # the end record has 22 bytes
+        return is_zip and file.read(4) != b"PK\5\6"
 
 
 def _append_history(root: str, saved: str) -> None:

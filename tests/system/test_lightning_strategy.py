@@ -6,7 +6,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
-CASES = "plain,methods,scaler,optimizers,resume,model_checkpoint"
+CASES = "plain,methods,scaler,optimizers,resume,history,model_checkpoint"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

@@ -7,10 +7,13 @@ import copy
 import logging
 import math
 import os
+import shutil
 import signal
 import sys
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import lightning
 import pytest
@@ -72,6 +75,14 @@ class Module(lightning.LightningModule):
 
     def configure_optimizers(self):
         return sgd(self.parameters())
+
+
+class Scheduled(Module):
+    def configure_optimizers(self):
+        optimizer = sgd(self.parameters())
+        steps = self.trainer.estimated_stepping_batches  # starts the loader; -1 without a length
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=abs(steps))
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 class TwoOptimizers(Module):
@@ -256,13 +267,14 @@ def optimizers():
         MPITrainStrategy(start_method="spawn")
 
 
-def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, dropout=0.2, **options):
-    first = fit(name, Module(dropout, at, number), method, loader(), **options)
+def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, kind=Module, **options):
+    dropout = 0.2
+    first = fit(name, kind(dropout, at, number), method, loader(), **options)
     assert first.code == ((75 if number == signal.SIGUSR1 else 76) if RANK == 0 else 0), name
     assert last_checkpoint(first).endswith(f"stopped-step={first.global_step}.ckpt")
-    second = fit(name, Module(dropout), method, loader(), **options).lightning_module
+    second = fit(name, kind(dropout), method, loader(), **options).lightning_module
     saving = [SaveAt(first.global_step)]
-    whole = fit(f"{name} whole", Module(dropout), method, loader(), callbacks=saving, **options)
+    whole = fit(f"{name} whole", kind(dropout), method, loader(), callbacks=saving, **options)
     whole, first = whole.lightning_module, first.lightning_module
     assert first.seen + second.seen == whole.seen, (name, first.seen, second.seen, whole.seen)
     assert first.validated + second.validated == whole.validated, name
@@ -273,7 +285,7 @@ def resume():
     last = STEPS * ACCUMULATE - 1
     both = {"synchronizer": mt.DiLoCo(every=3), "compressor": "int8"}
     stop_and_resume("resume", TOP_K, lambda: None, 0)
-    stop_and_resume("second epoch", both, lambda: None, last + 1, signal.SIGTERM)
+    stop_and_resume("second epoch", both, lambda: None, last + 1, signal.SIGTERM, Scheduled)
     for at in (last - 2, last):  # the request shows in the last step of the epoch, or the next
         stop_and_resume(f"epoch {at}", DILOCO, lambda: None, at, validate=True)
     trainer = fit("last step", Module(signal_at=2 * last + 1), TOP_K)
@@ -285,8 +297,34 @@ def loaders():
     stop_and_resume("workers", TOP_K, lambda: DataLoader(DATA, 2, num_workers=1), at)
     stop_and_resume("stream", TOP_K, lambda: DataLoader(Stream(), 2), at, signal.SIGINT)
     stop_and_resume("stateful", TOP_K, lambda: StatefulDataLoader(DATA, 2), at)
+    stop_and_resume("early stream", TOP_K, lambda: DataLoader(Stream(), 2), at, kind=Scheduled)
+    stop_and_resume("early state", TOP_K, lambda: StatefulDataLoader(DATA, 2), at, kind=Scheduled)
     stop_and_resume("steps", TOP_K, lambda: None, at, max_epochs=-1, max_steps=2 * STEPS + 1)
     stop_and_resume("interval", DILOCO, lambda: None, 0, validate=True, val_check_interval=4)
+
+
+def history():
+    """Three stops leave two checkpoints. A truncated one is skipped, and I/O errors are raised."""
+    steps = [0]
+    for _ in range(3):
+        loader = DataLoader(DATA, 2, sampler=DistributedSampler(DATA, SIZE, RANK))
+        module = Module(signal_at=steps[-1] * ACCUMULATE)
+        with mock.patch.dict(os.environ, PL_SEED_WORKERS="1"):  # seed_everything(workers=True)
+            steps.append(fit("thrice", module, {}, loader, max_epochs=4).global_step)
+        assert loader.worker_init_fn is not None
+        dist.barrier()
+    root = shutil.copytree(out / backend / "thrice", out / backend / f"copy {RANK}")
+    trainer = SimpleNamespace(default_root_dir=str(root))
+    older, newest = (root / f"stopped-step={step}.ckpt" for step in steps[2:])
+    assert set(root.glob("*.ckpt")) == {older, newest} and last_checkpoint(trainer) == str(newest)
+    for size in (newest.stat().st_size - 1, 10, 0):
+        os.truncate(newest, size)
+        assert last_checkpoint(trainer) == str(older)
+    for path in (newest, root / "checkpoints.txt"):
+        path.unlink()
+        path.symlink_to(path)
+        with pytest.raises(OSError, match="symbolic links"):
+            last_checkpoint(trainer)
 
 
 def model_checkpoint():
