@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from mpitrain.checkpoint import dtensors, per_rank
 from mpitrain.comm import world
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm.alone import Alone, communicator_or_alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.runtime import launch
 
@@ -20,8 +20,11 @@ def find(comm: Any) -> Any:
     """Return the ranks that the argument `comm` stands for. Collective over them."""
     if dist.is_available() and isinstance(comm, dist.ProcessGroup):
         return comm_of(comm)
-    if comm is None and not world.is_initialized() and 1 < launch.identity().size == torch_size():
-        return comm_of()
+    if comm is None and not world.is_initialized():
+        if launch.by_torchrun():  # also below srun, whose tasks are not the ranks
+            return Alone()
+        if 1 < launch.identity().size == torch_size():
+            return comm_of()
     return communicator_or_alone(comm)
 
 
