@@ -27,6 +27,7 @@ from mpitrain.runtime import launch
 from mpitrain.utils.user_code import warn
 
 try:
+    from safetensors import SafetensorError, safe_open
     from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
     from transformers.trainer_utils import TrainOutput
 except ModuleNotFoundError as error:
@@ -39,6 +40,7 @@ except ModuleNotFoundError as error:
 __all__ = ["train"]
 
 TRAINER_STATE, OPTIMIZER = "trainer_state.json", "optimizer.pt"
+TORCH_FILES = OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"
 KEY = "mpitrain"  # of the method's state in the optimizer's state dict
 
 
@@ -188,10 +190,15 @@ def _find_defect(checkpoint: Path) -> str:
         return f"it has no {TRAINER_STATE}"
     except ValueError:
         return f"its {TRAINER_STATE} is truncated"
-    for path in [*checkpoint.glob(OPTIMIZER), *checkpoint.glob("rng_state*.pth")]:
+    for path in (path for pattern in TORCH_FILES for path in checkpoint.glob(pattern)):
         with path.open("rb") as file:  # each rank writes its own RNG state, perhaps after rank 0
             if not zipfile.is_zipfile(file):
                 return f"its {path.name} is truncated"
+    for path in checkpoint.glob("*.safetensors"):
+        try:
+            safe_open(path, "pt")  # compares the header with the file's size
+        except SafetensorError:
+            return f"its {path.name} is truncated"
     return ""
 
 
@@ -201,6 +208,11 @@ def _read_method_state(checkpoint: str) -> dict[str, Any] | None:
     if not path.exists():
         return None
     return torch.load(path, map_location="cpu", weights_only=True, mmap=True).get(KEY)
+
+
+def _saves_if_best(args: Any, control: TrainerControl) -> bool:
+    """Return whether the coming evaluation decides on a save, whatever `should_save` says."""
+    return control.should_evaluate and args.save_strategy == "best"
 
 
 class _Callback(TrainerCallback):
@@ -215,6 +227,7 @@ class _Callback(TrainerCallback):
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
         self._stopping = False
+        self._log_due = False  # other calls of on_log may come on one rank only
         self._save_began = 0.0  # includes an evaluation before the save, as a stop would
         self._final_buffers: list[torch.Tensor] | None = None  # see _undo_step
 
@@ -226,6 +239,7 @@ class _Callback(TrainerCallback):
         if state.global_step:
             self._monitor.resumed(state.global_step)
         if state.global_step >= state.max_steps:
+            _print(self._trainer, f"nothing to train: the checkpoint has {state.global_step} steps")
             self._final_buffers = [buffer.clone() for buffer in kwargs["model"].buffers()]
             return
         self._register(kwargs["optimizer"].optimizer)
@@ -253,7 +267,7 @@ class _Callback(TrainerCallback):
         # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
         if self._stopping and not float(state.epoch).is_integer():
             control.should_save = True
-        self._synchronize(args, state, control)
+        self._prepare(args, state, control)
 
     def on_epoch_end(
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -262,7 +276,16 @@ class _Callback(TrainerCallback):
             control.should_save = control.should_evaluate = control.should_log = False
             return
         control.should_save |= self._stopping
-        self._synchronize(args, state, control)
+        self._prepare(args, state, control)
+
+    def on_log(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        if self._log_due:  # another callback may just have requested a save or an evaluation
+            self._log_due = False
+            self._synchronize(args, state, control)
+
+    def on_evaluate(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        if self._monitor is not None and control.should_save:
+            self._synchronize(args, state, control)
 
     def on_save(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         if args.should_save and self._unsaved is not None:
@@ -283,7 +306,7 @@ class _Callback(TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._monitor.saved(state.global_step)  # progress, even with save_strategy="no"
         self._monitor.finished()
-        self.checkpoint = self._monitor = None
+        self.checkpoint = self._monitor = self._unsaved = None
 
     def _register(self, optimizer: torch.optim.Optimizer) -> None:
         """Install the method on the DDP model that Trainer has just created or reused."""
@@ -304,19 +327,22 @@ class _Callback(TrainerCallback):
             )
             optimizer.register_state_dict_post_hook(self._add_method_state)
 
-    def _synchronize(self, args: Any, state: TrainerState, control: TrainerControl) -> None:
-        """Make the replicas equal if Trainer is about to save, evaluate or finish."""
-        self._save_began, saves = time.monotonic(), control.should_save
-        if control.should_evaluate and args.save_strategy == "best":
-            saves = True  # the evaluation decides
-        elif saves and args.should_save:
+    def _prepare(self, args: Any, state: TrainerState, control: TrainerControl) -> None:
+        """Get ready for what follows a step or an epoch: Trainer logs, evaluates, then saves."""
+        self._save_began, self._log_due, self._unsaved = time.monotonic(), control.should_log, None
+        if control.should_save and args.should_save and not _saves_if_best(args, control):
             # An older run's file would make this folder look complete while it is overwritten.
             folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
             (folder / TRAINER_STATE).unlink(missing_ok=True)
+        self._synchronize(args, state, control)
+
+    def _synchronize(self, args: Any, state: TrainerState, control: TrainerControl) -> None:
+        """Make the replicas equal if Trainer is about to save, evaluate or finish."""
         if self.hook is None:
             return
         ends = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
-        self._unsaved = self.hook.full_state_dict() if saves else None
+        if self._unsaved is None and (control.should_save or _saves_if_best(args, control)):
+            self._unsaved = self.hook.full_state_dict()
         if control.should_evaluate or ends:
             self.hook.synchronize()
 

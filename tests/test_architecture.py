@@ -40,7 +40,7 @@ THIRD_PARTY = {
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
-    "transformers": {"torch", "transformers"},
+    "transformers": {"torch", "transformers", "safetensors"},
     "lightning": {"torch", "lightning"},
     "cli": None,
 }

@@ -234,9 +234,27 @@ def incomplete_checkpoints_are_skipped():
     with warnings.catch_warnings(record=True) as caught:
         assert torch.equal(trained(make("killed", steps, **options), **TOP_K), final)
     assert len(seen) == 6 and sum("incomplete" in str(w.message) for w in caught) == 3 * (RANK == 0)
+    for path in (out / "checkpoint-4" / name for name in ("model.safetensors", "scheduler.pt")):
+        on_rank_0(lambda path=path: os.truncate(path, path.stat().st_size - 30))
+        with pytest.raises(mt.errors.Damaged, match=f"{path.name} is truncated"):
+            train(make("killed"), resume_from_checkpoint=path.parent)
     on_rank_0(lambda: shutil.move(out / "checkpoint-2", FOLDER / "moved"))
     moved = trained(make("elsewhere", **options), **TOP_K, resume_from_checkpoint=FOLDER / "moved")
     assert torch.equal(moved, final)
+
+
+@case
+def a_save_requested_in_on_log_or_on_evaluate_is_complete():
+    def request(args, state, control, **kwargs):
+        control.should_save |= state.global_step == 2
+
+    method = TOP_K | DILOCO
+    expected = trained(make("on_step_end", save_at(2), max_steps=4), **method)
+    evaluations = {"eval_strategy": "steps", "eval_steps": 2}
+    for event, options in ("on_log", {"logging_steps": 1}), ("on_evaluate", evaluations):
+        setattr(callback := TrainerCallback(), event, request)
+        train(make(event, callback, max_steps=4, **options), **method)
+        assert torch.equal(trained(make(event, max_steps=4), **method), expected), event
 
 
 @case
@@ -307,6 +325,28 @@ def local_steps_have_only_the_documented_collectives():
     polls = int(dist.get_backend() == "gloo")  # over MPI, should_stop bypasses torch
     assert count_calls(5) - count_calls(3) == 2 * (2 + polls)
     assert count_calls(5, **quiet) - count_calls(3, **quiet) == 2 * polls
+
+
+@case
+def under_srun_torchrun_the_ranks_are_those_of_torch():
+    """The variables say that srun has started torchrun on each of 5 nodes."""
+    variables = {k: v for k, v in os.environ.items() if not k.startswith(("PMI", "OMPI"))}
+    variables |= {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "5", "TORCHELASTIC_RUN_ID": "1"}
+    with (
+        mock.patch.dict(os.environ, variables, clear=True),
+        mock.patch("mpitrain.comm.world.is_initialized", return_value=False),
+    ):
+        assert launch.identity().size == 5
+        mt.Checkpoints(FOLDER / f"own{RANK}")
+        with pytest.raises(mt.errors.UsageError, match="comm=torch.distributed.group.WORLD"):
+            mt.Sampler(9, 1)
+        sampler = mt.Sampler(9, 1, shuffle=False, comm=dist.group.WORLD)
+        assert list(sampler) == [[first + RANK] for first in range(0, 10 - SIZE, SIZE)]
+        del os.environ["SLURM_PROCID"]
+        with pytest.warns(UserWarning, match="the same samples"):
+            assert len(mt.Sampler(9, 1)) == 9
+    with mock.patch.dict(os.environ, variables, clear=True):
+        assert train(make("srun", max_steps=1)).global_step == 1
 
 
 @case
