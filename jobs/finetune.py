@@ -7,6 +7,7 @@ limit or on a signal the run saves and stops; the same command resumes it.
 """
 
 import argparse
+import json
 import math
 import sys
 from pathlib import Path
@@ -165,18 +166,23 @@ def split(tokens: list[int], context: int, batch: int) -> tuple[Any, Any]:
 
 
 def check_same_run(options: argparse.Namespace, text: bytes, write: bool) -> None:
-    """Refuse to resume from the checkpoints of another model or text."""
-    path = Path(options.out, "source.txt")
-    source = f"model {Path(options.model).name}, text {digest(text)}"
+    """Refuse to resume another run. The batch may change, as it must on other numbers of ranks."""
+    path, folder = Path(options.out, "finetune.json"), Path(options.model)
+    model = str(folder.resolve()) if folder.is_dir() else options.model
+    run = {"model": model, "text": digest(text)}
+    for name in ("context", "lr", "compressor", "synchronizer"):
+        run[f"--{name}"] = getattr(options, name)
     if path.exists() and any(path.parent.glob("checkpoint-*")):
-        if (saved := path.read_text("utf-8")) != source:
-            raise Mismatch(
-                f"--out {options.out!r} holds checkpoints of {saved}, but this run has {source}; "
-                "give another --out"
-            )
+        saved = json.loads(path.read_bytes())
+        for name, value in run.items():
+            if saved.get(name) != value:
+                raise Mismatch(
+                    f"--out {options.out!r} holds checkpoints of a run with {name} "
+                    f"{saved.get(name)!r}, not {value!r}; give another --out"
+                )
     elif write:
         path.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(path, source.encode())
+        replace_file(path, json.dumps(run).encode())
 
 
 if __name__ == "__main__":

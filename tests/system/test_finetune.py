@@ -2,6 +2,7 @@
 
 import math
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -58,6 +59,14 @@ def test_finetune_writes_what_from_pretrained_loads_and_resumes_only_its_own_run
     held_out = tokens[: 168 * 16].view(168, 16)[-16:]
     loss = AutoModelForCausalLM.from_pretrained(folder)(held_out, labels=held_out).loss.item()
     assert float(re.findall(r"(\S+) after;", printed.out)[-1]) == pytest.approx(loss, abs=1e-4)
+    assert "nothing to train" not in printed.err
+    finetune("--steps=6", "--batch=2")
+    assert "nothing to train: the checkpoint has 6 steps" in capsys.readouterr().err
+    for name, value in ("--lr", "0.02"), ("--context", "8"), ("--compressor", "int8"):
+        with pytest.raises(Exception, match=f"a run with {name} .*, not '?{value}"):
+            finetune(name, value)
+    with pytest.raises(Exception, match="a run with model .*, not .*other/tiny"):
+        finetune(model=shutil.copytree(tmp_path / "tiny", tmp_path / "other" / "tiny"))
     (tmp_path / "text.txt").write_text(tiny_gpt2.TEXT + "more")
     with pytest.raises(Exception, match="holds checkpoints of .* give another --out"):
         finetune()
