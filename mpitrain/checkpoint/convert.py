@@ -21,17 +21,17 @@ SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16":
                "uint16": "U16", "uint8": "U8", "bool": "BOOL", "complex64": "C64"}
 
 
-def to_safetensors(index, out):
+def to_safetensors(index, out, tied_once=False):
     """Write the model's tensors as a safetensors file; return how many.
 
-    A tied tensor is written under its first name. The metadata maps the others to that name, as
-    `safetensors.torch.save_model` does.
+    tied_once: write a tied tensor only under its first name. The metadata maps the others to that
+    name, as `safetensors.torch.save_model` does.
     """
     header, at = {"__metadata__": {"format": "pt", "step": str(index.step)}}, 0
     with Reader(index) as reader:
         model, first_names = {}, {}
         for name, stored in _model(reader).items():
-            if first_names.setdefault(stored.path, name) != name:
+            if tied_once and first_names.setdefault(stored.path, name) != name:
                 header["__metadata__"].setdefault(name, first_names[stored.path])
                 continue
             model[name] = stored

@@ -168,15 +168,21 @@ def export(argv):
     target = parser.add_mutually_exclusive_group(required=True)
     target.add_argument("--safetensors", metavar="OUT", help="a safetensors file")
     target.add_argument("--torch", metavar="OUT", help="a state_dict, for torch.load")
+    parser.add_argument("--tied-once", action="store_true",
+                        help="write a tied weight only under its first name, for from_pretrained")
     arguments = parser.parse_args(argv)
+    if arguments.tied_once and arguments.torch:
+        raise UsageError("--tied-once applies only to --safetensors; leave it out")
     from mpitrain.checkpoint import convert as conversion
 
     out = arguments.safetensors or arguments.torch
     if not os.path.isdir(os.path.dirname(out) or "."):
         raise UsageError(f"{out!r}: there is no folder {os.path.dirname(out)!r}")
     index = verified(arguments.checkpoint)
-    write = conversion.to_safetensors if arguments.safetensors else conversion.to_torch
-    count = write(index, out + ".part")
+    if arguments.safetensors:
+        count = conversion.to_safetensors(index, out + ".part", arguments.tied_once)
+    else:
+        count = conversion.to_torch(index, out + ".part")
     os.replace(out + ".part", out)
     print(f"{out}: {count} tensors of step {index.step}")
     return 0

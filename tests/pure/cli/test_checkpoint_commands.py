@@ -10,6 +10,7 @@ import pytest
 import torch
 from checkpoint_damage import parts, quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
+from safetensors.torch import load_file
 
 from mpitrain.checkpoint import Checkpoints
 from mpitrain.checkpoint.opening import open_index
@@ -139,11 +140,13 @@ def test_export_to_safetensors_follows_its_format(run, tmp_path, capsys):
     assert header["2.weight"]["dtype"] == "BF16"
 
 
-def test_export_to_safetensors_writes_tied_weights_once(tmp_path, capsys):
+def test_export_to_safetensors_writes_tied_weights_once_only_on_request(tmp_path, capsys):
     model = torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5))
     model[1].weight = model[0].weight
     path = Checkpoints(tmp_path).save(1, model=model)
     assert called(capsys, "export", path, "--safetensors", tmp_path / "x")[0] == 0
+    torch.testing.assert_close(load_file(tmp_path / "x"), model.state_dict(), rtol=0, atol=0)
+    assert called(capsys, "export", path, "--safetensors", tmp_path / "x", "--tied-once")[0] == 0
     data = (tmp_path / "x").read_bytes()
     length = int.from_bytes(data[:8], "little")
     header = json.loads(data[8 : 8 + length])
