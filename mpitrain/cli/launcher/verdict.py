@@ -35,8 +35,8 @@ def settle(job, code):
         print("mpitrain launch: the program did not act on the request to stop and has finished; "
               "one that stops early exits with code 75 or 76", file=sys.stderr, flush=True)
     if code == 0 and left is None and outcome.was_idle(job.run_dir):
-        print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: if all "
-              "epochs are done, raise their number; for a new run, give mt.Checkpoints a new "
+        print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: to train "
+              "further, raise the number of steps or epochs; for a new run, use a new checkpoint "
               "directory", file=sys.stderr, flush=True)
     first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
                    heeded == outcome.SIGNALLED)

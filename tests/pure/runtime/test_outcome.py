@@ -2,6 +2,7 @@
 
 import os
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,6 +54,16 @@ def test_a_start_that_loads_another_directorys_checkpoint_begins_there(tmp_path)
     outcome.note_start(tmp_path)
     assert outcome.starts(tmp_path) == [120, 150]
     assert outcome.was_idle(tmp_path) == 0, "it has loaded nothing"
+
+
+def test_a_finished_run_that_is_started_again_gets_advice_for_any_program(tmp_path, capsys):
+    verdict.begin(tmp_path)
+    outcome.correct_start(tmp_path, 120)
+    records = SimpleNamespace(processes={}, failures={})
+    job = SimpleNamespace(run_dir=tmp_path, ending=None, first=None, records=records)
+    assert verdict.settle(job, 0) == 0
+    printed = capsys.readouterr().err
+    assert "no step after 120" in printed and "steps or epochs" in printed and "mt." not in printed
 
 
 @pytest.mark.parametrize(
