@@ -120,6 +120,7 @@ class DDPState:
     """
 
     collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
+    _params: list[torch.nn.Parameter]
 
     def __init__(
         self, model: Any, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
