@@ -112,8 +112,9 @@ def register_synchronizer(
 class DDPState:
     """The state of a DDP model's compressor and synchronizer.
 
-    `register_compression` and `register_synchronizer` return it. To save it, pass
-    `state={"method": state}` to `Checkpoints`, or store the result of `full_state_dict`.
+    `register_compression` and `register_synchronizer` create it from their model, optimizer,
+    compressor, synchronizer and scaler. To save it, pass `state={"method": state}` to
+    `Checkpoints`, or store the result of `full_state_dict`.
 
     Attributes:
         comm: The ranks of the model's process group.
