@@ -153,7 +153,7 @@ def test_the_dict_of_another_rank_is_loaded_with_a_warning():
 def test_updates_in_flight_are_named(synchronizer):
     def check(step, opt):
         if step == 3 and opt.comm.rank == 0:
-            with pytest.warns(UserWarning, match="in flight: call optimizer.synchronize"):
+            with pytest.warns(UserWarning, match="in flight: call synchronize"):
                 opt.state_dict()
 
     assert uninterrupted({"synchronizer": synchronizer}, 4, check).isfinite().all()
