@@ -12,6 +12,12 @@ pytestmark = pytest.mark.mpi(min_size=2)
 COLLECTIVES = [*TABLE, "all_to_all"]
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _end_peers(comm):
+    yield
+    peers.end(comm)  # later modules create a default process group of their own
+
+
 def entered(make, task, names):
     """The contenders that these ranks and this dtype allow."""
     found = []

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.cli.bench import forecast, models, overhead, step, ways  # noqa: E402
+from mpitrain.cli.bench import forecast, models, overhead, peers, step, ways  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
 PROFILE = """# a few layers
@@ -16,6 +16,12 @@ b,0,0.001,0.001
 c,80000,0.001,0.001
 d,40,0.001,0.001
 """
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _end_peers(comm):
+    yield
+    peers.end(comm)  # later modules create a default process group of their own
 
 
 @pytest.fixture
