@@ -3,11 +3,15 @@
 NFS promises only that a file closed on one node is up to date when another node opens it
 afterwards. So a file has one writer and is replaced by rename, readers open it for every read,
 and a name that another node may have created is looked up past the `LookupCache`.
+
+Other users may be able to write to these directories. A file with a predictable name is therefore
+opened with `open_regular`, or replaced with `replace_file`; neither follows a link.
 """
 
 import contextlib
 import errno
 import os
+import stat
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -89,8 +93,59 @@ def read_file(path: str | Path) -> bytes:
     """Read a small file. On NFS the handle goes stale if another node replaces the file."""
     for _ in range(STALE_REOPENS):
         try:
-            return Path(path).read_bytes()
+            return _read_regular(path)
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
-    return Path(path).read_bytes()
+    return _read_regular(path)
+
+
+def _read_regular(path: str | Path) -> bytes:
+    with open(path, "rb", opener=open_regular) as file:
+        return file.read()
+
+
+def open_regular(path: str | Path, flags: int, mode: int = 0o666) -> int:
+    """Like `os.open`, for a file whose name the job chooses; also an `opener` for `open`.
+
+    The directories above the file may be links. A colleague's file is accepted, because groups
+    share run directories, but not in a sticky directory such as /tmp.
+
+    Raises:
+        PermissionError: `path` is a symbolic link, a FIFO, a device, or such a foreign file.
+    """
+    try:
+        descriptor = os.open(path, flags & ~os.O_TRUNC | os.O_NOFOLLOW | os.O_NONBLOCK, mode)
+    except OSError as error:
+        if error.errno in (errno.ELOOP, errno.ENXIO):  # a link; a FIFO that nobody reads
+            raise _refusal(path, "not a regular file") from None
+        raise
+    try:
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode):
+            raise _refusal(path, "not a regular file")
+        if status.st_uid != os.geteuid():
+            parent = os.stat(Path(path).parent)
+            if parent.st_mode & stat.S_ISVTX and parent.st_uid != status.st_uid:
+                raise _refusal(path, f"owned by another user (uid {status.st_uid})")
+        os.set_blocking(descriptor, True)
+        if flags & os.O_TRUNC and status.st_size:
+            os.ftruncate(descriptor, 0)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _refusal(path: str | Path, reason: str) -> PermissionError:
+    return PermissionError(errno.EPERM, f"{reason}; remove it, or use another directory", str(path))
+
+
+def is_private_directory(path: str | Path) -> bool:
+    """Return whether `path` is a directory, not a link, to which only this user can write."""
+    try:
+        status = os.lstat(path)
+    except OSError:
+        return False
+    writable = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not writable

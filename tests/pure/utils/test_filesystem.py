@@ -2,7 +2,6 @@
 
 import errno
 import os
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -25,9 +24,37 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path, monkeypat
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]
 
 
-def test_a_file_replaced_during_a_read_is_opened_again():
-    with mock.patch.object(Path, "read_bytes", side_effect=[OSError(errno.ESTALE, ""), b"new"]):
-        assert filesystem.read_file("file") == b"new"
+def test_a_file_replaced_during_a_read_is_opened_again(tmp_path):
+    (tmp_path / "file").write_bytes(b"new")
+    results = [OSError(errno.ESTALE, ""), os.open(tmp_path / "file", os.O_RDONLY)]
+    with mock.patch.object(filesystem, "open_regular", side_effect=results):
+        assert filesystem.read_file(tmp_path / "file") == b"new"
+
+
+@pytest.mark.parametrize("mode", ["r", "w", "a"])
+def test_links_and_fifos_are_not_opened_but_linked_directories_are(tmp_path, mode):
+    (tmp_path / "notes").write_text("mine")
+    (tmp_path / "link").symlink_to("notes")
+    (tmp_path / "dangling").symlink_to("missing")
+    (tmp_path / "scratch").symlink_to(".")
+    os.mkfifo(tmp_path / "fifo")
+    for name in ("link", "dangling", "fifo"):
+        with pytest.raises(PermissionError, match=f"not a regular file; remove it.*{name}"):
+            open(tmp_path / name, mode, opener=filesystem.open_regular)
+    assert (tmp_path / "notes").read_text() == "mine" and not (tmp_path / "missing").exists()
+    open(tmp_path / "scratch" / "notes", mode, opener=filesystem.open_regular).close()
+    assert (tmp_path / "notes").read_text() == ("" if mode == "w" else "mine")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_a_foreign_file_is_refused_only_in_a_sticky_directory(tmp_path):
+    (tmp_path / "log").write_text("theirs")
+    os.chown(tmp_path / "log", 4321, -1)
+    assert filesystem.read_file(tmp_path / "log") == b"theirs"
+    tmp_path.chmod(0o1777)
+    with pytest.raises(PermissionError, match=r"another user \(uid 4321\)"):
+        open(tmp_path / "log", "w", opener=filesystem.open_regular)
+    assert (tmp_path / "log").read_text() == "theirs"
 
 
 def test_publishing_a_status_page_does_not_change_what_a_reader_has_open(tmp_path):
