@@ -14,6 +14,7 @@ from mpi4py import MPI
 from mpitrain import config
 from mpitrain.backend.p2p import Messages
 from mpitrain.backend.work import as_torch
+from mpitrain.collectives.placement import number_in_order
 from mpitrain.comm import world
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import PeerFailed
@@ -103,7 +104,7 @@ def _create_subset(parent: Communicator, ranks: list[int], index: int) -> RankSe
     comm = Communicator(
         mpi,
         engine,
-        tuple(map(list(dict.fromkeys(nodes)).index, nodes)),
+        number_in_order(nodes),
         timeout=parent.timeout,
         reproducible=parent.reproducible,
         debug=parent.debug,
@@ -111,6 +112,7 @@ def _create_subset(parent: Communicator, ranks: list[int], index: int) -> RankSe
         ranks=tuple(parent._ranks[rank] for rank in ranks),
         measured=parent._measured,
         seat=parent._seat,
+        placement=tuple(parent._caller.nodes[rank] for rank in ranks),
     )
     return RankSet(comm, comm._verbs, comm.control._lane.lane)  # no optimizer uses this control
 

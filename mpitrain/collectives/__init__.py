@@ -32,7 +32,8 @@ def _table(*rows):
 
 
 TABLE = _table(
-    Algorithm("ring", "all_reduce", ring.all_reduce, chunk_a_rank, ring.all_reduce_cost),
+    Algorithm("ring", "all_reduce", ring.all_reduce, chunk_a_rank, ring.all_reduce_cost,
+              by_node=True),
     Algorithm("recursive_doubling", "all_reduce", recursive.doubling, one_chunk,
               recursive.doubling_cost, reproducible=True),
     Algorithm("rabenseifner", "all_reduce", recursive.rabenseifner, recursive.cores,
@@ -42,13 +43,14 @@ TABLE = _table(
               reproducible=True),
     Algorithm("double_tree", "all_reduce", double_tree.all_reduce, double_tree.chunks,
               double_tree.all_reduce_cost),
-    Algorithm("torus", "all_reduce", torus.all_reduce, chunk_a_rank, torus.all_reduce_cost),
+    Algorithm("torus", "all_reduce", torus.all_reduce, chunk_a_rank, torus.all_reduce_cost,
+              by_node=True),
     Algorithm("hierarchical", "all_reduce", hierarchical.all_reduce, hierarchical.chunks,
               hierarchical.all_reduce_cost, needs_nodes=True,
               price_slots=hierarchical.all_reduce_slots_cost),
 
     Algorithm("ring", "reduce_scatter", ring.reduce_scatter, chunk_a_rank,
-              ring.reduce_scatter_cost),
+              ring.reduce_scatter_cost, by_node=True),
     Algorithm("rabenseifner", "reduce_scatter", scattered.halving, chunk_a_rank,
               scattered.halving_cost, reproducible=True),
     Algorithm("direct", "reduce_scatter", direct.reduce_scatter, chunk_a_rank,
@@ -60,7 +62,7 @@ TABLE = _table(
               refusal=hierarchical.even, price_slots=hierarchical.reduce_scatter_slots_cost),
 
     Algorithm("ring", "all_gather", ring.all_gather, chunk_a_rank, ring.all_gather_cost,
-              reproducible=True),
+              reproducible=True, by_node=True),
     Algorithm("rabenseifner", "all_gather", scattered.doubling, chunk_a_rank,
               scattered.doubling_cost, reproducible=True),
     Algorithm("direct", "all_gather", direct.all_gather, chunk_a_rank, direct.all_gather_cost,
@@ -72,13 +74,13 @@ TABLE = _table(
               refusal=hierarchical.even, price_slots=hierarchical.all_gather_slots_cost),
 
     Algorithm("ring", "broadcast", ring.broadcast, ring.pieces, ring.broadcast_cost,
-              reproducible=True),
+              reproducible=True, by_node=True),
     Algorithm("direct", "broadcast", direct.broadcast, one_chunk, direct.broadcast_cost,
               reproducible=True),
     Algorithm("tree", "broadcast", tree.broadcast, one_chunk, tree.broadcast_cost,
               reproducible=True),
 
-    Algorithm("ring", "reduce", ring.reduce, ring.pieces, ring.reduce_cost),
+    Algorithm("ring", "reduce", ring.reduce, ring.pieces, ring.reduce_cost, by_node=True),
     Algorithm("direct", "reduce", direct.reduce, one_chunk, direct.reduce_cost),
     Algorithm("tree", "reduce", tree.reduce, one_chunk, tree.reduce_cost, reproducible=True),
 )

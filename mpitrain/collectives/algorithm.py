@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from mpitrain.collectives.machine import Machine
+from mpitrain.collectives.placement import ranks_by_node
+from mpitrain.collectives.step import remap
 
 COLLECTIVES = ("all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce")
 ROOTED = ("broadcast", "reduce")
@@ -42,6 +44,8 @@ class Algorithm:
     refusal(size, nodes)        why these ranks cannot run it, or None
     price_slots                 the price where the parts within nodes go through shared slots, or
                                 None: the program is carried out by messages only
+    by_node                     the program sees the ranks sorted by node, so that a ring enters
+                                each node and each switch once
     """
 
     name: str
@@ -53,6 +57,7 @@ class Algorithm:
     needs_nodes: bool = False
     refusal: Callable = never
     price_slots: Callable | None = None
+    by_node: bool = False
 
     def rounds(self, rank, size, nodes=None, root=0):
         """Return the Rounds of `rank` as a list. Local; raises ValueError for what cannot be."""
@@ -61,12 +66,23 @@ class Algorithm:
             raise ValueError(f"rank={rank!r}: of {size} ranks the last is {size - 1}")
         if size == 1:
             return []
+        if self.by_node and nodes and list(nodes) != sorted(nodes):
+            return self._rounds_in_order(ranks_by_node(tuple(nodes)), rank, root)
         options = {}
         if self.collective in ROOTED:
             options["root"] = root
         if self.needs_nodes:
             options["nodes"] = nodes or (0,) * size
         return [steps for steps in self.program(rank, size, **options) if steps]
+
+    def _rounds_in_order(self, order, rank, root):
+        """Return the Rounds of `rank` where the program's rank i is `order[i]`."""
+        rounds = remap(self.rounds(order.index(rank), len(order), root=order.index(root)), order)
+        if self.collective not in ("reduce_scatter", "all_gather"):
+            return list(rounds)
+        # Chunks belong to ranks here, and are renamed with them. A ring moves one at a time.
+        return [tuple(step._replace(lo=order[step.lo], hi=order[step.lo] + 1) for step in steps)
+                for steps in rounds]
 
     def chunks(self, size, nodes=None):
         """Return into how many chunks the buffer is cut. Local."""
@@ -89,6 +105,8 @@ class Algorithm:
         slots: whether the ranks of each node share slots.
         """
         self._check(size, nodes)
+        if self.by_node and nodes:
+            nodes = tuple(sorted(nodes))
         price = self.price_slots if slots and self.price_slots else self.price
         return 0.0 if size == 1 else price(size, nbytes, machine, nodes)
 

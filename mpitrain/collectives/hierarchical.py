@@ -25,15 +25,15 @@ SEGMENT = 8 << 20  # bytes: long buffers are cut, and the parts of a segment ove
 
 @lru_cache(maxsize=64)
 def members(nodes):
-    """Return the ranks of each node, nodes in the order of their first rank.
+    """Return the ranks of each node, nodes in the order of their numbers.
 
     >>> members((7, 7, 3, 7, 3))
-    ((0, 1, 3), (2, 4))
+    ((2, 4), (0, 1, 3))
     """
     found = {}
     for rank, node in enumerate(nodes):
         found.setdefault(node, []).append(rank)
-    return tuple(map(tuple, found.values()))
+    return tuple(tuple(found[node]) for node in sorted(found))
 
 
 def place_of(rank, nodes):
@@ -135,13 +135,13 @@ def _spread(steps, peers, shares):
 
 
 def runs(numbers):
-    """Return the spans of consecutive `numbers`, which ascend.
+    """Return the spans of consecutive `numbers`, in ascending order.
 
     >>> runs((2, 3, 4, 7))
     [(2, 5), (7, 8)]
     """
     spans = []
-    for number in numbers:
+    for number in sorted(numbers):
         if spans and spans[-1][1] == number:
             spans[-1] = spans[-1][0], number + 1
         else:

@@ -1,8 +1,8 @@
 """Ring collectives: P - 1 rounds, each rank talks to its two neighbours only.
 
 Best for long messages, whatever P: every link carries the least possible. For short ones see
-`recursive`, across nodes `hierarchical`. Ranks form the ring in their own order, so place the ranks
-of one node next to each other.
+`recursive`, across nodes `hierarchical`. The ring visits the ranks node by node, and the nodes
+switch by switch.
 
 Reduce-scatter for P = 3, as `draw` draws it: a chunk is written as the ranks that it sums.
 

@@ -2,7 +2,7 @@
 
 As few bytes as `ring` in about 2 (X + Y) rounds where the ring needs 2 X Y. X is the largest
 divisor of P that is not above its square root; if P is a prime the torus is one column: a ring.
-Rank y X + x is in row y and column x: consecutive ranks, commonly of one node, share a row.
+Rank y X + x is in row y and column x: ranks are sorted by node, so neighbours share a row.
 """
 
 from mpitrain.collectives import ring

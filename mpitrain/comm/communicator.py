@@ -10,6 +10,7 @@ import numpy
 
 from mpitrain import config
 from mpitrain.collectives import TABLE
+from mpitrain.collectives.placement import number_in_order
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm import objects
 from mpitrain.comm.algorithm_selector import AlgorithmSelector
@@ -45,7 +46,7 @@ class Communicator:
     """
 
     def __init__(self, mpi_comm, engine, nodes, *, timeout, reproducible=False, debug=False,
-                 run_dir="", name="world", ranks=None, measured=None, seat=None):
+                 run_dir="", name="world", ranks=None, measured=None, seat=None, placement=None):
         self.mpi = mpi_comm
         self.rank = mpi_comm.Get_rank()
         self.size = mpi_comm.Get_size()
@@ -59,13 +60,14 @@ class Communicator:
         self.debug = debug
         self._engine = engine
         self._name = name
-        self._choose = AlgorithmSelector(nodes, reproducible, measured)
+        placement = placement or nodes  # the nodes numbered by switch, for the algorithms only
+        self._choose = AlgorithmSelector(placement, reproducible, measured)
         self._measured = measured  # what `mpitrain tune` found here, a Measured, or None
         self._ranks = tuple(range(self.size)) if ranks is None else ranks  # in the job
         self._seat = self.local_rank if seat is None else seat  # on the node, in the job
         self._splits, self._lanes = 0, []
         self._spare = Spare(self._lanes)
-        self._caller = Caller(engine, self.rank, self.size, nodes, self._choose, reproducible,
+        self._caller = Caller(engine, self.rank, self.size, placement, self._choose, reproducible,
                               measured)
         self._setup = Lane(engine, mpi_comm, f"{name} set-up", ranks=self._ranks)
         engine.lanes.append(self._setup)
@@ -253,12 +255,12 @@ class Communicator:
         self._engine.owned.append(group)
         members = sorted((k, rank) for rank, (c, k) in enumerate(colors) if c == color)
         nodes = [self.nodes[rank] for _, rank in members]
-        order = list(dict.fromkeys(nodes))
-        return Communicator(group, self._engine, tuple(order.index(node) for node in nodes),
+        return Communicator(group, self._engine, number_in_order(nodes),
                             timeout=self.timeout, reproducible=self.reproducible,
                             debug=self.debug, name=f"{self._name}/{self._splits}.{color}",
                             ranks=tuple(self._ranks[rank] for _, rank in members),
-                            measured=self._measured, seat=self._seat)
+                            measured=self._measured, seat=self._seat,
+                            placement=tuple(self._caller.nodes[rank] for _, rank in members))
 
     def lane(self, name):
         """Return a GroupLane, with an order of its own: a new one, or one retired. Collective."""

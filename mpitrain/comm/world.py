@@ -10,6 +10,7 @@ import uuid
 from mpitrain import config
 from mpitrain import trace as traces
 from mpitrain.collectives.machine import DEFAULT
+from mpitrain.collectives.placement import number_by_switch, number_in_order
 from mpitrain.comm import roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
@@ -57,13 +58,13 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
 
     mine = parent.Dup()
     mine.Set_errhandler(MPI.ERRORS_RETURN)
-    nodes = _nodes(MPI, mine)
+    nodes, placement = _nodes(MPI, mine)
     if len(set(nodes)) > 1:
         launch.meet_at(mine.bcast(socket.gethostname()))
     engine = _engine(MPI, mine, nodes, timeout, environment)
     engine.neighbours = neighbours.of(MPI, mine)
     _world = Communicator(mine, engine, nodes, timeout=timeout, reproducible=reproducible,
-                          debug=debug, run_dir=environment.run_dir,
+                          debug=debug, run_dir=environment.run_dir, placement=placement,
                           measured=table.shared(mine, environment))
     _trace(_world, environment.trace if trace is None else trace)
     _watch(MPI, _world, environment)
@@ -258,13 +259,13 @@ def _trace(world, directory):
 
 
 def _nodes(MPI, comm):
-    """Return the node number of every rank: ranks that can share memory are on one node."""
+    """Return every rank's node, numbered by rank and by switch. A node's ranks share memory."""
     shared = comm.Split_type(MPI.COMM_TYPE_SHARED, comm.Get_rank())
     leader = shared.bcast(comm.Get_rank())
     shared.Free()
-    leaders = comm.allgather(leader)
-    order = sorted(set(leaders))
-    return tuple(order.index(leader) for leader in leaders)
+    leaders, switches = zip(*comm.allgather((leader, launch.switches())), strict=True)
+    nodes = number_in_order(leaders)
+    return nodes, number_by_switch(nodes, switches)
 
 
 def _engine(MPI, comm, nodes, timeout, environment):

@@ -298,6 +298,11 @@ def first_node(variables=os.environ):
     return next(iter(variables.get("LSB_HOSTS", "").split()), "")
 
 
+def switches(variables=os.environ):
+    """Return the switches above this node from the top down, if Slurm has a topology. Local."""
+    return tuple(variables.get("SLURM_TOPOLOGY_ADDR", "").split(".")[:-1])  # the last is the node
+
+
 def meet_at(host, environ=os.environ):
     """Set MASTER_ADDR to rank 0's `host`, as MPI knows it, where `export` had to guess. Local."""
     global _address

@@ -22,8 +22,8 @@ SWITCH = ROOT / "tests" / "cluster" / "cluster.sh"
 class Slurm:
     """A Slurm on the nodes of a Cluster, for as long as the block lasts."""
 
-    def __init__(self, cluster):
-        self.cluster = cluster
+    def __init__(self, cluster, topology=""):
+        self.cluster, self.topology = cluster, topology
         self.environment = {**environment(), "MPITRAIN_CLUSTER": cluster.name}
 
     def __enter__(self):
@@ -36,7 +36,7 @@ class Slurm:
                     capture_output=True,
                     env={**self.environment, "MPITRAIN_CLUSTER": name},
                 )
-        self._script("up", self.cluster.nodes)
+        self._script("up", self.cluster.nodes, self.topology)
         return self
 
     def __exit__(self, *_):

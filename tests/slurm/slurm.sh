@@ -1,7 +1,7 @@
 #!/bin/bash
 # A real Slurm on the nodes that cluster.sh has made: node1 has the controller, each node a slurmd.
 #
-#   slurm.sh up N         after `cluster.sh up N`; returns when all nodes are idle
+#   slurm.sh up N [FILE]  after `cluster.sh up N`; returns when all are idle. FILE: a topology.conf
 #   slurm.sh run CMD...   run CMD on node1, where sbatch, squeue and scontrol find this Slurm
 #   slurm.sh revive K     start the slurmd of node K again
 #   slurm.sh down         cancel the jobs, end the daemons, remove everything
@@ -59,6 +59,9 @@ PreemptMode=REQUEUE
 PartitionName=train Nodes=ALL Default=YES MaxTime=01:00:00 DefaultTime=00:10:00 State=UP GraceTime=60
 PartitionName=urgent Nodes=ALL PriorityTier=2 DefaultTime=00:01:00 State=UP
 END
+    [ -n "${2:-}" ] || return 0
+    cp "$2" "$home/topology.conf"
+    echo "TopologyPlugin=topology/tree" >> "$SLURM_CONF"
 }
 
 up() {
@@ -69,7 +72,7 @@ up() {
     head -c 1024 /dev/urandom > "$home/munge/key"
     chmod 400 "$home/munge/key"
     for node in $(seq "$count"); do mkdir "$home/spool.node$node"; done
-    configure "$count"
+    configure "$count" "${2:-}"
     munged --key-file="$home/munge/key" --socket="$home/munge/socket" --force \
         --pid-file="$home/munge/pid" --log-file="$home/log/munged.log" \
         --seed-file="$home/munge/seed" 2>> "$home/log/munged.err"
@@ -100,7 +103,7 @@ down() {
 }
 
 case ${1:-} in
-    up) up "${2:-3}" ;;
+    up) up "${2:-3}" "${3:-}" ;;
     run) shift; on 1 "$@" ;;
     revive) revive "$2" ;;
     down) down ;;

@@ -179,7 +179,7 @@ def _blocks(collective, rank, nodes, count, dtype, op, bounds, piece):
     if not width:
         return None
     bounds = tuple(bounds or chunk_bounds(count, len(nodes)))
-    team = hierarchical.members(nodes)[rank // width]
+    team = tuple(range(rank - rank % width, rank - rank % width + width))
     within, between = _ops(op, dtype, width)
     row = replace(TABLE[collective]["hierarchical"], program=_BETWEEN[collective])
     plan = make_plan(row, rank, len(nodes), count, dtype, between, bounds, nodes,
