@@ -58,29 +58,25 @@ def launched(program, environ, folder, ranks=2):
 
 
 def torchrun(program, environ, folder):
-    """Run a program on 2 ranks of torch's own. At its exit a rank of torch's aborts 1 time in 15
-    (Gloo's thread frees the last result while Python ends): then again."""
-    (folder / "ddp.py").write_text(program)
-    for _ in range(6):
-        done = subprocess.run(
-            [
-                sys.executable,
-                "-m",
-                "torch.distributed.run",
-                "--standalone",
-                "--nproc-per-node",
-                "2",
-                "ddp.py",
-            ],
-            cwd=folder,
-            env=environ,
-            capture_output=True,
-            text=True,
-            timeout=LIMIT,
-            check=False,
-        )
-        if "terminate called without an active exception" not in done.stderr:
-            break
+    """Run a program on 2 ranks of torch's own; return the losses it prints."""
+    # Skip Python's shutdown, in which gloo's thread may free the last result and abort.
+    (folder / "ddp.py").write_text(f"{program}\nimport os\nprint(end='', flush=True)\nos._exit(0)")
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--nproc-per-node=2",
+            "ddp.py",
+        ],
+        cwd=folder,
+        env=environ,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return losses(done.stdout)
 
