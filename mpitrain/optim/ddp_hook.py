@@ -37,8 +37,9 @@ class BucketReducer:
         self.finish: Callable[[list[Tensor]], None] = lambda buffers: None
         self.accumulating = False  # whether an earlier backward of this step has been reduced
         self._group, self._params = group, params
-        self._order = [index for index in reversed(range(len(params))) if index not in sparse]
-        self._unseen, self._checked = set(map(id, params)), False  # for the first backward
+        self._order = sorted(set(range(len(params))) - set(sparse), reverse=True)
+        self._ids = set(map(id, params))
+        self._unseen, self._checked = set(self._ids), False  # for the first backward
         self._arena: Arena | None = None
         self._slots: dict[int, Slot] = {}  # by id of the parameter
         self._futures: list[tuple[Future[Tensor], Tensor]] = []
@@ -69,13 +70,13 @@ class BucketReducer:
 
     def _check_parameters(self, bucket: dist.GradBucket) -> None:
         ids = set(map(id, bucket.parameters()))
-        unseen = self._unseen - ids
-        if ids - set(map(id, self._params)) or unseen and bucket.is_last():
+        self._unseen -= ids
+        if ids - self._ids or self._unseen and bucket.is_last():
             raise UsageError(
                 "parameters were frozen or unfrozen between creating the DDP model and registering "
                 "the method: register it right after creating the model"
             )
-        self._unseen, self._checked = unseen, bucket.is_last()
+        self._checked = bucket.is_last()
 
     def _begin(self, strategy: Strategy) -> None:
         self._futures, self._copies = [], []

@@ -39,6 +39,7 @@ class Joining:
         self._rounds = rounds   # of the synchronizer
         self._lane = None       # for what is told: beside the buckets, which are under way then
         self._norms = [m for m in model.modules() if isinstance(m, SyncBatchNorm)]
+        self._numbers = {id(norm): number for number, norm in enumerate(self._norms)}
         self._flags = None      # what `_leaders` were read from
         self._leaders = []      # ranks that still train, as far as is known; the first leads
         self.cleared = False    # gradients were zeroed since the last pass
@@ -181,7 +182,7 @@ class Joining:
     def _note_norm(self, norm, what):
         """A sync batch norm is about to exchange `what`."""
         if self._attendance.active:
-            told = self._norms.index(norm), what
+            told = self._numbers[id(norm)], what
             self._tape.append(told)
             self.announce("batch norm", told)
 
