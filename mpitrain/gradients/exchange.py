@@ -196,7 +196,11 @@ class Gradients:
     def _hand_out(self):
         """Read the flags, reduce what they tell of, and let p.grad be the means."""
         self.arena.buckets[-1].wait()
-        used, late, self.attendance.present = state.read_flags(self.arena.flags, len(self.params))
+        count, joining = len(self.params), self.attendance.joining  # the ranks' flags are for join
+        used, late, present = state.read_flags(self.arena.flags[:None if joining else 2 * count],
+                                               count)
+        if joining:
+            self.attendance.present = present
         unfrozen = self.late.reduce_sparse(used) if None in self.slots else []
         if late or unfrozen:
             self._await()
