@@ -14,12 +14,14 @@ FUSED_BYTES = 32 << 20  # per flat tensor, which limits the extra memory
 def buckets(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """Yield lists of tensors of one dtype and device, of at most FUSED_BYTES or a single tensor."""
     open_buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
+    nbytes: dict[tuple[torch.dtype, torch.device], int] = {}
     for tensor in tensors:
         key = (tensor.dtype, tensor.device)
         bucket = open_buckets.setdefault(key, [])
-        if bucket and sum(t.nbytes for t in bucket) + tensor.nbytes > FUSED_BYTES:
+        if bucket and nbytes[key] + tensor.nbytes > FUSED_BYTES:
             yield bucket
             bucket = open_buckets[key] = []
+        nbytes[key] = tensor.nbytes + (nbytes[key] if bucket else 0)
         bucket.append(tensor)
     yield from open_buckets.values()
 

@@ -46,6 +46,7 @@ class Deferred(Lasting):
         self._scatter = scatter
         self._batches = []   # by bucket
         self._loose = []     # parameters in no bucket, by group: sparse gradients, frozen ones
+        self._finished = True  # no batch is pending: the state asks before every access
 
     @property
     def state(self):
@@ -79,7 +80,7 @@ class Deferred(Lasting):
                       if slot.param.grad is not None}
         if any(type(slot.param.grad) is Pending for slot in batch.used) and self._scatter:
             self._gather(batch)
-        batch.pending = True
+        batch.pending, self._finished = True, False
         if batch.bucket.arrived():
             self._bring(batch)
         else:
@@ -146,19 +147,25 @@ class Deferred(Lasting):
     def _regroup(self, groups):
         def part(indices):
             """Return these parameters by param group."""
-            return [[self.gradients.params[i] for i in sorted(indices) if groups[i] == g]
-                    for g in range(len(self.inner.param_groups))]
+            found = [[] for _ in self.inner.param_groups]
+            for i in sorted(indices):
+                if groups[i] is not None:
+                    found[groups[i]].append(self.gradients.params[i])
+            return found
 
         for batch in self._batches:
             batch.params = part([slot.index for slot in batch.bucket.slots])
         self._loose = part([i for i, slot in enumerate(self.gradients.slots) if slot is None])
 
     def _finish(self):
+        if self._finished:
+            return
         for batch in self._batches:
             if batch.pending:
                 batch.waiter.wait()
                 if batch.pending:
                     self._bring(batch)
+        self._finished = True
 
     def state_dict(self):
         """Return the plain torch state dict, with every update done. Local."""

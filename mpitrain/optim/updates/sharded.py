@@ -191,7 +191,8 @@ class Sharded(Lasting):
 
     def _states(self, indices):
         if self._in_pieces:
-            return dict(self._whole([p for p in self._pieces if p.index in indices]))
+            wanted = set(indices)
+            return dict(self._whole([p for p in self._pieces if p.index in wanted]))
         params = self.gradients.params
         return {i: self.inner.state[params[i]] for i in indices if params[i] in self.inner.state}
 

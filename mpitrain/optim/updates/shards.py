@@ -5,6 +5,7 @@ equal ones, on 64-byte boundaries; else between tensors. A *piece* is what a ran
 parameter: elements `lo` to `hi - 1` in the order in which they lie in memory.
 """
 
+from bisect import bisect
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -42,12 +43,18 @@ def whole_bounds(starts, count, loads):
             lengths[rank] = end - start
         bounds = (0, *accumulate(lengths))
     else:
-        inner = [min((*starts, count), key=lambda at: abs(at - count * r // size))
-                 for r in range(1, size)]
+        places = (*starts, count)
+        inner = [_nearest(places, count * r // size) for r in range(1, size)]
         bounds = (0, *inner, count)
     for rank in range(size):
         loads[rank] += bounds[rank + 1] - bounds[rank]
     return bounds
+
+
+def _nearest(places, target):
+    """Return the one of the ascending `places` that is nearest to `target`; of two the lower."""
+    above = bisect(places, target)
+    return min(places[above - 1:above + 1], key=lambda place: abs(place - target))
 
 
 def cut_evenly(arena, comm):
@@ -138,17 +145,19 @@ def gather(pieces, state, like, comm):
 def _gathered(mine, like, comm):
     table = comm.all_gather_object([entry for entry, _ in mine])
     everything = [entry for row in table for entry in row]
-    for indices in _parcels(sorted({entry.index for entry in everything}), like):
+    parcels = list(_parcels(sorted({entry.index for entry in everything}), like))
+    everything = _by_parcel(parcels, everything, lambda entry: entry.index)
+    mine = _by_parcel(parcels, mine, lambda one: one[0].index)
+    for number, indices in enumerate(parcels):
         whole = {index: {} for index in indices}
-        here = [one for one in mine if one[0].index in whole]
-        mine = [one for one in mine if one[0].index not in whole]  # the caller may let go of `here`
-        for entry in everything:
-            if entry.index in whole and entry.dtype is None:
+        here = mine.pop(number)  # the caller may let go of these tensors
+        for entry in everything[number]:
+            if entry.dtype is None:
                 whole[entry.index].setdefault(entry.key, entry.value)
-            elif entry.index in whole and entry.key not in whole[entry.index]:
+            elif entry.key not in whole[entry.index]:
                 whole[entry.index][entry.key] = torch.empty_like(like[entry.index],
                                                                  dtype=entry.dtype)
-        cut = [entry for entry in everything if entry.index in whole and entry.dtype is not None]
+        cut = [entry for entry in everything[number] if entry.dtype is not None]
         for dtype in sorted({entry.dtype for entry in cut}, key=str):
             flats = [flat_view(value) for entry, value in here if entry.dtype == dtype]
             nothing = torch.empty(0, dtype=dtype, device=like[indices[0]].device)
@@ -166,13 +175,23 @@ def _gathered(mine, like, comm):
 
 def _parcels(indices, like):
     """Yield lists of parameter numbers of at most TOGETHER bytes, or a single one."""
-    parcel = []
+    parcel, nbytes = [], 0
     for index in indices:
-        if parcel and sum(like[i].nbytes for i in [*parcel, index]) > TOGETHER:
+        if parcel and nbytes + like[index].nbytes > TOGETHER:
             yield parcel
-            parcel = []
+            parcel, nbytes = [], 0
         parcel.append(index)
+        nbytes += like[index].nbytes
     yield parcel
+
+
+def _by_parcel(parcels, items, index_of):
+    """Return {number of a parcel: the items of its parameters, in their order}."""
+    number_of = {index: number for number, indices in enumerate(parcels) for index in indices}
+    found = {number: [] for number in range(len(parcels))}
+    for item in items:
+        found[number_of[index_of(item)]].append(item)
+    return found
 
 
 def fitted(state, piece):

@@ -57,8 +57,12 @@ def options_of(optimizer: Optimizer) -> Options:
 
 
 def fresh(options: Options) -> Options:
-    """Return a copy that nobody changes in place: tensors and containers are copied, too."""
-    return [{key: _fresh(value) for key, value in group.items()} for group in options]
+    """Return a copy that nobody changes in place: tensors and containers are copied, too.
+
+    The names of the parameters are shared: every bucket would copy those of the whole model.
+    """
+    return [{key: value if key == "param_names" else _fresh(value) for key, value in group.items()}
+            for group in options]
 
 
 def _fresh(value: Any) -> Any:
