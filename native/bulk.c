@@ -9,7 +9,8 @@
  * processor multiplies polynomials: bytes n to n + 63 are moved on over 64 bytes (wide: over 256),
  * by multiplication with x^(512+32) and x^(512-32) modulo the polynomial, and added to what is
  * there; what is left in the end has the checksum of all (Gopal et al., Fast CRC computation for
- * generic polynomials using PCLMULQDQ instruction, Intel 2009).
+ * generic polynomials using PCLMULQDQ instruction, Intel 2009). On 64-bit Arm, its CRC32
+ * instruction.
  */
 #include <errno.h>
 #include <pthread.h>
@@ -102,6 +103,22 @@ static int way_count(void)
 
 /* 3, 15 and 49 GB/s on a core of an AMD EPYC (Zen 5), from its cache; zlib 7. */
 static way *const ways[] = {by_table, by_folding, by_wide_folding};
+#elif defined(__aarch64__) && defined(__AARCH64EL__) && defined(__linux__)
+#include <sys/auxv.h>
+
+/* In assembly, because compilers and their versions differ in how they enable the intrinsic. */
+static uint32_t by_instruction(uint32_t crc, const uint8_t *data, int64_t nbytes)
+{
+    for (; nbytes >= 8; data += 8, nbytes -= 8) {
+        uint64_t word;
+        memcpy(&word, data, sizeof word);
+        __asm__(".arch_extension crc\n\tcrc32x %w0, %w0, %x1" : "+r"(crc) : "r"(word));
+    }
+    return by_table(crc, data, nbytes);
+}
+
+static way *const ways[] = {by_table, by_instruction};
+static int way_count(void) { return getauxval(AT_HWCAP) & HWCAP_CRC32 ? 2 : 1; }
 #else
 static way *const ways[] = {by_table};
 static int way_count(void) { return 1; }

@@ -67,6 +67,18 @@ def test_the_arm_build_folds_in_vectors(code, instruction):
     assert re.search(instruction, code)
 
 
+def test_the_arm_build_sums_checkpoints_by_instruction_and_right(program):
+    """bulk_edges.c compares every way with a CRC made bit by bit."""
+    path = program.with_name("bulk_edges")
+    sources = [Path(__file__).parents[1] / "checkpoint" / "bulk_edges.c", NATIVE / "bulk.c"]
+    subprocess.run([COMPILER, *FLAGS, "-pthread", *sources, "-o", path], check=True, timeout=120)
+    log = path.with_suffix(".log")
+    translated = ["-d", "in_asm", "-D", log]  # lists the functions that have run
+    done = subprocess.run([EMULATOR, *translated, path], capture_output=True, timeout=200)
+    assert done.returncode == 0, done.stdout
+    assert "IN: by_instruction" in log.read_text()
+
+
 def test_the_arm_build_leaves_numpys_bits(program):
     cases = [
         (op, DTYPES[name], count, n)
