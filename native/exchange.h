@@ -7,7 +7,10 @@
 #include "slots.h"
 
 #define LINE 128          /* bytes: two cache lines, for processors fetch them in pairs */
-#define SHORT (16 << 10)  /* bytes: messages up to here take one step */
+#define PADDED 256        /* bytes of a counter: a cache line of the A64FX, the longest there is */
+#define SHORT (16 << 10)  /* bytes: messages up to here take one step, */
+#define BRIEFS (1 << 20)  /* if all ranks' together are no more: each rank folds them all */
+#define FEW 64            /* ranks: see part_at */
 #define STRIP (16 << 10)  /* bytes folded before they are copied on, still in the first cache */
 #define LARGE (16 << 20)  /* bytes: what is gathered does not stay in a cache */
 #define CHECK 2.0         /* seconds without progress before a look whether the peer lives */
@@ -15,7 +18,7 @@
 struct counter {
     _Atomic uint64_t value;
     uint64_t call[2]; /* what was given: of an even and an odd count, for both may be awaited */
-    char unused[LINE - 3 * sizeof(uint64_t)];
+    char unused[PADDED - 3 * sizeof(uint64_t)];
 };
 
 /* The head of the mapping: what each rank has given, done, and given of short messages. */
@@ -28,7 +31,7 @@ struct rank_head {
 struct mt_slots {
     struct rank_head *heads;
     char *gives, *results, *briefs;
-    int64_t rank, size, chunk, part; /* part: the most of a chunk that one rank reduces */
+    int64_t rank, size, chunk;       /* chunk: bytes exchanged at a time */
     uint64_t seen, brief;            /* chunks and short messages exchanged so far */
     int64_t tickets, serving;        /* exchanges start in order, one at a time */
     uint32_t memory;                 /* ticks that a line takes from there */
@@ -59,9 +62,10 @@ static inline char *give(const struct mt_slots *s, int64_t rank, uint64_t k)
     return s->gives + (rank * 2 + (int64_t)(k & 1)) * s->chunk;
 }
 
-static inline char *result(const struct mt_slots *s, int64_t rank, uint64_t k)
+/* The reduced chunk, of which each rank writes its own part. */
+static inline char *result(const struct mt_slots *s, uint64_t k)
 {
-    return s->results + (rank * 2 + (int64_t)(k & 1)) * s->part;
+    return s->results + (int64_t)(k & 1) * s->chunk;
 }
 
 static inline char *brief(const struct mt_slots *s, int64_t rank, uint64_t k)
@@ -97,10 +101,14 @@ static inline void reach(struct counter *counter, uint64_t value)
     atomic_store_explicit(&counter->value, value, memory_order_release);
 }
 
-/* Where the part of `length` bytes that `rank` reduces begins: whole LINEs, the rest is last. */
+/* Where the part of `length` bytes that `rank` reduces begins: whole LINEs, the rest is last.
+ * That rest is up to a LINE for each rank, so many ranks spread it. Few do not: who reduces an
+ * element decides the order of its sum, and a resumed run should keep its bits. */
 static inline int64_t part_at(const struct mt_slots *s, int64_t length, int64_t rank)
 {
-    return rank == s->size ? length : length / s->size / LINE * LINE * rank;
+    if (rank == s->size) return length;
+    int64_t lines = length / LINE;
+    return LINE * (s->size <= FEW ? lines / s->size * rank : lines * rank / s->size);
 }
 
 /* The steps: each moves the exchange on as far as it can. Non-zero: a chunk is through; x->k counts

@@ -92,7 +92,7 @@ int mt_all_reduce_step(struct exchange *x)
             int64_t j = (s->rank + x->peer) % s->size;
             if (!reached(&s->heads[j].done, k)) return 0;
             int64_t lo = part_at(s, before, j), hi = part_at(s, before, j + 1);
-            copy(buffer - s->chunk + lo, result(s, j, k - 1), hi - lo);
+            copy(buffer - s->chunk + lo, result(s, k - 1) + lo, hi - lo);
         }
         x->phase = FOLD;
         x->peer = 0;
@@ -106,7 +106,7 @@ int mt_all_reduce_step(struct exchange *x)
             for (int64_t j = 0; j < s->size; j++)
                 x->run.sources[j] = (j == s->rank ? buffer : give(s, j, k)) + at;
             fold(x, buffer + at, strip);
-            copy_lines(s->n_far, result(s, s->rank, k) + at - lo, buffer + at, strip);
+            copy_lines(s->n_far, result(s, k) + at, buffer + at, strip);
         }
         reach(&s->heads[s->rank].done, k + 1);
     }

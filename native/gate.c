@@ -20,6 +20,13 @@ void mt_gate(void *word)
     }
 }
 
+/* Return non-zero if a device has set `word`. What it has copied before can then be read: without
+ * this order an Arm processor may read the copy first. */
+int mt_is_set(void *word)
+{
+    return atomic_load_explicit((_Atomic uint32_t *)word, memory_order_acquire) != 0;
+}
+
 /* Open it; what the host has written before is there for whoever comes through. */
 void mt_gate_open(void *word)
 {

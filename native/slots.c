@@ -2,7 +2,7 @@
  *
  * Memory traffic is the bound of a long message: every byte of the private buffer is read once and
  * written once, everything between stays in cache. The buffer is cut into chunks; each rank has two
- * slots, used in turn, for what it gives and two for what it has reduced:
+ * slots, used in turn, for what it gives, and all share two for what they have reduced:
  *
  *     chunk k     my part of slot k%2 <- each rank's part of my buffer          `given` = k + 1
  *                 fold my part of everybody's slot into my buffer, and result   `done` = k + 1
@@ -22,8 +22,7 @@
 
 int64_t mt_slots_nbytes(int64_t size, int64_t chunk)
 {
-    int64_t part = chunk / size + LINE * size;
-    return size * ((int64_t)sizeof(struct rank_head) + 2 * chunk + 2 * part + 2 * SHORT);
+    return size * ((int64_t)sizeof(struct rank_head) + 2 * chunk + 2 * SHORT) + 2 * chunk;
 }
 
 /* ---- the run --------------------------------------------------------------------------------- */
@@ -106,8 +105,9 @@ static void choose(struct exchange *x)
     const struct mt_exchange *what = x->what;
     int64_t nbytes = what->count * what->itemsize, longest = 0, at;
     if (what->collective == MT_ALL_REDUCE) {
-        x->step = nbytes <= SHORT ? mt_brief_all_reduce_step : mt_all_reduce_step;
-        x->chunks = nbytes <= SHORT ? 0 : (nbytes + s->chunk - 1) / s->chunk;
+        int is_brief = nbytes <= SHORT && nbytes * s->size <= BRIEFS;
+        x->step = is_brief ? mt_brief_all_reduce_step : mt_all_reduce_step;
+        x->chunks = is_brief ? 0 : (nbytes + s->chunk - 1) / s->chunk;
         return;
     }
     for (int64_t j = 0; j < s->size; j++) {
@@ -151,9 +151,8 @@ struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t
     if (!slots) return NULL;
     slots->heads = memory;
     slots->gives = (char *)(slots->heads + size);
-    slots->part = chunk / size + LINE * size;
     slots->results = slots->gives + size * 2 * chunk;
-    slots->briefs = slots->results + size * 2 * slots->part;
+    slots->briefs = slots->results + 2 * chunk;
     slots->rank = rank;
     slots->size = size;
     slots->chunk = chunk;

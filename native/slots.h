@@ -9,8 +9,6 @@
 
 #include "runner.h"
 
-#define MT_SLOTS_MOST 64 /* ranks of a mapping */
-
 enum mt_collective { MT_ALL_REDUCE, MT_REDUCE_SCATTER, MT_ALL_GATHER, MT_BROADCAST };
 
 /* What to do with a buffer of `count` elements. Owned by Python, kept while a run uses it. */

@@ -108,7 +108,8 @@ class Gates:
     def ended(self, event):
         """Say whether `event` has ended; of an Arrival, without a call of the driver."""
         if type(event) is Arrival:
-            return self._seen[event.word] != 0
+            return bool(self._seen[event.word]  # the call is for its ordering, and frees the GIL
+                        and self._library.mt_is_set(self._address(event.word)))
         return self._device.ended(event)
 
     def at_hand(self):

@@ -25,7 +25,7 @@ from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
 from mpitrain.utils.native import BUILT, load_library
 
-ABI = 12      # MT_ABI of native/runner.h
+ABI = 13      # MT_ABI of native/runner.h
 SHORT = -3    # MT_SHORT of native/runner.h
 MOST = 64     # runs that one advance can report as ended
 POLITE = 20e-6
@@ -305,4 +305,5 @@ def _signatures():
             ("mt_briefly", pointer, None),
             ("mt_slots_start", pointer, [pointer, pointer, pointer, pointer]),
             ("mt_gate_open", None, [pointer]),
+            ("mt_is_set", c_int, [pointer]),
             ("mt_reduction", pointer, [c_int64, c_int64]))

@@ -15,6 +15,7 @@ import mmap
 import os
 import sys
 import uuid
+from collections import Counter
 from typing import NamedTuple
 
 import numpy
@@ -23,15 +24,22 @@ from mpitrain.collectives.recursive import fixed_tree
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.executors.runners.dtypes import OPS
 from mpitrain.executors.watchdog.status import process_space
+from mpitrain.utils.shared_memory import (  # noqa: F401, some are used as this module's
+    BRIEF,
+    BUDGET,
+    CHUNK,
+    CROWDED,
+    LINE,
+    MOST,
+    REMEDY,
+    WHERE,
+    mib,
+    slot_chunk,
+)
 
 COLLECTIVES = {"all_reduce": 0, "reduce_scatter": 1, "all_gather": 2, "broadcast": 3}
-CHUNK = 256 << 10   # bytes exchanged at a time: with its slots it stays in the second-level cache
-CROWDED = 1 << 20   # the same where ranks share cores: there each exchange is a change of process
-BUDGET = 16 << 20   # bytes of slots of one lane: many ranks get smaller chunks
-MOST = 64           # MT_SLOTS_MOST: ranks of a node
-BRIEF = 16 << 10    # SHORT of native/exchange.h: bytes that every rank gives in one step
-LINE = 128
-WHERE = "/dev/shm"
+BRIEFS = 1 << 20  # BRIEFS of native/exchange.h: bytes of all ranks that take one step
+_warned = set()   # why slots were not opened: each reason is told once, not for every lane
 
 
 class Exchange:
@@ -57,7 +65,8 @@ class Exchange:
         scaled = op == "mean" and dtype.kind == "half"
         self._bounds = _bounds(collective, size, count, bounds, root)
         self._tree = _pairs(fixed_tree(size)) if reproducible and op else None
-        self.rests = collective == "all_reduce" and count * dtype.itemsize <= BRIEF
+        self.rests = (collective == "all_reduce"
+                      and count * dtype.itemsize <= min(BRIEF, BRIEFS // size))
         self._what = (ctypes.c_int64 * 9)(
             COLLECTIVES[collective], dtype.code, OPS[op or "sum"], dtype.itemsize, count, root,
             (scale or size) if scaled else 0, _address(self._bounds), _address(self._tree))
@@ -129,10 +138,21 @@ def open_sets(library, share, rank, nodes, window, chunk=CHUNK):
     share: value -> list of every rank's value, by rank; collective. nodes: where the ranks are.
     window: how many operations the lane has at once. chunk: bytes exchanged at a time.
     """
+    fullest = max(Counter(nodes).values())
+    if fullest > MOST:
+        _warn(rank, f"{fullest} ranks on a node; shared memory supports {MOST}; start fewer ranks "
+                    "with more threads each")
+        return None
     team = [r for r, node in enumerate(nodes) if node == nodes[rank]]
-    sets = [open_slots(library, share, rank, team, chunk)
-            for _ in range(1 if len(set(nodes)) == 1 else window)]
-    return None if None in sets else sets
+    sets = []
+    for _ in range(1 if len(team) == len(nodes) else window):
+        slots = open_slots(library, share, rank, team, chunk)
+        if slots is None:
+            for opened in sets:
+                opened.close()
+            return None
+        sets.append(slots)
+    return sets
 
 
 def open_slots(library, share, rank, team, chunk=CHUNK, where=WHERE):
@@ -141,12 +161,10 @@ def open_slots(library, share, rank, team, chunk=CHUNK, where=WHERE):
     share: see `open_sets`. team: the ranks of this node, of which the first makes the file.
     """
     size = len(team)
-    chunk = max(LINE * size, min(chunk, BUDGET // (3 * size)) // (LINE * size) * LINE * size)
+    chunk = slot_chunk(size, chunk)
     nbytes = library.mt_slots_nbytes(size, chunk)
     memory, mine = None, Offer(processes=process_space())
-    if size > MOST:
-        mine = Offer(reason=f"{size} ranks on a node; shared memory supports {MOST}")
-    elif rank == team[0]:
+    if rank == team[0]:
         memory, mine = _make(where, nbytes)
     offers = share(mine)
     try:
@@ -160,16 +178,21 @@ def open_slots(library, share, rank, team, chunk=CHUNK, where=WHERE):
                 os.unlink(mine.path)
     if not reasons:
         return Slots(library, memory, team.index(rank), size, chunk)
-    if rank == 0:
-        print(f"mpitrain: ranks of a node exchange messages instead of shared slots: {reasons[0]}",
-              file=sys.stderr, flush=True)
+    _warn(rank, reasons[0])
     return None
+
+
+def _warn(rank, reason):
+    if rank == 0 and reason not in _warned:
+        _warned.add(reason)
+        print(f"mpitrain: ranks of a node exchange messages instead of shared slots: {reason}",
+              file=sys.stderr, flush=True)
 
 
 def _make(where, nbytes):
     """Return the mapping of a new file, or None, and the Offer of it."""
     path, token = os.path.join(where, f"mpitrain-slots-{uuid.uuid4().hex}"), uuid.uuid4().bytes
-    memory, reason = _attempt(lambda: _open(path, nbytes, os.O_CREAT | os.O_EXCL))
+    memory, reason = _attempt(path, nbytes, os.O_CREAT | os.O_EXCL)
     if memory is not None:
         memory[-16:] = token
     return memory, Offer(path, token, process_space(), reason)
@@ -188,7 +211,7 @@ def _refusal(offers, where):
 
 def _join(offer, nbytes, where):
     """Return (the mapping of the offered file, ''), or (None, why not)."""
-    memory, reason = _attempt(lambda: _open(offer.path, nbytes, 0))
+    memory, reason = _attempt(offer.path, nbytes, 0)
     if memory is not None and memory[-16:] != offer.token:
         return None, f"ranks of one host do not share {where}: give their containers one"
     return memory, reason
@@ -204,9 +227,11 @@ def _open(path, nbytes, flags):
         os.close(fd)
 
 
-def _attempt(function):
+def _attempt(path, nbytes, flags):
+    """Return (the mapping, ''), or (None, why not): the same words for every file."""
     try:
-        return function(), ""
+        return _open(path, nbytes, flags), ""
     except (OSError, ValueError) as error:
-        return None, f"{error}; free or enlarge {WHERE} (containers: --shm-size)"
+        return None, (f"cannot map {mib(nbytes)} MiB of {WHERE} on {os.uname().nodename}: "
+                      f"{getattr(error, 'strerror', error)}; {REMEDY}")
 

@@ -15,6 +15,11 @@ LIBRARY = SimpleNamespace(
 )
 
 
+@pytest.fixture(autouse=True)
+def nothing_was_said(monkeypatch):
+    monkeypatch.setattr(node, "_warned", set())
+
+
 def opened(size, where):
     """Open slots on `size` ranks, which are threads; return what each has got."""
     values, barrier, found = [None] * size, threading.Barrier(size), [None] * size
@@ -56,17 +61,16 @@ def test_ranks_that_do_not_see_each_others_processes_are_refused(tmp_path, monke
     assert "one PID namespace (docker: --pid=host)" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "staged, words",
-    [
-        (
-            lambda patch, path: patch.setattr(node, "MOST", 1),
-            "2 ranks on a node; shared memory supports 1",
-        ),
-        (lambda patch, path: path.rmdir(), "free or enlarge /dev/shm"),
-    ],
-)
-def test_what_one_rank_cannot_no_rank_does(tmp_path, monkeypatch, capfd, staged, words):
-    staged(monkeypatch, tmp_path)
-    assert opened(2, tmp_path) == [None, None]
-    assert words in capfd.readouterr().err
+def test_what_one_rank_cannot_no_rank_does_and_it_is_said_once(tmp_path, capfd):
+    tmp_path.rmdir()
+    assert opened(2, tmp_path) == opened(2, tmp_path) == [None, None]
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "cannot map 1 MiB of /dev/shm" in line and "--shm-size" in line
+
+
+def test_too_many_ranks_on_any_node_are_told_once_without_communication(capfd):
+    nodes = (0,) * 3 + (1,) * 257
+    for _lane in range(3):
+        assert not any(node.open_sets(LIBRARY, None, rank, nodes, 2) for rank in range(260))
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "257 ranks on a node; shared memory supports 256" in line

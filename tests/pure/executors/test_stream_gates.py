@@ -50,7 +50,9 @@ def device():
     made = Gates(
         Streams(),
         SimpleNamespace(
-            mt_gate=None, mt_gate_open=lambda address: word_at(address).__setattr__("value", 1)
+            mt_gate=None,
+            mt_gate_open=lambda address: word_at(address).__setattr__("value", 1),
+            mt_is_set=lambda address: word_at(address).value,
         ),
     )
     yield made
@@ -174,10 +176,10 @@ def test_the_gate_in_c_returns_once_it_is_open():
     inside = threading.Thread(target=library.mt_gate, args=(ctypes.byref(word),))
     inside.start()
     inside.join(0.05)
-    assert inside.is_alive()
+    assert inside.is_alive() and not library.mt_is_set(ctypes.addressof(word))
     library.mt_gate_open(ctypes.addressof(word))
     inside.join(PATIENCE)
-    assert not inside.is_alive()
+    assert not inside.is_alive() and library.mt_is_set(ctypes.addressof(word))
 
 
 class Full(Exception):
