@@ -24,10 +24,11 @@ from mpitrain.executors.engine.lane import Operation, Work
 from mpitrain.executors.runners import library, node, stages
 from mpitrain.executors.runners.dtypes import check_op
 from mpitrain.executors.runners.node import Exchange
-from mpitrain.executors.runners.plan import make_plan
+from mpitrain.executors.runners.plan import Plan, make_plan
 from mpitrain.executors.runners.spans import Span, address_in, span_of
 
 KEPT = 1000  # calls with their plans: where lengths vary with the data there is no end of new ones
+KEPT_BYTES = 64 << 20  # of those plans: that of a ring on 4096 ranks takes 8 MiB
 
 
 class Caller:
@@ -53,6 +54,7 @@ class Caller:
         self.gates = (getattr(engine.runner, "library", None) if measured and measured.gates
                       and not (measured.aware or measured.mapped) else None)
         self._calls = {}
+        self._nbytes = 0     # of their plans
         self._meetings = {}  # (lane, what): its Call
         self._like = {}      # by what `repeat` looks at: those of _calls that it may do
         if engine.again is not None:
@@ -97,8 +99,6 @@ class Caller:
     def _remember(self, lane, call, collective, span, op, algorithm):
         if (collective == "all_reduce" and call.plan and span.settle is None and lane.twin is None
                 and span.count and span.dtype.kind != "complex"):
-            if len(self._like) >= KEPT:
-                self._like.clear()
             x = span.owner
             if self.engine.again is not None and type(x).__module__ == "torch":
                 self.engine.again.know_tensors(type(x))
@@ -135,11 +135,15 @@ class Caller:
             raise UsageError(f"op={op!r}, algorithm={algorithm!r}, root={root!r}: op and "
                              "algorithm must be strings, and root an integer") from None
         if call is None:
-            if len(self._calls) >= KEPT:
+            if len(self._calls) >= KEPT or self._nbytes > KEPT_BYTES:
                 self._calls.clear()
+                self._like.clear()
+                self._nbytes = 0
             call = self._make(lane, collective, span, op, algorithm, root, bounds)
             call.prepare(self.engine, lane)
             self._calls[key] = call
+            self._nbytes += sum(map(_footprint, (call.plan, call.aware,
+                                                 *(plan for _, plan in call.mapped or ()))))
         return call
 
     def launch(self, lane, call, span, value, what=None, blocking=False):
@@ -309,6 +313,15 @@ class Caller:
         if reason:
             raise UsageError(f"algorithm={algorithm!r}: {reason}")
         return algorithm
+
+
+def _footprint(plan):
+    """Return about how many bytes a Plan, a Staged or an Exchange takes; 0 for None."""
+    if isinstance(plan, stages.Staged):
+        return sum(map(_footprint, {stage.plan for stage in plan.stages}))
+    if isinstance(plan, Plan):
+        return 40 * len(plan.bounds) + 250 * sum(len(part) for one in plan.rounds for part in one)
+    return 0 if plan is None else 1000 + 24 * plan.size
 
 
 def _place(span):
