@@ -348,11 +348,11 @@ def _check_transport(world):
 
 def _ranks_per_core(comm, nodes):
     """Return how many ranks of this node share a core, counting the cores that they may use."""
-    rank = comm.Get_rank()
-    masks = comm.allgather(sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity")
-                           else list(range(os.cpu_count() or 1)))
-    cores = {core for r, mask in enumerate(masks) if nodes[r] == nodes[rank] for core in mask}
-    return nodes.count(nodes[rank]) / max(1, len(cores))
+    local = comm.Split(nodes[comm.Get_rank()])
+    masks = local.allgather(os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity")
+                            else range(os.cpu_count() or 1))
+    local.Free()
+    return len(masks) / max(1, len(set().union(*masks)))
 
 
 def _at_exit():
