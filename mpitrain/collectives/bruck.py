@@ -15,6 +15,7 @@ All-gather for P = 3, the chunks that each rank holds:
     d = 2    0 1 2   0 1 2   0 1 2
 """
 
+from mpitrain.collectives.machine import link_of, shifted
 from mpitrain.collectives.step import Fold, Recv, Send
 
 
@@ -71,7 +72,7 @@ def all_gather_cost(size, nbytes, machine, nodes=None):
     """Return the seconds of `all_gather`."""
     share, seconds = nbytes / size, 0.0
     for distance, length in exchanges(size):
-        link = machine.link([(rank, (rank - distance) % size) for rank in range(size)], nodes)
+        link = link_of(machine, nodes, shifted, size, -distance)
         seconds += link.seconds(length * share) + (link.alpha if length > 1 else 0)
     return seconds
 

@@ -104,8 +104,9 @@ def all_reduce(rank, size):
                 yield tree[time]
 
 
-def all_reduce_cost(size, nbytes, machine, nodes=None):
-    """Return an estimate, from above, of the seconds of `all_reduce`."""
+@lru_cache(maxsize=64)
+def _load(size, machine, nodes):
+    """Return (times, the most messages and folds of a rank at one time, the slowest Link)."""
     messages = folds = 0
     pairs = []
     for second in (False, True):
@@ -114,7 +115,11 @@ def all_reduce_cost(size, nbytes, machine, nodes=None):
         folds += max(children.values())
         messages += max(children[r] + 1 for r, _ in edges)
         pairs += edges + [(above, r) for r, above in edges]
+    return 2 * max(depths(size)) + PIECES - 1, messages, folds, machine.link(pairs, nodes)
+
+
+def all_reduce_cost(size, nbytes, machine, nodes=None):
+    """Return an estimate, from above, of the seconds of `all_reduce`."""
+    times, messages, folds, link = _load(size, machine, nodes)
     share = nbytes / chunks(size)
-    times = 2 * max(depths(size)) + PIECES - 1
-    return times * (messages * machine.link(pairs, nodes).seconds(share)
-                    + folds * machine.gamma * share)
+    return times * (messages * link.seconds(share) + folds * machine.gamma * share)

@@ -8,6 +8,7 @@ one node send to other nodes in the same round share its adapters.
 
 from collections import Counter
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 
@@ -47,6 +48,20 @@ class Machine:
         arriving = Counter(nodes[b] for b in {b for _, b in crossing})
         shared = self.between(max(*leaving.values(), *arriving.values()))
         return Link(max(self.intra.alpha, shared.alpha), max(self.intra.beta, shared.beta))
+
+
+@lru_cache(maxsize=1024)
+def link_of(machine, nodes, pairs, *arguments):
+    """Return `machine.link` of the messages `pairs(*arguments)`.
+
+    Cached: the costs of every message size ask for the same links, each a pass over all ranks.
+    """
+    return machine.link(list(pairs(*arguments)), nodes)
+
+
+def shifted(size, distance):
+    """Return the messages of every rank to the one `distance` further on."""
+    return [(rank, (rank + distance) % size) for rank in range(size)]
 
 
 # intra: two ranks in shared memory of a small virtual machine, plans in C over MPICH (5.6 us and

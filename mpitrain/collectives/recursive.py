@@ -17,8 +17,7 @@ the chunk, the root and the place of the ranks:
     P = 6:   (((0 + 1) + 4) + ((2 + 3) + 5))
 """
 
-from functools import lru_cache
-
+from mpitrain.collectives.machine import link_of
 from mpitrain.collectives.step import Fold, Recv, Send
 
 
@@ -125,14 +124,21 @@ def cores(size):
     return split(size)[0]
 
 
-@lru_cache(maxsize=256)   # prices of many sizes ask for the same, a second each of 4096 ranks
+def guest_pairs(guests):
+    """Return the messages of the guests to their hosts."""
+    return [(2 * i + 1, 2 * i) for i in range(guests)]
+
+
+def _partners(size, distance):
+    count, guests = split(size)
+    return [(first(i, guests), first(i ^ distance, guests)) for i in range(count)]
+
+
 def exchange(size, distance, machine, nodes=None):
     """Return the slowest link when every core exchanges with its partner at `distance`."""
     if nodes is None:
         return machine.intra
-    count, guests = split(size)
-    return machine.link([(first(i, guests), first(i ^ distance, guests)) for i in range(count)],
-                        nodes)
+    return link_of(machine, nodes, _partners, size, distance)
 
 
 def guests_cost(size, nbytes, machine, nodes=None):
@@ -140,7 +146,7 @@ def guests_cost(size, nbytes, machine, nodes=None):
     _, guests = split(size)
     if not guests:
         return 0.0
-    link = machine.link([(2 * i + 1, 2 * i) for i in range(guests)], nodes)
+    link = link_of(machine, nodes, guest_pairs, guests)
     return 2 * link.seconds(nbytes) + machine.gamma * nbytes
 
 

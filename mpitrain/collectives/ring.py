@@ -14,6 +14,7 @@ Reduce-scatter for P = 3, as `draw` draws it: a chunk is written as the ranks th
 Broadcast and reduce run along the open ring in pieces: a pipeline.
 """
 
+from mpitrain.collectives.machine import link_of, shifted
 from mpitrain.collectives.step import Fold, Recv, Send
 
 PIECES = 4  # pieces a rank in the pipelines: 5 P alpha + 1.25 M beta, where one a rank has 2 P, 2 M
@@ -85,7 +86,7 @@ def reduce(rank, size, root=0):
 
 
 def _hop(size, nbytes, machine, nodes):
-    return machine.link([(r, (r + 1) % size) for r in range(size)], nodes).seconds(nbytes)
+    return link_of(machine, nodes, shifted, size, 1).seconds(nbytes)
 
 
 def reduce_scatter_cost(size, nbytes, machine, nodes=None):

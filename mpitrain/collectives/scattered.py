@@ -9,7 +9,16 @@ host's side has (Recv), the host's partner what the other side has (Fold). So th
 complete where the chunk is owned, as `complete` wants it.
 """
 
-from mpitrain.collectives.recursive import core, distances, exchange, first, is_guest, split
+from mpitrain.collectives.machine import link_of
+from mpitrain.collectives.recursive import (
+    core,
+    distances,
+    exchange,
+    first,
+    guest_pairs,
+    is_guest,
+    split,
+)
 from mpitrain.collectives.step import Fold, Recv, Send
 
 
@@ -96,12 +105,12 @@ def halving_cost(size, nbytes, machine, nodes=None):
     share = nbytes / size
     seconds = 0.0
     if guests:
-        link = machine.link([(2 * i + 1, 2 * i) for i in range(guests)], nodes)
+        link = link_of(machine, nodes, guest_pairs, guests)
         seconds = link.seconds(nbytes) + machine.gamma * nbytes
     for distance in distances(count)[:-1]:
         span = _widest(distance, size) * share
         seconds += exchange(size, distance, machine, nodes).seconds(span) + machine.gamma * span
-    last = machine.link(list(_last_pairs(size)), nodes).seconds(share)
+    last = link_of(machine, nodes, _last_pairs, size).seconds(share)
     return seconds + (1 + min(guests, 2)) * last + machine.gamma * share
 
 
@@ -115,6 +124,6 @@ def doubling_cost(size, nbytes, machine, nodes=None):
     seconds = sum(exchange(size, distance, machine, nodes).seconds(_widest(distance, size) * share)
                   for distance in distances(count))
     if guests:
-        link = machine.link([(2 * i + 1, 2 * i) for i in range(guests)], nodes)
+        link = link_of(machine, nodes, guest_pairs, guests)
         seconds += link.seconds(share) + link.seconds(nbytes)
     return seconds

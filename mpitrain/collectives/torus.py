@@ -6,6 +6,7 @@ Rank y X + x is in row y and column x: ranks are sorted by node, so neighbours s
 """
 
 from mpitrain.collectives import ring
+from mpitrain.collectives.machine import link_of, shifted
 from mpitrain.collectives.step import remap
 
 
@@ -35,12 +36,16 @@ def all_reduce(rank, size):
     yield from remap(ring.all_gather(x, across), row, unit=down)
 
 
+def _along_rows(across, down):
+    return [(y * across + x, y * across + (x + 1) % across)
+            for y in range(down) for x in range(across)]
+
+
 def all_reduce_cost(size, nbytes, machine, nodes=None):
     """Return the seconds of `all_reduce`."""
     across, down = sides(size)
-    rows = machine.link([(y * across + x, y * across + (x + 1) % across)
-                         for y in range(down) for x in range(across)], nodes)
-    columns = machine.link([(r, (r + across) % size) for r in range(size)], nodes)
+    rows = link_of(machine, nodes, _along_rows, across, down)
+    columns = link_of(machine, nodes, shifted, size, across)
     long, short = nbytes / across, nbytes / size
     return (2 * (across - 1) * rows.seconds(long) + 2 * (down - 1) * columns.seconds(short)
             + machine.gamma * ((across - 1) * long + (down - 1) * short))

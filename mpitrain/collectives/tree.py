@@ -1,11 +1,13 @@
 """Binomial trees: log2 P rounds of the whole buffer, to one root or from it.
 
-Best for short messages; for long ones see `ring`, which passes pieces along. The tree is the fixed
-tree of `recursive` whatever the root: cores are numbered by exclusive or with the root's core, so
-that the root is number 0 and partners stay partners.
+Best for short messages; for long ones see `ring`, which passes pieces along. A reduction sums over
+the fixed tree of `recursive` whatever the root: cores are numbered by exclusive or with the root's
+core, so that the root is number 0 and partners stay partners. A broadcast serves the farthest
+partner first, so that the buffer enters a node of consecutive ranks once, not once for each rank.
 """
 
-from mpitrain.collectives.recursive import core, distances, exchange, first, split
+from mpitrain.collectives.machine import link_of
+from mpitrain.collectives.recursive import core, distances, exchange, first, guest_pairs, split
 from mpitrain.collectives.step import Fold, Recv, Send
 
 
@@ -47,11 +49,11 @@ def broadcast(rank, size, root=0):
     if rank != leader:
         yield (Recv(leader, 0, 1),)
         return
-    for distance in reversed(distances(count)):
+    for distance in distances(count):
         peer = _leader(mine ^ distance, guests, root)
-        if distance <= mine ^ goal < 2 * distance:
+        if (mine ^ goal) % (2 * distance) == distance:
             yield (Recv(peer, 0, 1),)
-        elif mine ^ goal < distance:
+        elif (mine ^ goal) % (2 * distance) == 0:
             yield (Send(peer, 0, 1),)
     if mine < guests:
         yield (Send(4 * mine + 1 - rank, 0, 1),)
@@ -66,21 +68,30 @@ def all_reduce(rank, size):
     yield from broadcast(rank, size)
 
 
-def broadcast_cost(size, nbytes, machine, nodes=None):
-    """Return the seconds of `broadcast`, or of `reduce` without its additions."""
+def _sends(size, distance):
+    """Return who sends to whom at `distance` in a broadcast from rank 0."""
     count, guests = split(size)
-    seconds = sum(exchange(size, distance, machine, nodes).seconds(nbytes)
-                  for distance in distances(count))
-    if guests:
-        link = machine.link([(2 * i, 2 * i + 1) for i in range(guests)], nodes)
-        seconds += link.seconds(nbytes)
-    return seconds
+    return [(first(i, guests), first(i + distance, guests)) for i in range(0, count, 2 * distance)]
+
+
+def _guests_cost(size, nbytes, machine, nodes):
+    guests = split(size)[1]
+    return link_of(machine, nodes, guest_pairs, guests).seconds(nbytes) if guests else 0.0
+
+
+def broadcast_cost(size, nbytes, machine, nodes=None):
+    """Return the seconds of `broadcast`."""
+    return _guests_cost(size, nbytes, machine, nodes) + sum(
+        link_of(machine, nodes, _sends, size, distance).seconds(nbytes)
+        for distance in distances(split(size)[0]))
 
 
 def reduce_cost(size, nbytes, machine, nodes=None):
     """Return the seconds of `reduce`."""
     rounds = (size - 1).bit_length()
-    return broadcast_cost(size, nbytes, machine, nodes) + rounds * machine.gamma * nbytes
+    return _guests_cost(size, nbytes, machine, nodes) + rounds * machine.gamma * nbytes + sum(
+        exchange(size, distance, machine, nodes).seconds(nbytes)
+        for distance in distances(split(size)[0]))
 
 
 def all_reduce_cost(size, nbytes, machine, nodes=None):

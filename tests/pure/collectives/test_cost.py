@@ -312,3 +312,23 @@ BAD = [
 def test_a_wrong_value_in_a_measured_table_is_named(change, message):
     with pytest.raises(ValueError, match=message):
         measured(document(**change), TABLE)
+
+
+@pytest.mark.parametrize("root", [0, 5, 31])
+def test_a_tree_broadcast_enters_each_node_once(root):
+    sends = [
+        (rank // 8, step.peer // 8)
+        for rank in range(32)
+        for steps in TABLE["broadcast"]["tree"].rounds(rank, 32, root=root)
+        for step in steps
+        if isinstance(step, Send)
+    ]
+    assert sorted(to for source, to in sends if to != source) == sorted({0, 1, 2, 3} - {root // 8})
+
+
+@pytest.mark.parametrize("collective", TABLE)
+def test_the_choice_for_a_new_size_looks_at_no_link_again(monkeypatch, collective):
+    nodes = tuple(rank // 3 for rank in range(39))
+    choose(collective, 39, 1001, nodes)
+    monkeypatch.setattr(Machine, "link", lambda *_: pytest.fail("a pass over all ranks"))
+    assert choose(collective, 39, 20_000_001, nodes) in TABLE[collective]
