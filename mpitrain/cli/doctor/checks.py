@@ -4,7 +4,7 @@ fail. A check returns (verdict, what was found, remedy).
 
 from mpitrain.cli.doctor.finding import Finding
 from mpitrain.runtime import launch
-from mpitrain.utils import filesystem, rdma
+from mpitrain.utils import filesystem, rdma, shared_memory
 
 CLOCK_WARN = 0.5         # seconds: logs and traces of different nodes are put in order by them
 SPACE_WARN = 5 << 30     # bytes
@@ -142,6 +142,22 @@ def check_space(ranks):
         "WARN", found, "a checkpoint needs 12 to 16 bytes for each parameter, and several are kept")
 
 
+def check_shared_memory(ranks):
+    hosts = {}
+    for r in ranks:
+        hosts.setdefault(r.host, []).append(r)
+    for host, local in hosts.items():
+        if len(local) > shared_memory.MOST:
+            return ("WARN", f"{host} has {len(local)} ranks; shared memory supports "
+                    f"{shared_memory.MOST}", "start fewer ranks with more threads each")
+        free, cores = local[0].shm_free, len({core for r in local for core in r.mask})
+        if free < (need := shared_memory.slots_nbytes(len(local), cores)):
+            return ("WARN", f"{host} has {free >> 20} MiB free in /dev/shm after MPI_Init; its "
+                    f"{len(local)} ranks need about {shared_memory.mib(need)} MiB more",
+                    shared_memory.REMEDY)
+    return "PASS", f"{min(r.shm_free for r in ranks) >> 20} MiB free in /dev/shm", ""
+
+
 def check_gpus(ranks):
     seen = {}
     for r in ranks:
@@ -217,6 +233,7 @@ CHECKS = {
     "ports": check_ports, "links": check_links, "transport": check_transport,
     "locked memory": check_locked_memory, "directory": check_directory,
     "shared writes": check_shared_writes, "locks": check_locks, "space": check_space,
+    "shared memory": check_shared_memory,
 }
 
 

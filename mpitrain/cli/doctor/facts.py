@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mpitrain.cli.doctor import links, shared_writes
 from mpitrain.runtime import launch
-from mpitrain.utils import filesystem, rdma
+from mpitrain.utils import filesystem, rdma, shared_memory
 
 PINGS = 20
 PACKAGES = ("torch", "numpy", "mpi4py", "h5py", "mpitrain")
@@ -54,6 +54,7 @@ class Facts:
     rdma_ports: tuple = ()      # that are active
     traffic: rdma.Traffic | None = None  # of a message to another node, if this rank sent one
     memlock: str = ""           # why the limit on locked memory is too low
+    shm_free: int = 1 << 40     # bytes in /dev/shm, after MPI has taken its part
 
 
 def gather(directory):
@@ -81,7 +82,7 @@ def gather(directory):
                  shared=made.exists(), locks=lock(directory), free=space(directory),
                  ports=links.ports(), peer=peer, link=link, traffic=traffic,
                  rdma_ports=tuple(rdma.active_ports()), memlock=rdma.low_memlock(),
-                 mount=filesystem.mount_type(directory),
+                 mount=filesystem.mount_type(directory), shm_free=shared_memory.space()[0],
                  own_files=shared_writes.write_own_files(comm, made),
                  one_file=shared_writes.write_one_file(comm, made), **torch_facts())
     everyone = comm.allgather(mine)

@@ -2,13 +2,13 @@
 
 import contextlib
 import importlib.metadata
-import os
 import shutil
 from typing import Any
 
 from mpitrain import config
 from mpitrain.cli.doctor import pointers
 from mpitrain.errors import UsageError
+from mpitrain.utils import shared_memory
 
 
 def wheels() -> list[str]:
@@ -49,8 +49,5 @@ def native() -> dict[str, Any]:
 
 def memory() -> dict[str, Any]:
     """Return the free and total bytes of /dev/shm."""
-    if not os.path.isdir("/dev/shm"):
-        return {"shm_free": 0, "shm_total": 0}
-    space = os.statvfs("/dev/shm")
-    block = space.f_frsize
-    return {"shm_free": space.f_bavail * block, "shm_total": space.f_blocks * block}
+    free, total = shared_memory.space()
+    return {"shm_free": free, "shm_total": total}

@@ -19,10 +19,10 @@ from mpitrain import config
 from mpitrain.cli.doctor import installation, pointers
 from mpitrain.cli.doctor.finding import Finding
 from mpitrain.runtime import launch
-from mpitrain.utils import rdma, resources
+from mpitrain.utils import rdma, resources, shared_memory
 
 PROBE_SECONDS = 60
-SHM_NEEDED = 64 << 20  # bytes: the slots of a node's ranks, and the MPI's own
+SHM_NEEDED = 64 << 20  # bytes, however few the ranks: DataLoader workers use /dev/shm, too
 
 # Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
 PROBE = """
@@ -79,6 +79,7 @@ class Facts:
     fork_hazard: str = ""       # why a fork after MPI_Init is unsafe on this node
     shm_free: int = 1 << 40   # bytes
     shm_total: int = 1 << 40
+    cores: int = 1            # that this process may use
     h5py: str = ""
     h5py_error: str = ""
     memlock: str = ""         # why the limit on locked memory is too low
@@ -94,7 +95,7 @@ def gather():
     facts |= installation.memory()
     job = launch.allocation()
     facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
-              "fork_hazard": rdma.fork_hazard()}
+              "fork_hazard": rdma.fork_hazard(), "cores": launch.cores()}
     return Facts(**facts)
 
 
@@ -244,10 +245,12 @@ def check_fork(facts):
 
 def check_shared_memory(facts):
     found = f"{facts.shm_free >> 20} of {facts.shm_total >> 20} MiB free in /dev/shm"
-    if facts.shm_free >= SHM_NEEDED:
-        return "PASS", found, ""
-    return ("WARN", found, "ranks of a node communicate through it: remove stale files, or start "
-            "the container with a larger one (docker: --shm-size=1g)")
+    ranks, unit = (facts.gpus, "GPU") if facts.gpus else (facts.cores, "core")
+    if need := shared_memory.shortage(facts.shm_free, ranks, facts.cores, facts.mpi or "MPI"):
+        return "WARN", f"{found}; with one rank a {unit}, {need}", shared_memory.REMEDY
+    if facts.shm_free < SHM_NEEDED:
+        return "WARN", f"{found}; ranks and DataLoader workers use it", shared_memory.REMEDY
+    return "PASS", f"{found}, enough for one rank a {unit}", ""
 
 
 def check_locked_memory(facts):

@@ -5,6 +5,7 @@ import contextlib
 import os
 import shlex
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -15,7 +16,7 @@ from mpitrain.cli.launcher import command, exclude, hosts, limit, verdict, why
 from mpitrain.cli.launcher.job import Job
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch, records
-from mpitrain.utils import resources
+from mpitrain.utils import resources, shared_memory
 
 MOST_BESIDE = 1000  # launches in one allocation that are given no run directory
 
@@ -35,11 +36,24 @@ def main(argv):
         added = {name: environ[name] for name in chosen.settings}
         print(shlex.join(["env", *(f"{n}={v}" for n, v in added.items()), *chosen.argv]))
         return 0
+    shortage = _check_shared_memory(ranks) if chosen.here else ""
+    environ["MPITRAIN_SHM_CHECKED"] = "1" if chosen.here else ""  # else by each node's first rank
     with _run_dir(options.run_dir, allocation, options.keep_stop, _is_remote(placed)) as run_dir:
         verdict.begin(run_dir)
         with Job(chosen, ranks, run_dir, environ, timeout=options.timeout, prefix=options.tag,
                  watch=chosen.here) as job:
-            return verdict.settle(job, job.run())
+            code = job.run()
+            if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
+                print(f"mpitrain launch: the likely cause: {shortage}", file=sys.stderr, flush=True)
+            return verdict.settle(job, code)
+
+
+def _check_shared_memory(ranks):
+    """Warn if /dev/shm is too small for so many ranks on this host; return the warning, or ''."""
+    warning = shared_memory.warning(ranks, launch.cores(), command.find_mpi().vendor)
+    if warning:
+        print(f"mpitrain launch: {warning}", file=sys.stderr, flush=True)
+    return warning
 
 
 class _Parser(argparse.ArgumentParser):
