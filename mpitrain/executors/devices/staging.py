@@ -16,6 +16,7 @@ Only what is needed crosses: of a reduce-scatter this rank's chunk comes back, o
 this rank's chunk leaves, of a broadcast the root sends and the others receive.
 """
 
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -55,7 +56,7 @@ def segments(collective, count, itemsize, rank, size, root=0, bounds=None, nbyte
     """
     number = max(1, -(-count * itemsize // nbytes))
     if collective in CHUNKED:
-        return _chunked(collective, tuple(bounds or chunk_bounds(count, size)), number, rank)
+        return _chunked(collective, count, size, bounds and tuple(bounds), number, rank)
     leaves = collective != "broadcast" or rank == root
     returns = collective == "all_reduce" or (rank == root) == (collective == "reduce")
     return tuple(Segment(lo, hi - lo, None, _one(lo, lo, hi - lo, leaves),
@@ -63,8 +64,10 @@ def segments(collective, count, itemsize, rank, size, root=0, bounds=None, nbyte
                  for lo, hi in pairwise(chunk_bounds(count, number)))
 
 
-def _chunked(collective, bounds, number, rank):
+@lru_cache(maxsize=256)  # an all-to-all asks in every call, and this loops over the ranks
+def _chunked(collective, count, size, bounds, number, rank):
     """Cut every rank's chunk in `number` parts; part s of all chunks is segment s."""
+    bounds = bounds or chunk_bounds(count, size)
     parts = [chunk_bounds(hi - lo, number) for lo, hi in pairwise(bounds)]
     found, begin = [], 0
     for s in range(number):
