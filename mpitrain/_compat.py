@@ -314,7 +314,7 @@ RENAMED = {
     "compressors.dgc": "FIRST=INITIAL_SHARE",
     "compressors.gtop_k": "Chosen=Selection",
     "compressors.kept": "Kept=ResidualBuffer TURN=STEPS_KEY",
-    "compressors.native": "drawn=random_words fitting=library_for place=address summed=call_sum",
+    "compressors.native": "drawn=random_words fitting=library_for place=address summed=call_rows",
     "compressors.notes": "Notes=CompressorState",
     "compressors.protocol": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps",
     "compressors.talks": "WIDE=ACCUMULATION_DTYPES answer=mean_compressor pieces=chunk_bounds "

@@ -104,9 +104,8 @@ INLINE void unpack_block(const uint8_t *restrict bytes, int64_t bits, int8_t *re
 
 /* Writes `values` into `message`; left: NULL, or where to write what is lost. draws: whether
  * numbers are rounded by what is drawn with `seed`. */
-INLINE void mt_pack_blocks_any(const float *values, int64_t count, int64_t bits, int64_t levels,
-                               int64_t rule, int64_t draws, uint32_t seed, uint8_t *message,
-                               float *left)
+INLINE void pack_blocks(const float *values, int64_t count, int64_t bits, int64_t levels,
+                        int64_t rule, int64_t draws, uint32_t seed, uint8_t *message, float *left)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
     float *scales = (float *)message, padded[BLOCK];
@@ -129,10 +128,20 @@ INLINE void mt_pack_blocks_any(const float *values, int64_t count, int64_t bits,
             for (int64_t i = 0; i < length; i++) left[start + i] = x[i] - (float)q[i] * scale;
     }
 }
+
+INLINE void mt_pack_blocks_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                               const float *values, float *left, const int64_t *seeds,
+                               int64_t bits, int64_t levels, int64_t rule)
+{
+    for (int64_t row = 0; row < rows; row++)
+        pack_blocks(values + row * count, count, bits, levels, rule, seeds != NULL,
+                    seeds ? (uint32_t)seeds[row] : 0, messages + row * stride,
+                    left ? left + row * count : NULL);
+}
 PUBLIC(mt_pack_blocks,
-       (const float *values, int64_t count, int64_t bits, int64_t levels, int64_t rule,
-        int64_t draws, uint32_t seed, uint8_t *message, float *left),
-       (values, count, bits, levels, rule, draws, seed, message, left))
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        float *left, const int64_t *seeds, int64_t bits, int64_t levels, int64_t rule),
+       (messages, rows, stride, count, values, left, seeds, bits, levels, rule))
 
 INLINE void mt_sum_blocks_any(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                               float *total, int64_t bits)
@@ -159,11 +168,18 @@ PUBLIC(mt_sum_blocks,
         int64_t bits),
        (messages, rows, stride, count, total, bits))
 
+void mt_decode_blocks(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                      float *values, int64_t bits)
+{
+    for (int64_t row = 0; row < rows; row++)
+        mt_sum_blocks(messages + row * stride, 1, 0, count, values + row * count, bits);
+}
+
 /* ---- one bit: the sign, and two means for each block ----------------------------------------- */
 
 /*     | for each block the mean of what is above zero, and of what is below | a bit a number | */
 
-INLINE void mt_pack_signs_any(const float *values, int64_t count, uint8_t *message, float *left)
+INLINE void pack_signs(const float *values, int64_t count, uint8_t *message, float *left)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
     float *means = (float *)message, x[BLOCK], above[BLOCK], below[BLOCK];
@@ -190,8 +206,18 @@ INLINE void mt_pack_signs_any(const float *values, int64_t count, uint8_t *messa
                 left[start + i] = x[i] - (x[i] < 0 ? low : high);
     }
 }
-PUBLIC(mt_pack_signs, (const float *values, int64_t count, uint8_t *message, float *left),
-       (values, count, message, left))
+
+INLINE void mt_pack_signs_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                              const float *values, float *left)
+{
+    for (int64_t row = 0; row < rows; row++)
+        pack_signs(values + row * count, count, messages + row * stride,
+                   left ? left + row * count : NULL);
+}
+PUBLIC(mt_pack_signs,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        float *left),
+       (messages, rows, stride, count, values, left))
 
 INLINE void mt_sum_signs_any SUM
 {
@@ -214,3 +240,4 @@ INLINE void mt_sum_signs_any SUM
     }
 }
 PUBLIC(mt_sum_signs, SUM, (messages, rows, stride, count, total))
+DECODES(mt_decode_signs, mt_sum_signs)

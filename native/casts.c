@@ -30,8 +30,7 @@ enum {
 INLINE float wide(uint16_t half) { return float_of((uint32_t)half << 16); }
 
 /* Rounds to nearest even; a NaN stays one. */
-INLINE void mt_pack_bf16_any(const float *restrict values, int64_t count,
-                             uint16_t *restrict message)
+INLINE void pack_bf16(const float *restrict values, int64_t count, uint16_t *restrict message)
 {
     for (int64_t i = 0; i < count; i++) {
         uint32_t bits = bits_of(values[i]);
@@ -39,21 +38,31 @@ INLINE void mt_pack_bf16_any(const float *restrict values, int64_t count,
         message[i] = (uint16_t)(magnitude(values[i]) > 0x7f800000 ? 0x7fc0 : rounded);
     }
 }
-PUBLIC(mt_pack_bf16, (const float *values, int64_t count, uint16_t *message),
-       (values, count, message))
+
+INLINE void mt_pack_bf16_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                             const float *values)
+{
+    for (int64_t row = 0; row < rows; row++)
+        pack_bf16(values + row * count, count, (uint16_t *)(messages + row * stride));
+}
+PUBLIC(mt_pack_bf16,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values),
+       (messages, rows, stride, count, values))
 SUMS(mt_sum_bf16, uint16_t, wide)
+DECODES(mt_decode_bf16, mt_sum_bf16)
 
 /* ---- float16 --------------------------------------------------------------------------------- */
 
 /* Packing is left to torch, which has the processor's own instruction for it. */
 SUMS(mt_sum_f16, uint16_t, widen_one)
+DECODES(mt_decode_f16, mt_sum_f16)
 
 /* ---- powers of two: a sign, and 7 bits of exponent ------------------------------------------- */
 
 /* Rounds up or down, so that the mean of many roundings is the number: what is drawn is added to
  * the mantissa, and may carry into the exponent. */
-INLINE void mt_pack_power_any(const float *restrict values, int64_t count, uint32_t seed,
-                              uint8_t *restrict message)
+INLINE void pack_power(const float *restrict values, int64_t count, uint32_t seed,
+                       uint8_t *restrict message)
 {
     for (int64_t i = 0; i < count; i++) {
         uint32_t sign = bits_of(values[i]) >> 31 << 7;
@@ -63,8 +72,17 @@ INLINE void mt_pack_power_any(const float *restrict values, int64_t count, uint3
         message[i] = (uint8_t)(sign | (uint32_t)power);
     }
 }
-PUBLIC(mt_pack_power, (const float *values, int64_t count, uint32_t seed, uint8_t *message),
-       (values, count, seed, message))
+
+INLINE void mt_pack_power_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                              const float *values, const int64_t *seeds)
+{
+    for (int64_t row = 0; row < rows; row++)
+        pack_power(values + row * count, count, (uint32_t)seeds[row], messages + row * stride);
+}
+PUBLIC(mt_pack_power,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        const int64_t *seeds),
+       (messages, rows, stride, count, values, seeds))
 
 INLINE float power_of(uint8_t code)
 {
@@ -73,3 +91,4 @@ INLINE float power_of(uint8_t code)
     return float_of(bits | (uint32_t)(code & 128) << 24);
 }
 SUMS(mt_sum_power, uint8_t, power_of)
+DECODES(mt_decode_power, mt_sum_power)

@@ -5,7 +5,9 @@
  * multiply-add, sums in one order. One pass over memory: what is worked on twice stays in the
  * first-level cache. Memory is aligned to its type; nothing overlaps. It knows nothing of ranks.
  *
- * A sum: `rows` messages, each `stride` bytes behind the one before, of `count` numbers each.
+ * Sums, packing and decoding take `rows` messages, each `stride` bytes behind the one before, of
+ * `count` numbers each. What is packed or decoded, and its residual, is `rows` times `count`
+ * numbers without gaps. `seeds` has one number a row, or is NULL where nothing is drawn.
  *
  *     casts.c     bfloat16, powers of two        blocks.c    integers with a scale, signs
  *     select.c    the largest with their places
@@ -33,6 +35,15 @@
     void name parameters { name##_any arguments; }
 #endif
 #define SUM (const uint8_t *messages, int64_t rows, int64_t stride, int64_t count, float *total)
+
+/* Defines `name`, which decodes each message as the `sum` of it alone. */
+#define DECODES(name, sum)                                                                         \
+    INLINE void name##_any SUM                                                                     \
+    {                                                                                              \
+        for (int64_t row = 0; row < rows; row++)                                                   \
+            sum##_any(messages + row * stride, 1, 0, count, total + row * count);                  \
+    }                                                                                              \
+    PUBLIC(name, SUM, (messages, rows, stride, count, total))
 
 INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 

@@ -1,7 +1,7 @@
 """Compresses gradients by casting them to a 16-bit floating-point type."""
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -9,32 +9,30 @@ from torch import Tensor
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import Compressor, Residual
+from mpitrain.compressors.rows import RowCodec
 
 
-class Cast:
+class Cast(RowCodec):
     """Base class of the 16-bit codecs."""
 
     unit: ClassVar[int] = 32
     feedback: ClassVar[bool] = False
     talk = staticmethod(two_step)
     _dtype: ClassVar[torch.dtype] = torch.bfloat16
-    _native: ClassVar[str] = "bf16"  # the dtype's name in native/casts.c
+    _native: ClassVar[str] = "bf16"
 
     def length(self, count: int) -> int:
         return -(-count // 4) * 8
 
-    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
-        rounded = message[: 2 * values.numel()].view(self._dtype)
-        if self._dtype == torch.bfloat16 and (library := native.library_for(values)):
-            library.mt_pack_bf16(values.data_ptr(), values.numel(), rounded.data_ptr())
-        else:
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        rounded = self._decode(messages, values.shape[1])
+        if self._dtype != torch.bfloat16 or not native.try_rows("mt_pack_bf16", messages, values):
             rounded.copy_(values)
-        if left is not None:
-            torch.sub(values, rounded, out=left)
+        if residual is not None:
+            torch.sub(values, rounded, out=residual)
 
-    def sum(self, messages: Tensor, total: Tensor) -> None:
-        if not native.try_sum(f"mt_sum_{self._native}", messages, total):
-            native.sum_into(total, messages[:, : 2 * total.numel()].view(self._dtype))
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        return messages[:, : 2 * count].view(self._dtype)
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ all ranks. For n values of b encoded bytes each on p ranks, each rank sends:
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import pairwise
 
 import torch
@@ -25,6 +26,7 @@ from mpitrain.compressors.protocol import (
     Segment,
     Segments,
 )
+from mpitrain.compressors.rows import decode_chunks, encode_chunks, longest_chunk, seeded
 
 ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 _released_keywords = renamed_arguments(code="codec", left="residual", runs="segments", seat="ctx")
@@ -38,9 +40,37 @@ def two_step(
 
     Source: Megatron-LM (32-bit reduction of 16-bit messages); torchft (quantized collectives).
     """
-    bounds = chunk_bounds(values.numel(), ctx.size, codec.unit)
+    bounds, answer = _cached_bounds(values.numel(), ctx.size, codec.unit), mean_compressor(codec)
+    nbytes = ctx.size * (codec.length(bounds[1]) + answer.length(bounds[1]))
+    if nbytes > 2 * values.nbytes and not ctx.reproducible:
+        yield from _rounded_all_reduce(codec, values, residual, segments, ctx)
+        return
     yield from reduce_scatter(codec, values, residual, segments, ctx, bounds)
-    yield from all_gather(mean_compressor(codec), values, residual, segments, ctx, bounds)
+    yield from all_gather(answer, values, residual, segments, ctx, bounds)
+
+
+def _rounded_all_reduce(
+    codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
+) -> ExchangeSteps:
+    """Round as `two_step` does, but send dense values: padded chunks would be longer.
+
+    The rounding stays because it can be the method itself, as in a majority vote. The result
+    differs from that of `two_step` only by the order of summation and the random streams.
+    """
+    _round(seeded(codec, ctx, ctx.size * ctx.rank), values, residual)
+    yield Request("all_reduce", values)
+    error = None if residual is None else torch.empty_like(values)
+    _round(seeded(mean_compressor(codec), ctx, -1), values, error)
+    if residual is not None and error is not None:
+        residual.add_(error)
+    if segments:
+        zero_outside(segments, values, residual)
+
+
+def _round(codec: Codec, values: Tensor, residual: Residual) -> None:
+    message = values.new_empty(1, codec.length(values.numel()), dtype=torch.uint8)
+    codec.encode(values, message[0], residual)
+    codec.sum(message, values)
 
 
 def reduce_scatter(
@@ -52,13 +82,10 @@ def reduce_scatter(
     bounds: Sequence[int],
 ) -> ExchangeSteps:
     """Average this rank's chunk of `values`, which is split at `bounds`."""
-    chunks = [slice(*pair) for pair in pairwise(bounds)]
-    sent = _empty_messages(values, ctx, codec.length(max(c.stop - c.start for c in chunks)))
-    for rank, chunk in enumerate(chunks):
-        seeded = _seeded(codec, ctx, ctx.size * ctx.rank + rank)
-        seeded.encode(values[chunk], sent[rank], None if residual is None else residual[chunk])
+    sent = _empty_messages(values, ctx, codec.length(longest_chunk(bounds)))
+    encode_chunks(codec, values, sent, residual, ctx, bounds)
     received = yield Request("all_to_all", sent)
-    own = values[chunks[ctx.rank]]
+    own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
     codec.sum(received.view_as(sent), own)
     own.div_(ctx.size)
 
@@ -76,16 +103,14 @@ def all_gather(
     The sender adds the error of all ranks to its residual, so that nothing is lost in total.
     If `segments` are given, the padding between them is set to zero.
     """
-    chunks = [slice(*pair) for pair in pairwise(bounds)]
-    messages = _empty_messages(values, ctx, codec.length(max(c.stop - c.start for c in chunks)))
-    own = chunks[ctx.rank]
+    messages = _empty_messages(values, ctx, codec.length(longest_chunk(bounds)))
+    own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
     error = None if residual is None else torch.empty_like(values[own])
-    _seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank], error)
+    seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank], error)
     if residual is not None and error is not None:
         residual[own].add_(error, alpha=ctx.size)
     messages = (yield Request("all_gather", messages)).view_as(messages)
-    for rank, chunk in enumerate(chunks):
-        codec.sum(messages[rank : rank + 1], values[chunk])
+    decode_chunks(codec, messages, values, bounds)
     if segments:
         zero_outside(segments, values, residual)
 
@@ -145,8 +170,9 @@ def zero_outside(segments: Segments, *buffers: Tensor | None) -> None:
                 buffer[before.end : after.begin] = 0
 
 
-def _seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:
-    return codec.drawn(ctx.seed(stream)) if hasattr(codec, "drawn") else codec
+@lru_cache(maxsize=1024)
+def _cached_bounds(count: int, size: int, unit: int) -> tuple[int, ...]:
+    return tuple(chunk_bounds(count, size, unit))
 
 
 def _empty_messages(values: Tensor, ctx: RankContext, nbytes: int) -> Tensor:

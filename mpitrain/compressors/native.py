@@ -4,29 +4,30 @@ Each kernel has a torch fallback with bitwise equal results. It serves GPUs, dty
 float32, and installations without a compiler.
 """
 
-from collections.abc import Callable, Iterable
-from ctypes import CDLL, c_float, c_int64, c_uint32, c_void_p
+from collections.abc import Callable
+from ctypes import CDLL, c_float, c_int64, c_void_p
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from mpitrain.utils.native import load_library
 
-_SUM = [c_void_p, c_int64, c_int64, c_int64, c_void_p]
+_ROWS = [c_void_p, c_int64, c_int64, c_int64, c_void_p]  # messages, rows, stride, count, values
 _FUNCTIONS = {
-    "mt_pack_bf16": [c_void_p, c_int64, c_void_p],
-    "mt_sum_bf16": _SUM,
-    "mt_sum_f16": _SUM,
-    "mt_pack_power": [c_void_p, c_int64, c_uint32, c_void_p],
-    "mt_sum_power": _SUM,
-    "mt_pack_blocks": [c_void_p, *[c_int64] * 5, c_uint32, c_void_p, c_void_p],
-    "mt_sum_blocks": [*_SUM, c_int64],
-    "mt_pack_signs": [c_void_p, c_int64, c_void_p, c_void_p],
-    "mt_sum_signs": _SUM,
+    "mt_pack_bf16": _ROWS,
+    "mt_pack_power": [*_ROWS, c_void_p],
+    "mt_pack_signs": [*_ROWS, c_void_p],
+    "mt_pack_blocks": [*_ROWS, c_void_p, c_void_p, *[c_int64] * 3],
+    **{
+        f"mt_{action}_{name}": [*_ROWS, c_int64] if name == "blocks" else _ROWS
+        for action in ("sum", "decode")
+        for name in ("bf16", "f16", "power", "signs", "blocks")
+    },
     "mt_pack_largest": [c_void_p, c_int64, c_int64, *[c_void_p] * 4, c_int64],
     "mt_above": [c_void_p, c_int64, c_float, c_void_p, c_void_p],
-    "mt_sum_largest": [*_SUM, c_int64],
+    "mt_sum_largest": [*_ROWS, c_int64],
 }
 
 
@@ -45,27 +46,24 @@ def address(tensor: Tensor | None) -> int | None:
     return None if tensor is None else tensor.data_ptr()
 
 
-def call_sum(kernel: Callable[..., None], messages: Tensor, total: Tensor, *options: int) -> None:
+def call_rows(kernel: Callable[..., None], messages: Tensor, values: Tensor, *options: Any) -> None:
     rows = messages.data_ptr(), len(messages), messages.stride(0)
-    kernel(*rows, total.numel(), total.data_ptr(), *options)
+    kernel(*rows, values.shape[-1], values.data_ptr(), *options)
 
 
-def try_sum(name: str, messages: Tensor, total: Tensor, *options: int) -> bool:
-    """Sum the rows of `messages` into `total` with kernel `name`. Return False if unsupported."""
-    if kernels := library_for(total):
-        call_sum(getattr(kernels, name), messages, total, *options)
+def try_rows(name: str, messages: Tensor, values: Tensor, *options: int | None) -> bool:
+    """Call kernel `name` on the rows of `messages`. Return False if `values` is unsupported."""
+    if kernels := library_for(values):
+        call_rows(getattr(kernels, name), messages, values, *options)
     return kernels is not None
 
 
-def sum_into(total: Tensor, rows: Iterable[Tensor]) -> None:
-    """Add decoded `rows` in the order that the kernels use."""
-    for index, row in enumerate(rows):
-        (total.add_ if index else total.copy_)(row)
+def random_words(seed: int | Tensor, count: int, device: torch.device) -> Tensor:
+    """Return `count` random 32-bit words as int64, equal to those of `drawn` in native/codes.h.
 
-
-def random_words(seed: int, count: int, device: torch.device) -> Tensor:
-    """Return `count` random 32-bit words as int64, equal to those of `drawn` in native/codes.h."""
-    words = torch.arange(seed, seed + count, device=device) & 0xFFFFFFFF
+    Seeds of shape (rows, 1) give words of shape (rows, count).
+    """
+    words = torch.arange(count, device=device) + seed & 0xFFFFFFFF
     words = (words ^ words >> 16) * 0x7FEB352D & 0xFFFFFFFF
     words = (words ^ words >> 15) * 0x846CA68B & 0xFFFFFFFF
     return words ^ words >> 16

@@ -15,6 +15,7 @@ class RankContext(NamedTuple):
     turn: int = 0  # optimizer steps so far
     place: int = 0  # offset of the values in their flat gradient buffer
     scale: float = 1.0  # loss scale
+    reproducible: bool = False  # whether the order of summation must not depend on the buckets
 
     def seed(self, number: int = 0) -> int:
         """Return a 32-bit seed for this step, offset and `number`, equal on all ranks."""

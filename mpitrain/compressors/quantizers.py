@@ -5,7 +5,7 @@ A block quantizer sends one float32 scale per block of 256, then the integers of
 A non-finite value makes its whole block non-finite, on all ranks.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple
@@ -16,6 +16,7 @@ from torch import Tensor
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import Residual
+from mpitrain.compressors.rows import RowCodec, mix_seeds
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 
@@ -40,16 +41,25 @@ class Grid(NamedTuple):
     draws: bool = False  # stochastic rounding
 
 
-class Blocks(ABC):
+class Blocks(RowCodec):
     """Base class of block quantizers: frozen dataclasses, with a `seed` if they are stochastic."""
 
     unit: ClassVar[int] = BLOCK
     feedback: bool = False
     talk = staticmethod(two_step)
+    _native = "blocks"
 
     @property
     @abstractmethod
     def grid(self) -> Grid: ...
+
+    @property
+    def stochastic(self) -> bool:
+        return self.grid.draws
+
+    @property
+    def _native_options(self) -> tuple[int, ...]:
+        return (self.grid.bits,)
 
     def drawn(self, seed: int) -> Any:
         return reseeded(self, seed) if self.grid.draws else self
@@ -58,11 +68,10 @@ class Blocks(ABC):
         blocks = -(-count // BLOCK)
         return -(-blocks * (4 + BLOCK // 8 * self.grid.bits) // 8) * 8
 
-    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
-        grid, seed = self.grid, getattr(self, "seed", 0)
-        if library := native.library_for(values):
-            outputs = message.data_ptr(), native.address(left)
-            library.mt_pack_blocks(values.data_ptr(), values.numel(), *grid, seed, *outputs)
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        grid, (rows, count) = self.grid, values.shape
+        options = native.address(residual), native.address(seeds), grid.bits, grid.levels, grid.rule
+        if native.try_rows("mt_pack_blocks", messages, values, *options):
             return
         blocks = to_blocks(values)
         scales = _scales(blocks, grid)
@@ -71,29 +80,40 @@ class Blocks(ABC):
         else:
             integers = blocks / scales[:, None]
             if grid.draws:
-                integers.clamp_(-grid.levels, grid.levels).add_(_noise(integers, seed))
+                integers.clamp_(-grid.levels, grid.levels).add_(_noise(integers, seeds))
             integers.round_()
-        start, packed = 4 * len(scales), _pack(integers, grid.bits).view(-1)
-        message[:start].view(torch.float32).copy_(scales)
-        message[start : start + len(packed)].copy_(packed)
-        if left is not None:
-            left.copy_(values).sub_((integers * scales[:, None]).view(-1)[: values.numel()])
+        for part, content in zip(
+            self._split(messages, count), (scales, _pack(integers, grid.bits)), strict=True
+        ):
+            part.copy_(content.view(part.shape))
+        if residual is not None:
+            residual.copy_(values).sub_((integers * scales[:, None]).view(rows, -1)[:, :count])
 
-    def sum(self, messages: Tensor, total: Tensor) -> None:
-        bits = self.grid.bits
-        if not native.try_sum("mt_sum_blocks", messages, total, bits):
-            native.sum_into(total, (_decode(row, total.numel(), bits) for row in messages))
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        (scales, packed), bits = self._split(messages, count), self.grid.bits
+        if bits == 8:
+            integers = packed.view(torch.int8)
+        else:
+            digits = [packed >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
+            integers = torch.cat(digits, 2).to(torch.int8) - _ZERO_POINT[bits]
+        return (integers * scales[..., None]).flatten(1)[:, :count]
+
+    def _split(self, messages: Tensor, count: int) -> tuple[Tensor, Tensor]:
+        """Return views of the scales, (rows, blocks), and the integers, (rows, blocks, bytes)."""
+        blocks, width = -(-count // BLOCK), BLOCK // 8 * self.grid.bits
+        packed = messages[:, 4 * blocks : (4 + width) * blocks].unflatten(1, (blocks, width))
+        return messages[:, : 4 * blocks].view(torch.float32), packed
 
 
 def reseeded(codec: Any, seed: int) -> Any:
     """Return a copy of a dataclass with `seed` mixed into its own."""
-    return replace(codec, seed=(codec.seed * 0x9E3779B1 ^ seed) & 0xFFFFFFFF)
+    return replace(codec, seed=mix_seeds(codec.seed, seed))
 
 
 def to_blocks(values: Tensor) -> Tensor:
-    """Return `values` as float32 of shape (blocks, 256), padded with zeros."""
+    """Return `values` as float32 of shape (blocks, 256). Each row is padded with zeros."""
     values = values.to(torch.float32)
-    if missing := -values.numel() % BLOCK:
+    if missing := -values.shape[-1] % BLOCK:
         values = torch.nn.functional.pad(values, (0, missing))
     return values.view(-1, BLOCK)
 
@@ -120,9 +140,10 @@ def _scales(blocks: Tensor, grid: Grid) -> Tensor:
     return largest.div_(grid.levels).clamp_(min=tiny)
 
 
-def _noise(blocks: Tensor, seed: int) -> Tensor:
+def _noise(blocks: Tensor, seeds: Tensor) -> Tensor:
     """Return uniform noise in (-1/2, 1/2). Each random word supplies two values."""
-    words = native.random_words(seed, blocks.numel() // 2, blocks.device).view(-1, BLOCK // 2)
+    count = blocks.numel() // len(seeds) // 2
+    words = native.random_words(seeds[:, None], count, blocks.device).view(-1, BLOCK // 2)
     return torch.cat([words & 0xFFFF, words >> 16], 1).float().mul_(2**-16).sub_(0.5 - 2**-17)
 
 
@@ -134,17 +155,6 @@ def _pack(integers: Tensor, bits: int) -> Tensor:
     for position, other in enumerate(others, 1):
         packed = packed | other << bits * position
     return packed
-
-
-def _decode(message: Tensor, count: int, bits: int) -> Tensor:
-    start = 4 * -(-count // BLOCK)
-    packed = message[start : start + 8 * bits * start].view(-1, 32 * bits)
-    if bits == 8:
-        integers = packed.view(torch.int8)
-    else:
-        digits = [packed >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
-        integers = torch.cat(digits, 1).to(torch.int8) - _ZERO_POINT[bits]
-    return (integers * message[:start].view(torch.float32)[:, None]).view(-1)[:count]
 
 
 @dataclass(frozen=True)
@@ -240,7 +250,7 @@ class TernGrad(Blocks):
 
 
 @dataclass(frozen=True)
-class Natural:
+class Natural(RowCodec):
     """Round gradients stochastically to powers of two, sent as a sign and a 7-bit exponent.
 
     Magnitudes below 2^-89 become zero, and those above 2^36 become NaN on all ranks.
@@ -255,30 +265,27 @@ class Natural:
     feedback: ClassVar[bool] = False
     talk = staticmethod(two_step)
     drawn = reseeded
+    stochastic = True
+    _native = "power"
     _lowest: ClassVar[int] = 37  # the biased float32 exponent sent as 0, as in native/casts.c
 
     def length(self, count: int) -> int:
         return -(-count // 8) * 8
 
-    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
-        count = values.numel()
-        if library := native.library_for(values):
-            library.mt_pack_power(values.data_ptr(), count, self.seed, message.data_ptr())
-        else:
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        count = values.shape[1]
+        if not native.try_rows("mt_pack_power", messages, values, native.address(seeds)):
             bits = values.to(torch.float32).view(torch.int32).to(torch.int64)
-            words = native.random_words(self.seed, count, values.device)
+            words = native.random_words(seeds[:, None], count, values.device)
             power = ((bits & 0x7FFFFFFF) + (words & 0x7FFFFF) >> 23) - self._lowest
-            message[:count].copy_(power.clamp_(0, 127) | (bits < 0) * 128)
-        if left is not None:
-            self.sum(message[None], left)
-            torch.sub(values, left, out=left)
+            messages[:, :count].copy_(power.clamp_(0, 127) | (bits < 0) * 128)
+        if residual is not None:
+            self.decode_rows(messages, residual)
+            torch.sub(values, residual, out=residual)
 
-    def sum(self, messages: Tensor, total: Tensor) -> None:
-        if not native.try_sum("mt_sum_power", messages, total):
-            native.sum_into(total, (self._decode(row[: total.numel()]) for row in messages))
-
-    def _decode(self, message: Tensor) -> Tensor:
-        power = message.to(torch.int32) & 127
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        codes = messages[:, :count]
+        power = codes.to(torch.int32) & 127
         decoded = ((power + self._lowest) << 23).view(torch.float32)
         decoded = torch.where(power == 0, 0, torch.where(power == 127, torch.nan, decoded))
-        return torch.where(message > 127, -decoded, decoded)
+        return torch.where(codes > 127, -decoded, decoded)

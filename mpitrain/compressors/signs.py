@@ -10,6 +10,7 @@ from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import BLOCK, Blocks, Grid, Int8, Rule, pairwise_sum, to_blocks
+from mpitrain.compressors.rows import RowCodec
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,7 @@ class EFSign(Blocks):
 
 
 @dataclass(frozen=True)
-class OneBit:
+class OneBit(RowCodec):
     """Send one bit per gradient, with error feedback.
 
     The bit selects the mean of the positive or of the negative values in its block of 256. Averages
@@ -65,35 +66,34 @@ class OneBit:
     feedback: ClassVar[bool] = True
     talk = staticmethod(two_step)
     answer = Int8()
+    _native = "signs"
 
     def length(self, count: int) -> int:
         return -(-count // BLOCK) * (8 + BLOCK // 8)  # two float32 means per block, then the bits
 
-    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
-        if library := native.library_for(values):
-            outputs = message.data_ptr(), native.address(left)
-            library.mt_pack_signs(values.data_ptr(), values.numel(), *outputs)
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        if native.try_rows("mt_pack_signs", messages, values, native.address(residual)):
             return
-        blocks = to_blocks(values)
+        blocks, count = to_blocks(values), values.shape[1]
         positive, negative = blocks > 0, blocks < 0
         high = pairwise_sum(torch.where(negative, 0, blocks)) / positive.sum(1).clamp(min=1)
         low = pairwise_sum(torch.where(positive, 0, blocks)) / negative.sum(1).clamp(min=1)
-        start = 8 * len(blocks)
-        message[:start].view(torch.float32).copy_(torch.stack([high, low], 1).view(-1))
         bits = negative.view(-1, 8, BLOCK // 8) << torch.arange(8, device=values.device)[:, None]
-        message[start : start + BLOCK // 8 * len(blocks)].copy_(bits.sum(1).view(-1))
-        if left is not None:
-            torch.sub(values, self._decode(message, values.numel()), out=left)
+        means, packed = self._split(messages, count)
+        means.copy_(torch.stack([high, low], 1).view(means.shape))
+        packed.copy_(bits.sum(1).view(packed.shape))
+        if residual is not None:
+            torch.sub(values, self._decode(messages, count), out=residual)
 
-    def sum(self, messages: Tensor, total: Tensor) -> None:
-        if not native.try_sum("mt_sum_signs", messages, total):
-            native.sum_into(total, (self._decode(row, total.numel()) for row in messages))
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        means, packed = self._split(messages, count)
+        shifts = torch.arange(8, device=messages.device)[:, None]
+        negative = (packed[:, :, None] >> shifts & 1).flatten(2).bool()
+        return torch.where(negative, means[..., 1:], means[..., :1]).flatten(1)[:, :count]
 
     @staticmethod
-    def _decode(message: Tensor, count: int) -> Tensor:
-        blocks = -(-count // BLOCK)
-        start = 8 * blocks
-        means = message[:start].view(torch.float32).view(-1, 2, 1)
-        packed = message[start : start + BLOCK // 8 * blocks].view(-1, 1, BLOCK // 8)
-        negative = (packed >> torch.arange(8, device=message.device)[:, None] & 1).view(-1, BLOCK)
-        return torch.where(negative.bool(), means[:, 1], means[:, 0]).view(-1)[:count]
+    def _split(messages: Tensor, count: int) -> tuple[Tensor, Tensor]:
+        """Return views of the means, (rows, blocks, 2), and the bits, (rows, blocks, 32)."""
+        blocks, width = -(-count // BLOCK), BLOCK // 8
+        means = messages[:, : 8 * blocks].view(torch.float32).unflatten(1, (blocks, 2))
+        return means, messages[:, 8 * blocks : (8 + width) * blocks].unflatten(1, (blocks, width))

@@ -65,7 +65,7 @@ def split_message(message: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def sum_sparse(messages: Tensor, total: Tensor) -> None:
-    if not native.try_sum("mt_sum_largest", messages, total, messages.shape[1] // 8):
+    if not native.try_rows("mt_sum_largest", messages, total, messages.shape[1] // 8):
         total.zero_()
         for values, indices in map(split_message, messages):
             total.index_add_(0, indices, values.to(total.dtype))

@@ -130,7 +130,8 @@ class Strategy:
         return channel
 
     def _new_transport(self, *scale: Callable[[], float]) -> CompressedTransport:
-        rank = RankContext(self._comm.rank, self._comm.size)
+        fixed_order = getattr(self._comm, "reproducible", False)
+        rank = RankContext(self._comm.rank, self._comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
         return CompressedTransport(self._dense, self._pipeline, rank, codec, self._meter, *scale)
 

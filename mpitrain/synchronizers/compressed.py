@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import pairwise
 from typing import Any
 
 import torch
@@ -32,6 +31,7 @@ from mpitrain.compressors.exchange import (
     reduce_scatter,
 )
 from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.rows import longest_chunk
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, Slot
@@ -212,7 +212,7 @@ def bucket_compressor(part: Part) -> Compressor | None:
 
 def chunk_compressor(part: Part) -> Compressor | None:
     """Return the compressor for reduce-scatter and all-gather; None if chunks are too uneven."""
-    longest = max(hi - lo for lo, hi in pairwise(part.bounds))
+    longest = longest_chunk(part.bounds)
     balanced = longest * (len(part.bounds) - 1) <= MAX_IMBALANCE * part.span.numel()
     return bucket_compressor(part) if balanced else None
 

@@ -1,0 +1,146 @@
+"""Encodes and decodes the chunks of all ranks in a few calls, whatever the number of ranks.
+
+Each rank's chunk is one row of a message matrix. Consecutive chunks of equal length form a matrix
+of values, which a `RowCodec` converts in one call. Any other codec is called once per row.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import groupby, pairwise
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor
+
+from mpitrain.compressors import native
+from mpitrain.compressors.protocol import Codec, RankContext, Residual
+
+ORDERED_ROWS = 64  # torch adds up to this many rows one by one, in the order of the kernels
+
+
+class RowCodec(ABC):
+    """Base class of the built-in codecs whose message size depends only on the element count."""
+
+    _native: ClassVar[str]  # names the kernels mt_sum_NAME and mt_decode_NAME
+
+    @property
+    def stochastic(self) -> bool:
+        """Whether it needs seeds. It then has a `seed` of its own."""
+        return False
+
+    @property
+    def _native_options(self) -> tuple[int, ...]:
+        return ()
+
+    @abstractmethod
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        """Encode `values` of shape (rows, count). `seeds` is int64 of shape (rows,), or None."""
+
+    @abstractmethod
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        """Return the values of shape (rows, count), computed with torch."""
+
+    def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
+        seed = getattr(self, "seed", 0) & 0xFFFFFFFF
+        seeds = values.new_full((1,), seed, dtype=torch.int64) if self.stochastic else None
+        self.encode_rows(values[None], message[None], None if left is None else left[None], seeds)
+
+    def decode_rows(self, messages: Tensor, values: Tensor) -> None:
+        """Decode each row of `messages` into that of `values`."""
+        if not native.try_rows(
+            f"mt_decode_{self._native}", messages, values, *self._native_options
+        ):
+            values.copy_(self._decode(messages, values.shape[1]))
+
+    def sum(self, messages: Tensor, total: Tensor) -> None:
+        if native.try_rows(f"mt_sum_{self._native}", messages, total, *self._native_options):
+            return
+        decoded = self._decode(messages, total.numel())
+        if len(decoded) > ORDERED_ROWS:
+            total.copy_(decoded.sum(0, dtype=torch.promote_types(total.dtype, torch.float32)))
+            return
+        for index, row in enumerate(decoded):
+            (total.add_ if index else total.copy_)(row)
+
+
+class EqualChunks(NamedTuple):
+    """The chunks of consecutive `ranks`, each of `length` elements, from element `start` on."""
+
+    ranks: range
+    start: int
+    length: int
+
+    def of(self, flat: Tensor) -> Tensor:
+        rows = len(self.ranks)
+        return flat[self.start : self.start + rows * self.length].view(rows, self.length)
+
+    def rows(self, messages: Tensor) -> Tensor:
+        return messages[self.ranks.start : self.ranks.stop]
+
+
+@lru_cache(maxsize=1024)
+def group_chunks(bounds: tuple[int, ...]) -> tuple[EqualChunks, ...]:
+    """Group the chunks between `bounds` by length, and leave out the empty ones.
+
+    >>> [(len(group.ranks), group.length) for group in group_chunks((0, 4, 8, 9, 9))]
+    [(2, 4), (1, 1)]
+    """
+    groups, first = [], 0
+    for length, chunks in groupby(hi - lo for lo, hi in pairwise(bounds)):
+        ranks = range(first, first + len(list(chunks)))
+        groups.append(EqualChunks(ranks, bounds[first], length))
+        first = ranks.stop
+    return tuple(group for group in groups if group.length)
+
+
+def longest_chunk(bounds: Sequence[int]) -> int:
+    return max((group.length for group in group_chunks(tuple(bounds))), default=0)
+
+
+def encode_chunks(
+    codec: Any,
+    values: Tensor,
+    messages: Tensor,
+    residual: Residual,
+    ctx: RankContext,
+    bounds: Sequence[int],
+) -> None:
+    """Encode the chunk for each rank into its row of `messages`, with its own random stream."""
+    first_stream = ctx.size * ctx.rank
+    if not _takes_rows(codec):
+        for rank, (lo, hi) in enumerate(pairwise(bounds)):
+            error = None if residual is None else residual[lo:hi]
+            seeded(codec, ctx, first_stream + rank).encode(values[lo:hi], messages[rank], error)
+        return
+    for group in group_chunks(tuple(bounds)):
+        seeds = None
+        if codec.stochastic:
+            ranks: Any = torch.arange(group.ranks.start, group.ranks.stop, device=values.device)
+            seeds = mix_seeds(codec.seed, ctx.seed(first_stream + ranks))
+        errors = None if residual is None else group.of(residual)
+        codec.encode_rows(group.of(values), group.rows(messages), errors, seeds)
+
+
+def decode_chunks(codec: Any, messages: Tensor, values: Tensor, bounds: Sequence[int]) -> None:
+    """Decode each row of `messages` into that rank's chunk of `values`."""
+    if _takes_rows(codec):
+        for group in group_chunks(tuple(bounds)):
+            codec.decode_rows(group.rows(messages), group.of(values))
+    else:
+        for rank, (lo, hi) in enumerate(pairwise(bounds)):
+            codec.sum(messages[rank : rank + 1], values[lo:hi])
+
+
+def seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:
+    return codec.drawn(ctx.seed(stream)) if hasattr(codec, "drawn") else codec
+
+
+def mix_seeds(own: int, seed: Any) -> Any:
+    """Combine a codec's own seed with that of a stream, or with a tensor of such."""
+    return (own * 0x9E3779B1 & 0xFFFFFFFF ^ seed) & 0xFFFFFFFF
+
+
+def _takes_rows(codec: Codec) -> bool:
+    """A subclass that overrides `encode` or `sum` expects these to be called."""
+    return type(codec).encode is RowCodec.encode and type(codec).sum is RowCodec.sum

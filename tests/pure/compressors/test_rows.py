@@ -1,0 +1,125 @@
+"""The chunks of all ranks in one call: the same bits as row by row, and no work per rank."""
+
+import sys
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from mpitrain.compressors import TABLE, Int8, RankContext, Segment, Sign, native, rows
+from mpitrain.compressors.exchange import chunk_bounds
+from tests.pure.compressors.test_compressors import meaned, normal
+
+CODECS = [name for name, kind in TABLE.items() if issubclass(kind, rows.RowCodec)]
+
+
+@pytest.fixture(params=["native", "torch"])
+def kernels(request, monkeypatch):
+    if request.param == "torch":
+        monkeypatch.setattr(native, "library", lambda: None)
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_all_rows_at_once_have_the_bits_of_one_call_per_row(name, kernels):
+    codec, values, ctx = TABLE[name](), normal(2000), RankContext(3, 7, turn=9, place=512)
+    bounds = 0, 300, 600, 900, 900, 1412, 1924, 2000
+    messages, expected = torch.zeros(2, 7, codec.length(512), dtype=torch.uint8)
+    residual, decoded, its_residual, its_decoded = torch.zeros(4, 2000)
+    for rank in range(7):
+        chunk = slice(*bounds[rank : rank + 2])
+        seeded = codec.drawn(ctx.seed(3 * 7 + rank)) if hasattr(codec, "drawn") else codec
+        seeded.encode(values[chunk], expected[rank], its_residual[chunk])
+        codec.sum(expected[rank : rank + 1], its_decoded[chunk])
+
+    rows.encode_chunks(codec, values, messages, residual, ctx, bounds)
+    rows.decode_chunks(codec, messages, decoded, bounds)
+
+    assert torch.equal(messages, expected) and torch.equal(residual, its_residual)
+    assert torch.equal(decoded, its_decoded) and decoded.any()
+
+
+def echoed(codec, values, size):
+    """Run rank 1's exchange with ranks that send the same; return the bytes of its messages."""
+    steps = codec.talk(codec, values, None, [Segment(0, len(values))], RankContext(1, size))
+    nbytes, answer = 0, None
+    try:
+        while True:
+            collective, answer, _ = steps.send(answer)
+            nbytes += answer.nbytes * (2 if collective == "all_reduce" else 1)
+            if collective != "all_reduce":
+                answer = answer[1].repeat(size)
+    except StopIteration:
+        return nbytes
+
+
+def lines_run(function):
+    lines = []
+
+    def trace(frame, event, arg):
+        lines.append(event)
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return lines.count("line")
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_4096_ranks_run_no_more_python_than_16(name, kernels):
+    codec, lines = TABLE[name](), {}
+    for size in (16, 4096):
+        values = torch.ones(size * codec.unit)
+        assert echoed(codec, values, size) < 2 * values.nbytes  # and the bounds are cached
+        lines[size] = lines_run(lambda: echoed(codec, values, size))  # noqa: B023
+    assert 0 < lines[4096] <= lines[16]
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_padding_never_makes_a_bucket_longer_than_dense(name):
+    for count, size in (256, 3), (256, 5), (1000, 64), (1 << 18, 4096):
+        assert echoed(TABLE[name](), torch.ones(count), size) <= 2 * 4 * count
+
+
+def test_a_bucket_too_short_for_its_ranks_is_still_a_vote():
+    values = normal(33, 256)
+    majority = values.sign().sum(0).sign()
+    assert meaned(Sign(), values) == pytest.approx(2 * 32 / 33 * 4 * 256)
+    assert torch.equal(values, majority.expand(33, -1))
+
+
+def test_a_bucket_too_short_for_its_ranks_loses_nothing():
+    given = normal(9, 256)
+    values, residual = given.clone(), torch.empty_like(given)
+    assert meaned(TABLE["int4"](), values, residual) == pytest.approx(2 * 8 / 9 * 4 * 256)
+    torch.testing.assert_close(9 * values[0] + residual.sum(0), given.sum(0), rtol=0, atol=1e-5)
+
+
+def test_a_reproducible_run_sums_short_buckets_in_rank_order_too():
+    ctx = RankContext(0, 64, reproducible=True)
+    assert next(Int8.talk(Int8(), torch.ones(256), None, [], ctx)).collective == "all_to_all"
+
+
+def test_many_rows_are_summed_without_the_kernels():
+    given = normal(rows.ORDERED_ROWS + 3, 40).bfloat16()
+    total = torch.empty(40, dtype=torch.float64)
+    TABLE["bf16"]().sum(given.view(torch.uint8), total)
+    torch.testing.assert_close(total, given.double().sum(0))
+
+
+def test_a_subclass_that_overrides_encode_is_called_for_every_chunk():
+    counts = []
+
+    @dataclass(frozen=True)
+    class Counting(Int8):
+        def encode(self, values, message, left):
+            counts.append(len(values))
+            super().encode(values, message, left)
+
+    messages = torch.empty(3, Int8().length(512), dtype=torch.uint8)
+    bounds = chunk_bounds(1100, 3, 256)
+    rows.encode_chunks(Counting(), normal(1100), messages, None, RankContext(0, 3), bounds)
+    assert counts == [512, 512, 76]
