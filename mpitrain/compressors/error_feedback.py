@@ -52,11 +52,7 @@ class ErrorFeedback:
     ) -> ExchangeSteps:
         """Compress and average `values`. `spans` is the result of `ResidualBuffer.spans`."""
         (previous, residual), step = spans, context.turn
-        unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
-        postponed = [previous[where].clone() for where in unused]
-        values.add_(previous, alpha=context.scale)
-        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
-            values[where] = 0
+        postponed = _add_residual(values, previous, segments, context.scale)
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
         norm = torch.linalg.vector_norm(values) if check else None
         yield from exchange(compressor, values, residual, segments, context)
@@ -65,7 +61,7 @@ class ErrorFeedback:
             self._check_growth(compressor, float(norm), residual_norm, context.rank)
         if context.scale != 1:
             residual.div_(context.scale)
-        for where, rest in zip(unused, postponed, strict=True):
+        for where, rest in postponed:
             residual[where].add_(rest)
 
     def _check_growth(
@@ -81,6 +77,29 @@ class ErrorFeedback:
                 "threshold), or use a compressor without error feedback",
                 stacklevel=2,
             )
+
+
+def flush_residual(
+    values: Tensor, spans: tuple[Tensor, Tensor], segments: Sequence[Segment], scale: float
+) -> None:
+    """Move the residual into `values`, which are about to be sent without compression."""
+    previous, residual = spans
+    postponed = _add_residual(values, previous, segments, scale)
+    residual.zero_()
+    for where, rest in postponed:
+        residual[where] = rest
+
+
+def _add_residual(
+    values: Tensor, previous: Tensor, segments: Sequence[Segment], scale: float
+) -> list[tuple[slice, Tensor]]:
+    """Add the residual to `values`, and return the parts of it that must wait."""
+    unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
+    postponed = [(where, previous[where].clone()) for where in unused]
+    values.add_(previous, alpha=scale)
+    for where in unused:  # the optimizer may skip this parameter, which would lose its residual
+        values[where] = 0
+    return postponed
 
 
 def has_feedback(kind: Kind) -> bool:

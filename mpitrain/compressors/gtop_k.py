@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -39,6 +39,7 @@ class GTopK(Sparsifier):
     """
 
     share: float = 0.01
+    node_split: ClassVar[str] = "tensors"
 
     @staticmethod
     def phases(size: int) -> int:

@@ -4,15 +4,56 @@ Phase i of every exchange uses channel i, in the order in which the exchanges be
 the same on all ranks, so collectives match without negotiation, and one bucket's second phase
 overlaps the next bucket's first. The computation between phases runs on the training thread,
 whenever it launches another bucket or waits.
+
+An exchange among subgroups of the ranks yields each `Phase` with a channel of its own.
 """
 
 import time
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from math import inf
+from typing import Any, NamedTuple
 
-from mpitrain.compressors.protocol import ExchangeSteps, Request
+from mpitrain.compressors.protocol import Request
 from mpitrain.compressors.stats import Meter
 from mpitrain.utils.protocols import Channel
+
+
+class Phase(NamedTuple):
+    """A collective on a channel. `start(what=label)` launches it and returns its Work."""
+
+    start: Callable[..., Any]
+    sent: float = 0.0  # bytes that this rank sends
+    within_node: bool = False
+    blocking: bool = False  # whether to wait for it and launch the next phase at once
+
+
+class _NoWork:
+    def done(self) -> bool:
+        return True
+
+    def wait(self, timeout: float | None = None, block: bool = False) -> None:
+        """Return at once."""
+
+    def result(self) -> None:
+        """There is none."""
+
+
+IDLE = Phase(lambda what: _NoWork())  # a phase in which this rank has no part
+Steps = Generator[Request | Phase, Any, None]
+
+
+def phase_of(request: Request, channel: Channel, size: int) -> Phase:
+    """Return the phase that performs `request` on a channel of `size` ranks."""
+    collective, message, peer = request
+    start, to_others = getattr(channel, collective), (size - 1) / size * message.nbytes
+    if collective == "all_reduce":
+        return Phase(partial(start, message, op="mean"), 2 * to_others)
+    if collective == "swap":
+        return Phase(partial(start, message, peer), message.nbytes // 2)
+    if collective == "broadcast":
+        return Phase(partial(start, message, peer), to_others)
+    return Phase(partial(start, message.view(-1)), to_others)
 
 
 class ExchangeWork:
@@ -20,7 +61,7 @@ class ExchangeWork:
 
     crossing = None  # no host-staged transfer remains: `wait` also waits for the device
 
-    def __init__(self, pipeline: "Pipeline", steps: ExchangeSteps, what: str, metered: bool):
+    def __init__(self, pipeline: "Pipeline", steps: Steps, what: str, metered: bool):
         self.what = what
         self.metered = metered  # whether it counts in `Traffic`
         self.phase = -1  # index of the last collective launched
@@ -36,7 +77,7 @@ class ExchangeWork:
     def wait(self, timeout: float | None = None, block: bool = False) -> None:
         self._pipeline.finish(self, timeout, block)
 
-    def resume(self) -> Request | None:
+    def resume(self) -> Request | Phase | None:
         """Run the exchange up to its next request. Return None when it ends."""
         try:
             return next(self._steps) if self.work is None else self._steps.send(self.work.result())
@@ -58,7 +99,7 @@ class Pipeline:
         self._lockstep = lockstep
         self._in_flight: list[ExchangeWork] = []
 
-    def begin(self, steps: ExchangeSteps, what: str, metered: bool = True) -> ExchangeWork:
+    def begin(self, steps: Steps, what: str, metered: bool = True) -> ExchangeWork:
         """Start an exchange. All ranks must start the same exchanges in the same order."""
         if not self._lockstep:
             self.advance()
@@ -71,7 +112,7 @@ class Pipeline:
         """Make all progress that is possible without waiting."""
         progressed = True
         while progressed:
-            progressed, limit = False, len(self._channels)  # no exchange overtakes an earlier one
+            progressed, limit = False, inf  # no exchange overtakes an earlier one
             for exchange in list(self._in_flight):
                 if exchange.phase < limit and exchange.work.done():
                     self._launch_next(exchange)
@@ -102,14 +143,12 @@ class Pipeline:
         if request is None:
             self._in_flight.remove(exchange)
             return
-        collective, message, peer = request
         exchange.phase += 1
-        launch = getattr(self._channels[exchange.phase], collective)
+        if isinstance(request, Request):
+            request = phase_of(request, self._channels[exchange.phase], self._meter.size)
         if exchange.metered:
-            self._meter.request(collective, message.nbytes)
-        if collective == "all_reduce":
-            exchange.work = launch(message, op="mean", what=exchange.what)
-        elif collective in ("broadcast", "swap"):
-            exchange.work = launch(message, peer, what=exchange.what)
-        else:
-            exchange.work = launch(message.view(-1), what=exchange.what)
+            self._meter.message(request.sent, request.within_node)
+        exchange.work = request.start(what=exchange.what)
+        if request.blocking:
+            exchange.work.wait(block=True)
+            self._launch_next(exchange)

@@ -86,6 +86,10 @@ class Compressor(Codec, Protocol):
     - `moves = False`: it is for gradients only, not for parameter deltas.
     - `once = True`: it needs all gradients of a step at once, so its results cannot be accumulated.
     - `notes`: the names that it stores in `Segment.notes`, for checkpoints.
+    - `node_split`: allows its exchange to run between nodes only, with each node as one rank. The
+      ranks of a node divide a bucket into whole "tensors", or into "elements" at multiples of
+      `unit`. Its `talk` must not keep notes. None keeps the exchange flat. The default is
+      "elements" for `two_step`, "tensors" for `gathered`, and None for any other `talk`.
 
     Attributes:
         unit: Buckets are split between ranks at multiples of this many elements.

@@ -19,7 +19,8 @@ class Sign(Blocks):
 
     It sends 2 bits per element. Magnitudes are lost and there is no error feedback, so it needs a
     much smaller learning rate. `EFSign` converges better at the same cost. For gradient
-    accumulation, run all backward passes but the last under `optimizer.no_sync()`.
+    accumulation, run all backward passes but the last under `optimizer.no_sync()`. In a
+    hierarchical exchange, each node has one vote: the sign of its average.
 
     Source: Bernstein et al., signSGD with majority vote (ICLR 2019), algorithm 1.
     """
@@ -27,6 +28,7 @@ class Sign(Blocks):
     moves: ClassVar[bool] = False
     absolute: ClassVar[bool] = True
     once: ClassVar[bool] = True
+    node_split: ClassVar[str] = "elements"
     grid = Grid(2, 1, Rule.ONE)
 
     def talk(

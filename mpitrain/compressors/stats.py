@@ -17,6 +17,8 @@ class Traffic(NamedTuple):
             average's norm. With gossip, the distance to the peer's model relative to its norm.
         gain: Measured speedup of a compressed 1 MiB exchange over a dense one; 0 if unknown.
         late: Number of this rank's gradients that were too late for their step.
+        within_node: The part of `sent` that hierarchical compression kept inside the node, where
+            it is not compressed.
     """
 
     sent: int
@@ -26,10 +28,13 @@ class Traffic(NamedTuple):
     drift: float
     gain: float
     late: int = 0
+    within_node: int = 0
 
     def __str__(self) -> str:
         share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
         parts = [f"sent {self.sent / 1e6:.1f} MB{share}"]
+        if self.within_node:
+            parts.append(f"all but {(self.sent - self.within_node) / 1e6:.1f} MB within the node")
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:
@@ -50,22 +55,18 @@ class Meter:
     """Accumulates the counts for `Traffic` on one of `size` ranks."""
 
     def __init__(self, size: int) -> None:
-        self.sent = self.dense = self.seconds = 0.0
+        self.size = size
+        self.sent = self.dense = self.seconds = self.within_node = 0.0
         self._share = (size - 1) / size  # a rank does not send its own chunk
 
     def send(self, nbytes: int, times: int) -> None:
         """Count a collective. `times` is 2 for an all-reduce and 1 for either half of it."""
         self.sent += times * self._share * nbytes
 
-    def message(self, nbytes: int) -> None:
-        """Count a point-to-point message."""
+    def message(self, nbytes: float, within_node: bool = False) -> None:
+        """Count bytes that this rank sends."""
         self.sent += nbytes
-
-    def request(self, collective: str, nbytes: int) -> None:
-        if collective == "swap":
-            self.message(nbytes // 2)
-        else:
-            self.send(nbytes, 2 if collective == "all_reduce" else 1)
+        self.within_node += nbytes * within_node
 
     def step(self, nbytes: int) -> None:
         """Count the dense all-reduce that a step with `nbytes` of gradients would need."""

@@ -30,6 +30,7 @@ class Threshold:
     size: float = 0.01
     unit: ClassVar[int] = 1
     feedback: ClassVar[bool] = True
+    node_split: ClassVar[str] = "elements"
 
     def __post_init__(self) -> None:
         size = self.size

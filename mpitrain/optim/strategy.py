@@ -7,6 +7,7 @@ the ranks synchronize. Stored state is {"rounds": ..., "kept": {kind: {parameter
 import copy
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from math import hypot, inf
 from typing import Any
@@ -18,6 +19,7 @@ from mpitrain import compressors
 from mpitrain.compressors import Compressor, RankContext, ResidualBuffer
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierarchy
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
@@ -25,6 +27,7 @@ from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
+from mpitrain.synchronizers import SSP, Gossip, Stale
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
@@ -110,12 +113,18 @@ class Strategy:
             buffers = Buffers(model, options["buffers"], dense.lane)
         if compressor is not None and comm.size > 1:
             self.codecs = compressors.assign_compressors(compressor, params, self._names)
-        phases = max_phases(self.codecs.values(), comm.size)
+        codecs = list(self.codecs.values())
+        splittable = [codec for codec in codecs if node_split(codec)]
+        self._hierarchy: Hierarchy | None = None
+        if splittable and _compresses_between_nodes(comm, options):
+            self._hierarchy = open_hierarchy(comm, _node_comm(comm), splittable, self._open_channel)
+            codecs = [codec for codec in codecs if not node_split(codec)]
+        phases = max_phases(codecs, comm.size)
         channels = [self._open_channel(f"messages {phase + 1}") for phase in range(phases)]
         self._dense = dense  # over all ranks
         self._pipeline = Pipeline(channels, self._meter, lockstep=synchronizer is not None)
         if comm.size > 1 and not self.between_nodes:
-            self.transport = self._new_transport(self._loss_scale)
+            self.transport = self._new_transport(self._loss_scale, self._hierarchy)
             self._states.append(("gradients", self.transport.residuals))
         if synchronizer is not None:
             parts = comm, self._optimizer, params, self.codecs, buffers, self._meter
@@ -129,15 +138,20 @@ class Strategy:
         self._cleanup.callback(comm.retire, channel, lambda: None)
         return channel
 
-    def _new_transport(self, *scale: Callable[[], float]) -> CompressedTransport:
+    def _new_transport(
+        self, scale: Callable[[], float], hierarchy: Hierarchy | None
+    ) -> CompressedTransport:
         fixed_order = getattr(self._comm, "reproducible", False)
         rank = RankContext(self._comm.rank, self._comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
-        return CompressedTransport(self._dense, self._pipeline, rank, codec, self._meter, *scale)
+        return CompressedTransport(
+            self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy
+        )
 
     def _lend_transport(self) -> CompressedTransport:
         """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
-        transport = self._new_transport()
+        hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
+        transport = self._new_transport(lambda: 1.0, hierarchy)
         if not self._sends_gradients:
             self._register("moves", transport.residuals)
         elif isinstance(self.transport, CompressedTransport):
@@ -214,7 +228,8 @@ class Strategy:
         meter, rounds = self._meter, self.rounds
         residual = hypot(*(state.norm() for kind, state in self._states if kind in RESIDUALS))
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
-        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, late)
+        within_node = int(meter.within_node)
+        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, late, within_node)
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
@@ -321,6 +336,24 @@ def _renamed(state: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
 
     kept = {kind: {rename(k): v for k, v in held.items()} for kind, held in state["kept"].items()}
     return {**state, "kept": kept}
+
+
+def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
+    """Say whether the ranks of a node should average exactly before they compress."""
+    return (
+        1 < comm.node_count < comm.size
+        and options["schedule"] != "dear"  # it reduces to one chunk for each rank
+        and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
+        and not getattr(comm, "single_queue", False)  # we would have to create process groups
+        and waits_for_all_ranks(options["synchronizer"])
+    )
+
+
+def waits_for_all_ranks(synchronizer: Any) -> bool:
+    """Say whether every rank waits for all others when it sends, and so may wait for its node."""
+    return not (
+        isinstance(synchronizer, Gossip | SSP | Stale) or getattr(synchronizer, "own_pace", False)
+    )
 
 
 def _node_comm(comm: Comm) -> Comm:

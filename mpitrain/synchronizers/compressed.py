@@ -30,7 +30,8 @@ from mpitrain.compressors.exchange import (
     mean_compressor,
     reduce_scatter,
 )
-from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.hierarchical import Hierarchy, node_split
+from mpitrain.compressors.pipeline import Pipeline, Steps
 from mpitrain.compressors.rows import longest_chunk
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
@@ -45,7 +46,8 @@ MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as t
 class CompressedTransport:
     """A `Transport` that uses the compressor of each bucket.
 
-    `scale()` returns the loss scale; residuals are stored unscaled.
+    `scale()` returns the loss scale; residuals are stored unscaled. With a `hierarchy`, `start`
+    compresses between nodes only, if the compressor allows it.
     """
 
     def __init__(
@@ -56,12 +58,14 @@ class CompressedTransport:
         probe_compressor: Compressor | None,
         meter: Meter,
         scale: Callable[[], float] = lambda: 1.0,
+        hierarchy: Hierarchy | None = None,
     ) -> None:
         self.algorithm = dense.algorithm
         self.residuals = ResidualBuffer(has_feedback)
         self._dense, self._pipeline, self._context = dense, pipeline, context
         self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
         self._feedback, self._chunks = ErrorFeedback(), ChunkGather(context)
+        self._hierarchy = hierarchy
 
     def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
@@ -84,7 +88,7 @@ class CompressedTransport:
             part.work.wait(block=True)
         if probe:
             return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
-        return self._pipeline.begin(self._reduce(compressor, part, compressor.talk), part.what)
+        return self._pipeline.begin(self._reduce(compressor, part), part.what)
 
     def scatter(self, part: Part) -> Work:
         if part.bucket is None:
@@ -130,10 +134,10 @@ class CompressedTransport:
         step, offset = self.residuals.steps, part.span.storage_offset()
         return self._context._replace(turn=step, place=offset, scale=self._scale())
 
-    def _probe(self, compressor: Compressor, part: Part) -> ExchangeSteps:
+    def _probe(self, compressor: Compressor, part: Part) -> Steps:
         count, context = part.span.numel(), self._context._replace(turn=PROBE_STEP)
         rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
-        yield from compressor.talk(compressor, part.span, None, [Segment(0, count, rows)], context)
+        return self._exchange(compressor, part.span, None, [Segment(0, count, rows)], context)
 
     def _probe_half(
         self, exchange: Callable[..., ExchangeSteps], compressor: Compressor, part: Part
@@ -143,8 +147,8 @@ class CompressedTransport:
         return self._pipeline.begin(steps, part.what, metered=False)
 
     def _reduce(
-        self, compressor: Compressor, part: Part, exchange: Callable[..., ExchangeSteps]
-    ) -> ExchangeSteps:
+        self, compressor: Compressor, part: Part, talk: Callable[..., ExchangeSteps] | None = None
+    ) -> Steps:
         """Replace `part.span` by the mean of the ranks' compressed values."""
         span, context, state = part.span, self._context_of(part), self.residuals.state
         values = span.to(ACCUMULATION_DTYPES.get(span.dtype, span.dtype))
@@ -154,13 +158,28 @@ class CompressedTransport:
         ]
         if hasattr(compressor, "prepare"):
             compressor.prepare(values, segments, context)
-        if compressor.feedback:
-            spans = self.residuals.spans(part.bucket.kind, span)
-            yield from self._feedback.run(exchange, compressor, values, spans, segments, context)
-        else:
-            yield from exchange(compressor, values, None, segments, context)
+        spans = self.residuals.spans(part.bucket.kind, span) if compressor.feedback else None
+        yield from self._exchange(compressor, values, spans, segments, context, talk)
         if values is not span:
             span.copy_(values)
+
+    def _exchange(
+        self,
+        compressor: Compressor,
+        values: torch.Tensor,
+        spans: tuple[torch.Tensor, torch.Tensor] | None,
+        segments: Sequence[Segment],
+        context: RankContext,
+        talk: Callable[..., ExchangeSteps] | None = None,
+    ) -> Steps:
+        """Return the exchange of `values`. `talk` replaces the compressor's own, and is flat."""
+        bucket = compressor, values, spans, segments, context
+        if talk is None and self._hierarchy is not None and node_split(compressor):
+            return self._hierarchy.exchange(*bucket, self._feedback)
+        talk = talk or compressor.talk
+        if spans is None:
+            return talk(*bucket)
+        return self._feedback.run(talk, compressor, values, spans, segments, context)
 
 
 class ChunkGather:

@@ -1,0 +1,190 @@
+"""Runs a compressed exchange between nodes only, on the exact average of each node.
+
+    1. reduce-scatter within the node, uncompressed: each rank gets a shard of the node's average
+    2. the compressor's own exchange, among the ranks that hold the same shard on each node
+    3. all-gather within the node, uncompressed
+
+To the compressor, each node is one rank. A node sends each value once, whatever its number of
+ranks, and its ranks share the encoding. There are at most as many shards as the smallest node has
+ranks; the other ranks take part in steps 1 and 3 only.
+
+The owner of a shard keeps its residual, scaled so that the mean over all ranks is what remains to
+be applied, as in a flat exchange. Residuals that a rank holds outside its shard, after a resume or
+a new bucket assignment, reach the owner through step 1. So checkpoints do not depend on the layout.
+"""
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor
+
+from mpitrain.compressors.error_feedback import ErrorFeedback, flush_residual
+from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
+from mpitrain.compressors.pipeline import IDLE, Phase, phase_of
+from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, Segments
+from mpitrain.compressors.selection import max_phases
+from mpitrain.config import check_choice
+from mpitrain.utils.protocols import Channel, Comm
+
+Spans = tuple[Tensor, Tensor]  # see `ResidualBuffer.spans`
+Phases = Generator[Phase, Any, None]
+_cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
+
+
+def node_split(compressor: Any) -> str | None:
+    """Return how a node's ranks may divide a bucket, or None if the exchange must be flat."""
+    talk = compressor.talk
+    default = "elements" if talk is two_step else "tensors" if talk is gathered else None
+    split = getattr(compressor, "node_split", default)
+    return split and check_choice("node_split", split, ("elements", "tensors"))
+
+
+@dataclass(frozen=True)
+class Hierarchy:
+    """One rank's place and channels in the hierarchical exchange."""
+
+    node: int  # this rank's index in the channels between nodes
+    node_count: int
+    local_rank: int
+    local_size: int
+    shards: int
+    scatter_channel: Channel
+    gather_channel: Channel
+    cross_channels: Sequence[Any]  # one per phase; each is None on a rank without a shard
+    # Whether an exchange waits for step 1 when it begins. In backward that could deadlock with a
+    # batch norm; between local steps it is needed, because nothing would start step 2 in time.
+    blocking: bool = False
+
+    def exchange(
+        self,
+        compressor: Compressor,
+        values: Tensor,
+        spans: Spans | None,
+        segments: Segments,
+        ctx: RankContext,
+        feedback: ErrorFeedback,
+    ) -> Phases:
+        """Average `values` over all ranks. `spans` is None without error feedback."""
+        bounds, count = self._bounds(compressor, values.numel(), segments), values.numel()
+        lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
+        for begin, end in (0, lo), (hi, count):
+            if spans is not None and begin < end:
+                outside = _slice(spans, begin, end), _clip(segments, begin, end)
+                flush_residual(values[begin:end], *outside, ctx.scale)
+        shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
+        scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
+        yield Phase(scatter, values.nbytes - shard.nbytes, within_node=True, blocking=self.blocking)
+        steps = None
+        if own_segments:
+            own_spans = spans and _slice(spans, lo, hi)
+            ctx = ctx._replace(place=ctx.place + lo)
+            steps = self._between_nodes(compressor, shard, own_spans, own_segments, ctx, feedback)
+        yield from self._route(steps)
+        gather = partial(self.gather_channel.all_gather, values, bounds=bounds)
+        yield Phase(gather, shard.nbytes * (self.local_size - 1), within_node=True)
+
+    def _between_nodes(
+        self,
+        compressor: Compressor,
+        shard: Tensor,
+        spans: Spans | None,
+        segments: Segments,
+        ctx: RankContext,
+        feedback: ErrorFeedback,
+    ) -> ExchangeSteps:
+        node_ctx = ctx._replace(rank=self.node, size=self.node_count)
+        if self.local_size * self.node_count != ctx.size:  # larger nodes count more in the mean
+            shard.mul_(self.local_size * self.node_count / ctx.size)
+        if spans is None:
+            return compressor.talk(compressor, shard, None, segments, node_ctx)
+        # Another rank of the node may have the gradient. Only then does this wait for a GPU.
+        segments = [
+            s if s.used else replace(s, used=bool(shard[s.begin : s.end].any())) for s in segments
+        ]
+
+        def talk(*args: Any) -> ExchangeSteps:
+            return compressor.talk(compressor, shard, spans[1], segments, node_ctx)
+
+        storage_ctx = ctx._replace(scale=ctx.scale * self.node_count / ctx.size)
+        return feedback.run(talk, compressor, shard, spans, segments, storage_ctx)
+
+    def _route(self, steps: ExchangeSteps | None) -> Phases:
+        """Run `steps` between nodes. Idle phases follow, so that all ranks have equally many."""
+        channels, reply = iter(self.cross_channels), None
+        while steps is not None:
+            try:
+                request = steps.send(reply)  # type: ignore[arg-type]
+            except StopIteration:
+                break
+            reply = yield phase_of(request, next(channels), self.node_count)
+        for _ in channels:
+            yield IDLE
+
+    def _bounds(self, compressor: Compressor, count: int, segments: Segments) -> tuple[int, ...]:
+        if node_split(compressor) == "tensors":
+            starts = tuple(segment.begin for segment in segments)
+            return _tensor_bounds(count, starts, self.shards, self.local_size)
+        # A shard holds whole units for all nodes, so a short bucket has fewer shards, not padding.
+        return _even_bounds(count, compressor.unit * self.node_count, self.shards, self.local_size)
+
+
+def open_hierarchy(
+    comm: Comm,
+    node_comm: Comm,
+    compressors: Iterable[Compressor],
+    open_channel: Callable[[str, Comm], Channel],
+) -> Hierarchy:
+    """Open the channels for `compressors`. `node_comm` has the ranks of this node. Collective."""
+    shards = min(Counter(comm.nodes).values())
+    if comm not in _cross_comms:
+        color = comm.local_rank if comm.local_rank < shards else None
+        _cross_comms[comm] = comm.split(color, comm.node)
+    cross = _cross_comms[comm]
+    phases = range(max_phases(compressors, comm.node_count))
+    return Hierarchy(
+        *(cross.rank if cross else 0, comm.node_count, comm.local_rank, comm.local_size, shards),
+        scatter_channel=open_channel("node reduce-scatter", node_comm),
+        gather_channel=open_channel("node all-gather", node_comm),
+        cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
+    )
+
+
+@lru_cache(maxsize=1024)
+def _even_bounds(count: int, unit: int, shards: int, local_size: int) -> tuple[int, ...]:
+    return *chunk_bounds(count, shards, unit), *[count] * (local_size - shards)
+
+
+@lru_cache(maxsize=1024)
+def _tensor_bounds(
+    count: int, starts: tuple[int, ...], shards: int, local_size: int
+) -> tuple[int, ...]:
+    """Return the starts of tensors that are nearest to an even split.
+
+    >>> _tensor_bounds(100, (0, 10, 45, 80), 2, 3)
+    (0, 45, 100, 100)
+    """
+    edges, bounds = (*starts, count), [0]
+    for shard in range(1, shards):
+        target = count * shard / shards
+        above = max(1, bisect_left(edges, target))  # so the first rank always has a tensor
+        nearer = above > 1 and target - edges[above - 1] < edges[above] - target
+        bounds.append(edges[above - nearer])
+    return *bounds, *[count] * (local_size - shards + 1)
+
+
+def _slice(spans: Spans, begin: int, end: int) -> Spans:
+    return spans[0][begin:end], spans[1][begin:end]
+
+
+def _clip(segments: Segments, begin: int, end: int) -> list[Segment]:
+    """Return the parts of `segments` within [begin, end), counted from `begin`."""
+    return [
+        replace(s, begin=max(s.begin, begin) - begin, end=min(s.end, end) - begin)
+        for s in segments
+        if max(s.begin, begin) < min(s.end, end)
+    ]

@@ -1,0 +1,282 @@
+"""Compression between nodes, with threads as ranks, against one process in plain torch."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+from methods import batch, loss_of, network, restore, saved, sgd, values
+
+import mpitrain as mt
+from mpitrain.comm.threaded import run
+from mpitrain.compressors.exchange import two_step
+from mpitrain.errors import UsageError
+from tests.pure.compressors.test_compressed_training import each, in_pairs, largest, owing
+from tests.pure.optim.test_methods import CODES, averaged
+
+EVEN = 0, 0, 1, 1
+UNEVEN = 0, 1, 2, 0, 1, 2, 1  # cyclic, and one rank has no shard
+LONE = 0, 0, 0, 1  # one shard
+LAYOUTS = [UNEVEN, *(pytest.param(nodes, marks=pytest.mark.rare) for nodes in (EVEN, LONE))]
+network(0)  # drawn before there are threads
+
+
+def train(comm, steps, first=0, state=None, loss=loss_of, optimizer=sgd, **options):
+    net = network()
+    opt = mt.DistributedOptimizer(optimizer(net.parameters()), net, comm, **options)
+    if state is not None:
+        restore(state, net, opt)
+    for step in range(first, first + steps):
+        opt.zero_grad()
+        loss(net, batch(comm.rank, step)).backward()
+        opt.step()
+    opt.synchronize()
+    return net, opt
+
+
+def on(nodes, program, lazy=False):
+    return run(len(nodes), program, lazy=lazy, nodes=nodes, turns=True)
+
+
+def final(nodes, steps, **options):
+    """Return the parameters after training, which must have the same bits on all ranks."""
+    first, *others = on(nodes, lambda comm: values(train(comm, steps, **options)[0]), lazy=True)
+    assert all(torch.equal(first, other) for other in others)
+    return first
+
+
+def by_node(nodes, average):
+    """Return `average` applied to one gradient per node, weighted by the node's ranks."""
+    count = len(set(nodes))
+
+    def code(param, grads):
+        members = [
+            [g for g, its in zip(grads, nodes, strict=True) if its == n] for n in range(count)
+        ]
+        return average(param, [sum(grads) * count / len(nodes) for grads in members])
+
+    return code
+
+
+def twice(rounded):
+    return lambda param, grads: rounded(sum(map(rounded, grads)) / len(grads))
+
+
+def to_int8(grad):
+    blocks = grad.float().view(-1, 256)
+    scales = blocks.abs().amax(1, keepdim=True) / 127
+    return ((blocks / scales).round() * scales).view_as(grad).double()
+
+
+@dataclass(frozen=True)
+class Float32:
+    """A user's codec, which needs no change to be hierarchical."""
+
+    unit, feedback, talk = 2, False, staticmethod(two_step)
+
+    def length(self, count):
+        return -(-count // 2) * 8
+
+    def encode(self, values, message, left):
+        message.view(torch.float32)[: len(values)] = values
+
+    def sum(self, messages, total):
+        total.copy_(messages.view(torch.float32)[:, : len(total)].double().sum(0))
+
+
+ORACLES = {
+    "bf16": ("bf16", lambda: twice(lambda grad: grad.bfloat16().double())),
+    "int8": ("int8", lambda: twice(to_int8)),
+    "own": (Float32(), lambda: twice(lambda grad: grad.float().double())),
+    "sign": ("sign", lambda: twice(torch.sign)),
+    "top_k": (mt.TopK(0.05), lambda: owing(each(lambda grad: largest(grad, 0.05)))),
+    "gtop_k": (mt.GTopK(0.05), lambda: owing(in_pairs)),
+    "threshold": (mt.Threshold(0.02), lambda: owing(each(lambda g: g * (g.abs() > 0.02)))),
+}
+
+
+@pytest.mark.parametrize("nodes", LAYOUTS)
+@pytest.mark.parametrize("name", ORACLES)
+def test_each_node_compresses_its_exact_average(name, nodes):
+    compressor, oracle = ORACLES[name]
+    expected = averaged(3, len(nodes), by_node(nodes, oracle()))
+    error = (final(nodes, 3, compressor=compressor) - expected).norm()
+    assert error <= 1e-6 * (expected - values(network())).norm()  # messages are float32
+
+
+@pytest.mark.parametrize(
+    "nodes, options",
+    [
+        ((0, 1, 2), {"compressor": "int8"}),
+        (EVEN, {"compressor": "int8", "schedule": "dear"}),
+        (EVEN, {"compressor": "int8", "synchronizer": "stale"}),
+        (EVEN, {"compressor": mt.DGC(0.05, momentum=0, warmup=0)}),
+        (EVEN, {"compressor": mt.PowerSGD(1, warmup=0)}),
+    ],
+)
+def test_a_flat_exchange_has_the_bits_of_one_node(nodes, options):
+    assert torch.equal(final(nodes, 2, **options), final((0,) * len(nodes), 2, **options))
+
+
+def test_a_reproducible_run_does_not_depend_on_the_nodes():
+    def program(comm):
+        comm.reproducible = True
+        return values(train(comm, 2, compressor="int8")[0])
+
+    assert torch.equal(on(EVEN, program)[0], on((0,) * 4, program)[0])
+
+
+def test_the_reported_bytes_are_those_within_and_between_nodes():
+    def program(comm):
+        net = torch.nn.Linear(128, 48, bias=False)
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor="bf16")
+        net(torch.ones(128)).sum().backward()
+        opt.step()
+        return opt.traffic
+
+    traffic, dense = on(UNEVEN, program), 4 * 128 * 48
+    for node, ranks in enumerate((2, 3, 2)):
+        its = [one for one, other in zip(traffic, UNEVEN, strict=True) if other == node]
+        assert sum(one.within_node for one in its) == 2 * (ranks - 1) * dense
+        between = sum(one.sent - one.within_node for one in its)
+        assert between == pytest.approx(2 * (2 / 3) * dense / 2, abs=ranks)
+    assert "MB within the node" in str(traffic[0])
+
+
+RATE = 1e-9  # so small that the gradients stay those of the initial model
+
+
+def slow_sgd(params):
+    return torch.optim.SGD(params, lr=RATE)
+
+
+def gradient_sum(loss, batches):
+    net = network()
+    return sum(torch.autograd.grad(loss(net, data), net[0].weight)[0] for data in batches)
+
+
+def applied_and_left(state):
+    residual = state["communication"]["plan"]["method"]["kept"]["gradients"]["0.weight"]
+    return (network()[0].weight - state["model"]["0.weight"]) / RATE, residual
+
+
+@pytest.mark.parametrize(
+    "compressor", ["int4", pytest.param(mt.TopK(0.05), marks=pytest.mark.long)]
+)
+def test_no_gradient_is_lost_across_resumes_on_other_layouts(compressor):
+    state, total = None, 0
+    for number, nodes in enumerate([(0, 0, 0), UNEVEN, EVEN, (0, 1)]):
+        options = {"optimizer": slow_sgd, "compressor": compressor}
+        arguments = 2, 2 * number, state
+        state = on(nodes, lambda comm: saved(*train(comm, *arguments, **options)))[0]  # noqa: B023
+        batches = [batch(r, 2 * number + step) for r in range(len(nodes)) for step in range(2)]
+        total += gradient_sum(loss_of, batches) / len(nodes)
+        applied, left = applied_and_left(state)
+        assert (applied + left - total).norm() < 1e-4 * total.norm() < left.norm()
+
+
+def test_a_residual_is_fed_back_although_its_owner_has_no_gradient():
+    """The first rank of each node owns the first matrix, and never uses it."""
+
+    def program(comm):
+        def loss(net, data):
+            return loss_of(net, data) if comm.local_rank else 0 * net[2].weight.sum()
+
+        return values(train(comm, 4, loss=loss, compressor=mt.TopK(0.05), bucket_bytes=1)[0])
+
+    top_k = by_node(EVEN, ORACLES["top_k"][1]())
+
+    def oracle(param, grads):
+        grads = [grad * (rank % 2) for rank, grad in enumerate(grads)]
+        return top_k(param, grads) if param.dim() > 1 else sum(grads) / 4
+
+    expected = averaged(4, 4, oracle, least=0)
+    torch.testing.assert_close(on(EVEN, program)[0], expected, rtol=0, atol=1e-7)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["int4", *(pytest.param(n, marks=pytest.mark.rare) for n in sorted(CODES) if n != "int4")],
+)
+def test_an_overflow_on_one_rank_skips_the_step_and_leaves_no_trace(name):
+    def program(comm, steps):
+        net, scaler = network(), torch.amp.GradScaler("cpu", 2.0**4)
+        options = {"compressor": CODES[name], "scaler": scaler}
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **options)
+        for step in steps:
+            opt.zero_grad()
+            loss = loss_of(net, batch(comm.rank, step or 0))
+            if step is None and comm.rank == comm.size - 1:
+                loss = loss + torch.inf * net[0].weight[-1, -1]
+            scaler.scale(loss).backward()
+            scaler.step(opt)
+            scaler.update(2.0**4)
+        return values(net)
+
+    expected = on(UNEVEN, lambda comm: program(comm, [0, 1]))[0]
+    assert all(torch.equal(x, expected) for x in on(UNEVEN, lambda c: program(c, [0, None, 1])))
+
+
+def test_ranks_that_have_joined_still_compress_for_their_node():
+    def program(comm):
+        net = network()
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor=mt.TopK(0.05))
+        with opt.join(divide="world"):
+            for step in range(4 if comm.rank % 2 else 1):
+                opt.zero_grad()
+                loss_of(net, batch(comm.rank, step)).backward()
+                opt.step()
+        return values(net)
+
+    top_k, steps = by_node(EVEN, ORACLES["top_k"][1]()), {}
+
+    def oracle(param, grads):
+        steps[param] = steps.get(param, 0) + 1
+        grads = [grad * (rank % 2 or steps[param] == 1) for rank, grad in enumerate(grads)]
+        return top_k(param, grads) if param.dim() > 1 else sum(grads) / 4
+
+    for found in on(EVEN, program):
+        torch.testing.assert_close(found, averaged(4, 4, oracle, least=0), rtol=0, atol=1e-7)
+
+
+@pytest.mark.parametrize("nodes", LAYOUTS)
+def test_local_sgd_compresses_the_average_delta_of_each_node(nodes):
+    nets, top_k = [network() for _ in nodes], by_node(nodes, ORACLES["top_k"][1]())
+    optimizers, anchor = [sgd(net.parameters()) for net in nets], network().requires_grad_(False)
+    for step in range(4):
+        for rank, (net, optimizer) in enumerate(zip(nets, optimizers, strict=True)):
+            optimizer.zero_grad()
+            loss_of(net, batch(rank, step)).backward()
+            optimizer.step()
+        for name, param in anchor.named_parameters() if step % 2 else ():
+            deltas = [net.state_dict()[name] - param for net in nets]
+            param += top_k(param, deltas) if param.dim() > 1 else sum(deltas) / len(nodes)
+        for net in nets if step % 2 else ():
+            net.load_state_dict(anchor.state_dict())
+
+    found = final(nodes, 4, compressor=mt.TopK(0.05), synchronizer=mt.LocalSGD(every=2))
+    torch.testing.assert_close(found, values(anchor), rtol=0, atol=1e-7)
+
+
+def test_delayed_deltas_leave_the_node_in_the_step_that_sends_them():
+    def program(comm):
+        net = network()
+        options = {"compressor": "int8", "synchronizer": mt.DiLoCo(every=3, delay=2)}
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **options)
+        for step in range(3):
+            opt.zero_grad()
+            loss_of(net, batch(comm.rank, step)).backward()
+            opt.step()
+        channel = opt._coordinator.strategy._hierarchy.cross_channels[0]
+        launched = len(channel.log)
+        opt.synchronize()
+        return launched
+
+    assert on(EVEN, program)[0] > 0
+
+
+def test_an_unknown_split_is_refused():
+    class Wrong(Float32):
+        node_split = "tensor"
+
+    with pytest.raises(UsageError, match="node_split='tensor'.*did you mean 'tensors'"):
+        on(EVEN, lambda comm: train(comm, 1, compressor=Wrong()))
