@@ -52,15 +52,16 @@ class Speeds(NamedTuple):
         copying = constants.COPY_SHARE
         return constants.CPU_PER_BYTE * (1 - copying + copying / self.relative)
 
-    def rate(self, method: str, size: int) -> float:
-        """Return the bytes per second that one of `size` ranks processes."""
+    def rate(self, method: str, size: int, shards: int = 1) -> float:
+        """Return the bytes per second of one of `size` senders. `shards` ranks share encoding."""
         seconds = 0.0
         for name in method_spec.part_names(method):
             figures = constants.METHODS[name]
+            share = 1 / shards if name in constants.COMPRESSORS else 1
             if name in self.methods:
-                seconds += 1 / figures._replace(speed=self.methods[name]).rate(size)
+                seconds += share / figures._replace(speed=self.methods[name]).rate(size)
             else:
-                seconds += 1 / figures.rate(size) / self.relative
+                seconds += share / figures.rate(size) / self.relative
         return 1 / seconds if seconds else inf
 
 

@@ -9,6 +9,7 @@ from mpitrain.cli.advise.calibration import Speeds
 from mpitrain.cli.bench.models import AHEAD
 from mpitrain.cli.common.method_spec import Options, lookup
 from mpitrain.cli.perfmodel import constants
+from mpitrain.cli.perfmodel.message_cost import encoders
 from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
@@ -61,7 +62,8 @@ def predict_rows(
             label = DDP_BASELINE if ends else f'schedule="{name}"'
             add(label, figures, partial(dense_step, schedule=name), None)
     for name, options in methods.items():
-        predict = partial(method_step, options=options, speed=speeds.rate(name, cluster.size))
+        speed = speeds.rate(name, *encoders(options, cluster))
+        predict = partial(method_step, options=options, speed=speed)
         add(as_arguments(name), constants.combined(name), predict, options.get("synchronizer"))
     return rows
 

@@ -11,6 +11,7 @@ from mpitrain.cli.advise.trace_profile import load_profile
 from mpitrain.cli.common.method_spec import Options
 from mpitrain.cli.compare.tasks import Task
 from mpitrain.cli.describe.measure import WARMUP, Profiler, layers
+from mpitrain.cli.perfmodel.message_cost import encoders
 from mpitrain.cli.perfmodel.network import Cluster, make_cluster, parse_links
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import dense_step, method_step, with_straggler
@@ -53,7 +54,7 @@ def predict(
             return nan
         step = partial(dense_step, schedule="wait_free", cluster=cluster)
         if options:
-            speed = Speeds().rate(name, size)
+            speed = Speeds().rate(name, *encoders(options, cluster))
             step = partial(method_step, options=options, cluster=cluster, speed=speed)
         return with_straggler(step, profile, options.get("synchronizer"), size, slow).seconds
 

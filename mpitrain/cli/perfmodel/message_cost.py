@@ -11,10 +11,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from mpitrain.cli.common.method_spec import Options
 from mpitrain.cli.perfmodel.event_clock import Message
 from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
+from mpitrain.compressors.hierarchical import node_split
+from mpitrain.optim.strategy import waits_for_all_ranks
 
 SIDES = 2.5  # (rows + columns) / sqrt(rows * columns) of such a matrix
 
@@ -25,6 +28,8 @@ class Exchange(NamedTuple):
     length: Callable[[int], float]  # float32 count -> bytes of the message
     phases: tuple[Callable[[float], Message], ...]  # bytes of the message -> cost, in order
     volume: float  # bytes that a rank sends per byte of the message
+    node_seconds: float = 0.0  # of one core within the node, per byte of the dense values
+    node_volume: float = 0.0  # bytes that a rank sends there, likewise
 
 
 def dense_exchange(cluster: Cluster) -> Exchange:
@@ -32,8 +37,45 @@ def dense_exchange(cluster: Cluster) -> Exchange:
     return Exchange(lambda count: 4 * count, (all_reduce,), 2 * cluster.remote_share)
 
 
+def is_hierarchical(options: Options, cluster: Cluster) -> bool:
+    """Say whether this method compresses between the nodes only."""
+    compressor = options.get("compressor")
+    return (
+        1 < cluster.per_node < cluster.size
+        and bool(compressor and node_split(compressor))
+        and waits_for_all_ranks(options.get("synchronizer"))
+    )
+
+
+def encoders(options: Options, cluster: Cluster) -> tuple[int, int]:
+    """Return how many compressed messages are averaged, and how many ranks share each one's work.
+
+    A bucket has few large tensors, so a division by tensors is assumed to save no time.
+    """
+    if not is_hierarchical(options, cluster):
+        return cluster.size, 1
+    by_elements = node_split(options["compressor"]) == "elements"
+    return cluster.between_nodes().size, cluster.shards if by_elements else 1
+
+
+def method_exchange(options: Options, count: int, cluster: Cluster) -> Exchange | None:
+    """Return the flat or hierarchical exchange of `count` values, or None if they go dense."""
+    compressor, shards = options.get("compressor"), cluster.shards
+    if not is_hierarchical(options, cluster):
+        return exchange_for(compressor, count, cluster)
+    between = exchange_for(compressor, count, cluster.between_nodes())
+    if between is None:
+        return None
+    machine, others = cluster.machine, (cluster.per_node - 1) / cluster.per_node
+    # The machine's costs include the wait for a core, which the simulated clock adds itself.
+    seconds = others * (2 * machine.intra.beta + machine.gamma) * min(1.0, cluster.cores)
+    return between._replace(
+        length=lambda n: between.length(n) / shards, node_seconds=seconds, node_volume=2 * others
+    )
+
+
 def exchange_for(compressor: Any, count: int, cluster: Cluster) -> Exchange | None:
-    """Return how `compressor` sends `count` values, or None if dense is shorter.
+    """Return the flat exchange of `count` values, or None if dense is shorter.
 
     `Threshold` is not supported: its message size depends on the gradients.
     """
@@ -60,7 +102,8 @@ def exchange_for(compressor: Any, count: int, cluster: Cluster) -> Exchange | No
 
 
 def _all_reduce_exchange(compressor: PowerSGD | RandomK | ScaleCom, cluster: Cluster) -> Exchange:
-    _, (all_reduce,), volume = dense_exchange(cluster)
+    dense = dense_exchange(cluster)
+    (all_reduce,), volume = dense.phases, dense.volume
     if isinstance(compressor, PowerSGD):  # one all-reduce for each factor
 
         def length(count: int) -> float:

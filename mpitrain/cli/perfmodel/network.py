@@ -63,6 +63,17 @@ class Cluster(NamedTuple):
         one_node = self.per_node == self.size
         return self.machine.intra if one_node else self.machine.between(self.per_node)
 
+    @property
+    def shards(self) -> int:
+        """The ranks of the smallest node, among which hierarchical compression divides a bucket."""
+        return self.size % self.per_node or self.per_node
+
+    def between_nodes(self) -> "Cluster":
+        """Return one rank of each node, with its share of the node's link and cores."""
+        machine = replace(self.machine, inter=self.machine.between(self.shards), adapters=1)
+        count = -(-self.size // self.per_node)
+        return make_cluster(machine, count, 1, self.host._replace(cores=self.cores))
+
     def collective(self, name: str, nbytes: float) -> Message:
         return self._message(self.cost(name, nbytes), self.cpu_cost(name, nbytes))
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from mpitrain.cli.common.method_spec import Options
 from mpitrain.cli.perfmodel import clock
 from mpitrain.cli.perfmodel.event_clock import Clock, Message, Transfer
-from mpitrain.cli.perfmodel.message_cost import Exchange, dense_exchange, exchange_for
+from mpitrain.cli.perfmodel.message_cost import Exchange, dense_exchange, method_exchange
 from mpitrain.cli.perfmodel.network import UNLIMITED, Cluster, Host, make_cluster
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.compressors import ExchangeSteps, Request
@@ -74,15 +74,15 @@ def method_step(
     ends: Ends = None,
 ) -> Step:
     """Predict a step with the compressor and the synchronizer in `options`."""
-    compressor, synchronizer = options.get("compressor"), options.get("synchronizer")
-    if synchronizer is not None:
-        return _local_step(profile, synchronizer, compressor, cluster, speed)
-    exchange = exchange_for(compressor, profile.nbytes // 4, cluster)
+    if options.get("synchronizer") is not None:
+        return _local_step(profile, options, cluster, speed)
+    exchange = method_exchange(options, profile.nbytes // 4, cluster)
     if exchange is None:
         return dense_step(profile, "wait_free", cluster, ahead, ends)
     speed /= cluster.encode_slowdown
     seconds = pipelined_seconds(profile, exchange, speed, ahead, cluster.cores, cluster.host, ends)
-    return Step(seconds, exchange.volume * _encoded_bytes(profile, exchange))
+    encoded = exchange.volume * _encoded_bytes(profile, exchange)
+    return Step(seconds, encoded + exchange.node_volume * profile.nbytes)
 
 
 def with_straggler(
@@ -128,7 +128,8 @@ class Encoder:
         return self.clock.now
 
     def _phases(self, nbytes: int) -> ExchangeSteps:
-        work = nbytes / self._speed / (len(self._exchange.phases) + 1)
+        work = nbytes / self._speed + nbytes * self._exchange.node_seconds
+        work /= len(self._exchange.phases) + 1
         self.clock.compute(work)
         for phase in self._exchange.phases:
             message: Any = phase(self._exchange.length(nbytes // 4))
@@ -188,10 +189,9 @@ def _encoded_bytes(profile: Profile, exchange: Exchange) -> float:
     return sum(exchange.length(layer.nbytes // 4) for layer in profile.layers if layer.nbytes)
 
 
-def _local_step(
-    profile: Profile, synchronizer: Any, compressor: Any, cluster: Cluster, speed: float
-) -> Step:
+def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: float) -> Step:
     """Predict a local step plus its share of one synchronization."""
+    compressor, synchronizer = options.get("compressor"), options["synchronizer"]
     if hasattr(synchronizer, "check"):
         synchronizer.check(cluster.size, compressor)
     if isinstance(synchronizer, Gossip):
@@ -203,7 +203,7 @@ def _local_step(
             local = dense_step(profile, "wait_free", node)
         if cluster.per_node == cluster.size:
             return local
-    message, work, sent = _model_transfer(profile, compressor, cluster, speed)
+    message, work, sent = _model_transfer(profile, options, cluster, speed)
     if isinstance(synchronizer, ASP):  # one message carries the sum of up to `age` updates
         seconds = max(local.seconds + work, message.seconds / synchronizer.age)
         return Step(seconds, sent / max(1.0, message.seconds / seconds))
@@ -227,14 +227,16 @@ def _period(synchronizer: Any) -> Period:
 
 
 def _model_transfer(
-    profile: Profile, compressor: Any, cluster: Cluster, speed: float
+    profile: Profile, options: Options, cluster: Cluster, speed: float
 ) -> ModelTransfer:
-    compressed = exchange_for(compressor, profile.nbytes // 4, cluster)
+    compressed = method_exchange(options, profile.nbytes // 4, cluster)
     exchange = compressed or dense_exchange(cluster)
     nbytes = _encoded_bytes(profile, compressed) if compressed else profile.nbytes
     phases = [phase(nbytes) for phase in exchange.phases]
     message = Message(sum(p.seconds for p in phases), sum(p.cpu_seconds for p in phases))
-    return ModelTransfer(message, profile.nbytes / speed, exchange.volume * nbytes)
+    work = profile.nbytes / speed + profile.nbytes * exchange.node_seconds
+    sent = exchange.volume * nbytes + exchange.node_volume * profile.nbytes
+    return ModelTransfer(message, work, sent)
 
 
 def averaging_seconds(

@@ -9,6 +9,7 @@ from mpitrain.cli.bench.models import AHEAD  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
 from mpitrain.cli.perfmodel import (  # noqa: E402
     constants,
+    message_cost,
     network,
     profiles,  # noqa: E402
     step_model,
@@ -102,9 +103,9 @@ def predicted(profile, size, each, rate, method="wait_free", update=None):
     )
     if method == "wait_free":
         return step_model.dense_step(layers, method, ranks, AHEAD).seconds
-    return step_model.method_step(
-        layers, method_spec.options(method), ranks, calibration.Speeds().rate(method, size), AHEAD
-    ).seconds
+    options = method_spec.options(method)
+    speed = calibration.Speeds().rate(method, *message_cost.encoders(options, ranks))
+    return step_model.method_step(layers, options, ranks, speed, AHEAD).seconds
 
 
 @pytest.mark.parametrize(
