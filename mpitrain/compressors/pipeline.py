@@ -3,7 +3,7 @@
 Phase i of every exchange uses channel i, in the order in which the exchanges began. That order is
 the same on all ranks, so collectives match without negotiation, and one bucket's second phase
 overlaps the next bucket's first. The computation between phases runs on the training thread,
-whenever it launches another bucket or waits.
+whenever it launches another bucket, polls or waits.
 
 An exchange among subgroups of the ranks yields each `Phase` with a channel of its own.
 """

@@ -126,10 +126,24 @@ class Strategy:
         if comm.size > 1 and not self.between_nodes:
             self.transport = self._new_transport(self._loss_scale, self._hierarchy)
             self._states.append(("gradients", self.transport.residuals))
+        if self._hierarchy is not None and synchronizer is None:
+            self._poll_in_backward()
         if synchronizer is not None:
             parts = comm, self._optimizer, params, self.codecs, buffers, self._meter
             calls = self._reduce_gradients, self._lend_transport, self._register, self._open_channel
             self.rounds = synchronizer.rounds(Tools(*parts, *calls, self._sync))
+
+    def _poll_in_backward(self) -> None:
+        """Advance the exchanges at every gradient, not only when a bucket is full.
+
+        The link would otherwise idle from a bucket's reduction within the node to the next bucket.
+        """
+        if len({param.device for param in self._params}) > 1:  # hooks would run in several threads
+            return
+        pipeline = self._pipeline
+        for param in (param for param in self._params if param.requires_grad):
+            handle = param.register_post_accumulate_grad_hook(lambda _: pipeline.advance())
+            self._cleanup.callback(handle.remove)
 
     def _open_channel(self, name: str, comm: Comm | None = None) -> Any:
         comm = comm or self._comm
