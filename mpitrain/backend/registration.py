@@ -114,10 +114,19 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
         not complete or launch.address_is_ours() and me.size > me.local_size
     ):
         mpi = world.connect(timeout=_seconds(timeout))  # no engine: the program uses gloo or NCCL
-        store = rendezvous.tcp_store(mpi.rank, mpi.bcast)
+        store = rendezvous.tcp_store(mpi.rank, mpi.allgather)
         yield store, mpi.rank if rank is None else rank, size or mpi.size
     else:
-        yield from original(url, **options)
+        with rendezvous.loopback_server(_loopback_port(me.rank if rank is None else rank)):
+            yield from original(url, **options)
+
+
+def _loopback_port(rank: int) -> int:
+    """Return the port that this rank serves for ranks of its own host only, else 0."""
+    variables = launch.torch_variables()
+    local = launch.address_is_ours() and variables.get("MASTER_ADDR") == "127.0.0.1"
+    port = variables.get("MASTER_PORT", "")
+    return int(port) if rank == 0 and local and port.isdecimal() else 0
 
 
 def _read_request(url: str) -> tuple[int | None, int | None, bool]:

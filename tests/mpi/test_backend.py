@@ -3,7 +3,6 @@
 import itertools
 import time
 from datetime import timedelta
-from types import SimpleNamespace
 
 import numpy
 import pytest
@@ -359,14 +358,18 @@ def test_a_communicator_and_a_group_take_turns(rank, size):
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_a_store_that_all_ranks_share(rank, size, nodes):
+def test_a_store_that_all_ranks_share(rank, size, nodes, monkeypatch):
     comm = dist.group.WORLD.rank_set.comm
-    place = SimpleNamespace(
-        rank=rank, size=size, node_count=nodes, broadcast_object=comm.broadcast_object
-    )
-    store = rendezvous.store_of(place)
+    with monkeypatch.context() as patch:
+        patch.setattr(comm, "node_count", nodes)
+        store = dist.PrefixStore("as torch does", rendezvous.store_of(comm))
     store.set(f"from {rank}", str(rank))
     assert [store.get(f"from {r}") for r in range(size)] == [str(r).encode() for r in range(size)]
+    store.append(f"own {rank}", "a")
+    assert store.compare_set(f"own {rank}", "a", "b") == b"b"
+    assert store.multi_get([f"own {rank}"]) == [b"b"] and store.add(f"count {rank}", 2) == 2
+    assert store.delete_key(f"own {rank}") and not store.check([f"own {rank}"])
+    assert store.num_keys() > size
     comm.barrier()  # rank 0 serves it
 
 

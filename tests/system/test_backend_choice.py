@@ -140,3 +140,8 @@ def test_import_torch_never_fails(run, first, value, registered):
     )
     assert ended.stdout.strip() == str(registered)
     assert ("MPITRAIN_BACKEND='perhaps'" in ended.stderr) != registered
+
+
+def test_the_store_has_no_port_until_it_is_used_and_then_one_address(run):
+    ended = run([*LAUNCH, "3"], (PROGRAMS / "ports.py").read_text())
+    assert "the store listens on 127.0.0.1" in ended.stdout
