@@ -23,6 +23,7 @@ import types
 from mpitrain import errors
 from mpitrain import trace as traces
 from mpitrain.runtime import (
+    arguments,
     cause,
     cleanup,
     exit_hooks,
@@ -218,4 +219,4 @@ def _fail(run_dir, me, kind, message, trace, code):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(arguments.restore(sys.argv[1:]))

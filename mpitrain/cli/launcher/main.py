@@ -15,7 +15,7 @@ from mpitrain import config
 from mpitrain.cli.launcher import command, exclude, hosts, limit, verdict, why
 from mpitrain.cli.launcher.job import Job
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch, records
+from mpitrain.runtime import arguments, launch, records
 from mpitrain.utils import resources, shared_memory
 
 MOST_BESIDE = 1000  # launches in one allocation that are given no run directory
@@ -91,12 +91,26 @@ def _options(argv):
                         help="run a module, like python -m; the rest is for it")
     parser.add_argument("program", nargs=argparse.REMAINDER, help="script and its arguments; "
                         "after '--' any program")
-    options, unknown = parser.parse_known_args(argv)
+    start = _arguments_start(argv, parser)  # argparse would act on '--' and '-h...' among them
+    options, unknown = parser.parse_known_args(argv[:start])
+    (options.module or options.program).extend(argv[start:])
     known = [name for action in parser._actions for name in action.option_strings]
     config.check_names(unknown, known)
     if options.timeout is not None and not options.timeout > 0:
         raise UsageError(f"--timeout={options.timeout:g}: give seconds above 0")
     return options
+
+
+def _arguments_start(argv, parser):
+    """Return the index of the first word after the script, the module or the program."""
+    with_value = {name for action in parser._actions if action.nargs is None
+                  for name in action.option_strings}
+    index = 0
+    while index < len(argv) and argv[index].startswith("-"):
+        if argv[index] in ("-m", "--"):
+            return index + 2
+        index += 2 if argv[index] in with_value else 1
+    return index + 1
 
 
 def _slots(options):
@@ -137,7 +151,8 @@ def _program(options):
             raise UsageError("nothing to run after '--': give a program")
         if not shutil.which(options.program[1]):
             raise UsageError(f"{options.program[1]!r}: no such program")
-        return options.program[1:]
+        at_risk = arguments.at_risk(options.program)
+        return _started(options.program) if at_risk else options.program[1:]
     if options.module:
         program = ["-m", *options.module]
     elif options.program:
@@ -154,7 +169,11 @@ def _program(options):
         program = [found, *options.program[1:]]
     else:
         raise UsageError("nothing to run: give a script, or -m and a module")
-    return [sys.executable, "-m", "mpitrain.start", *program]
+    return _started(program)
+
+
+def _started(words):
+    return [sys.executable, "-m", "mpitrain.start", *arguments.protect(words)]
 
 
 def _command(options, allocation, ranks, program, placed):
@@ -169,7 +188,7 @@ def _command(options, allocation, ranks, program, placed):
                              exclude.read(options.exclude))
     mpiexec = command.own_mpiexec(library, options.mpi)
     if options.program[:1] == ["--"] and (allocation.job or os.isatty(0) or os.isatty(2)):
-        program = [sys.executable, "-m", "mpitrain.start", "--", *program]
+        program = _started(options.program)
     if _is_remote(placed) or (placed and (allocation.nodes > 1 or not allocation.here)):
         return command.on_hosts(mpiexec, library, placed, program, root=os.geteuid() == 0)
     return command.local(mpiexec, library, ranks, launch.cores(), program, root=os.geteuid() == 0,
