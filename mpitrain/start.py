@@ -67,7 +67,7 @@ def main(argv):
     loader_workers.prepare(launch.launch_name())
     pmi_proxy.install()
     if run_dir:
-        cleanup.record(run_dir, me.rank)
+        cleanup.record(run_dir, me.rank, launch.launch_name())
     launch.watch_forks()
     forwarder = signals.Forwarder(run_dir, me.size)
     exit_hooks.on_failure(lambda error: _end(run_dir, me, error, forwarder.sent))

@@ -2,7 +2,8 @@
 
 Each rank lists its MPI shared-memory files and its multiprocessing directory in made.RANK in the
 run directory, and semaphores carry the name of the launch, so other jobs' files are never touched.
-Files on other nodes are left to the batch system.
+Others may be able to write to the run directory, so a list counts only if it names this launch and
+nobody but this user can have written it. Files on other nodes are left to the batch system.
 """
 
 import contextlib
@@ -12,8 +13,11 @@ import multiprocessing.util
 import os
 import re
 import shutil
+import stat
 from collections.abc import Container
 from pathlib import Path
+
+from mpitrain.utils import filesystem
 
 SHARED = "/dev/shm"
 # In /proc/PID/maps: the inode and path of a file of MPICH, Open MPI or UCX that is not unlinked.
@@ -25,7 +29,7 @@ def name_semaphores(launch: str) -> None:
     settings["semprefix"] = f"/mp-{launch}"
 
 
-def record(run_dir: str, rank: int) -> None:
+def record(run_dir: str, rank: int, launch: str | None = None) -> None:
     """Write made.RANK. Call it again after MPI_Init."""
     if multiprocessing.process.parent_process():  # a worker only inherits its rank's files
         return
@@ -33,23 +37,38 @@ def record(run_dir: str, rank: int) -> None:
     with contextlib.suppress(OSError):  # a system without /proc
         mapped = _MAPPED.findall(Path("/proc/self/maps").read_text())
         files |= {path: int(inode) for inode, path in mapped}
-    temporary = Path(run_dir, f".made.{rank}")
+    listing = json.dumps({"launch": launch, "host": os.uname().nodename, "files": files})
     with contextlib.suppress(OSError):
-        temporary.write_text(json.dumps({"host": os.uname().nodename, "files": files}))
-        temporary.replace(temporary.with_name(f"made.{rank}"))
+        filesystem.replace_file(Path(run_dir, f"made.{rank}"), listing.encode(), mode=0o600)
 
 
 def remove(run_dir: str | Path, launch: str, ended: Container[int]) -> None:
     """Remove the files of this host's ranks, except of those that have `ended` normally."""
     for listing in Path(run_dir).glob("made.*"):
         with contextlib.suppress(OSError, ValueError, KeyError):
-            entry = json.loads(listing.read_text())
-            if int(listing.suffix[1:]) in ended or entry["host"] != os.uname().nodename:
-                continue
-            for path, inode in entry["files"].items():
-                if not inode:
-                    shutil.rmtree(path, ignore_errors=True)
-                elif os.path.exists(path) and os.stat(path).st_ino == inode:
-                    os.unlink(path)
+            if int(listing.suffix[1:]) not in ended:
+                for path, inode in _own_files(listing, launch).items():
+                    _remove(Path(path), inode)
     for semaphore in Path(SHARED).glob(f"sem.mp-{launch}-*"):
-        semaphore.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # another user can take such a name
+            semaphore.unlink()
+
+
+def _own_files(listing: Path, launch: str) -> dict[str, int]:
+    """Return the files in `listing`, if a rank of this launch wrote it on this host."""
+    with open(listing, "rb", opener=filesystem.open_regular) as file:
+        status = os.fstat(file.fileno())
+        if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            return {}
+        entry, host = json.load(file), os.uname().nodename
+    return entry["files"] if (entry["launch"], entry["host"]) == (launch, host) else {}
+
+
+def _remove(path: Path, inode: int) -> None:
+    if not inode:
+        if path.name.startswith("pymp-") and filesystem.is_private_directory(path):
+            shutil.rmtree(path, ignore_errors=True)
+        return
+    with contextlib.suppress(FileNotFoundError):  # another rank has listed it too
+        if path.lstat().st_ino == inode:
+            path.unlink()

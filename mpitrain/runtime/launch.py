@@ -141,7 +141,7 @@ def load_mpi(variables=os.environ, timeout=None):
                 comm.Set_errhandler(MPI.ERRORS_RETURN)
         _finalizes = True
     if launched():
-        cleanup.record(launched(), identity().rank)
+        cleanup.record(launched(), identity().rank, launch_name())
     if me.size > 1 and not _deferred:  # else `start` runs the program, and ends the job
         mpi_lifecycle.abort_on_uncaught_exception()
     watch_forks()

@@ -72,12 +72,12 @@ def revalidate(path: str | Path) -> None:
             LookupCache(str(parent)).refresh()
 
 
-def replace_file(path: str | Path, data: bytes, durable: bool = False) -> None:
+def replace_file(path: str | Path, data: bytes, durable: bool = False, mode: int = 0o666) -> None:
     """Write a small file atomically; with `durable`, fsync it first."""
     path = Path(path)
     temporary = path.with_name(f".{path.name}.{os.urandom(6).hex()}")  # pids repeat across nodes
     try:
-        with open(temporary, "xb") as file:
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(data)
             if durable:
                 file.flush()

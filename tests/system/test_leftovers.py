@@ -1,5 +1,6 @@
 """A job whose ranks are killed leaves no file on the node, and takes none of another job's."""
 
+import json
 import os
 import time
 from pathlib import Path
@@ -58,18 +59,35 @@ def test_a_rank_with_workers_is_known_as_killed_though_it_is_gone_at_once(monkey
     assert main.main(["-n", "2", "--run-dir", str(tmp_path), str(PROGRAMS / "leaves.py")]) == 137
 
 
-def test_a_file_that_another_job_has_made_under_the_same_name_stays(tmp_path, monkeypatch):
-    monkeypatch.setattr("multiprocessing.util.get_temp_dir", lambda: str(tmp_path / "pymp"))
-    file = tmp_path / "shared"
-    file.touch()
-    cleanup.record(str(tmp_path), 0)
-    record = tmp_path / "made.0"
-    text = record.read_text().replace('"files": {', f'"files": {{"{file}": INODE, ')
-    record.write_text(text.replace("INODE", str(file.stat().st_ino + 1)))
-    cleanup.remove(tmp_path, "a-name", ended=())
-    assert file.exists()
-    record.write_text(text.replace("INODE", str(file.stat().st_ino)))
-    cleanup.remove(tmp_path, "a-name", ended={0})
-    assert file.exists()
-    cleanup.remove(tmp_path, "a-name", ended=())
-    assert not file.exists()
+@pytest.mark.parametrize(
+    "change, removed",
+    [
+        ("none", {"pymp-own", "shared"}),
+        ("inode", {"pymp-own"}),
+        ("ended", set()),
+        ("launch", set()),
+        ("mode", set()),
+        ("owner", set()),
+    ],
+)
+def test_only_what_a_rank_of_this_launch_has_listed_is_removed(
+    tmp_path, monkeypatch, change, removed
+):
+    names = {"pymp-own", "results", "pymp-link", "shared"}
+    for name in ("pymp-own", "results"):
+        (tmp_path / name).mkdir(0o700)
+    (tmp_path / "pymp-link").symlink_to("results")
+    (tmp_path / "shared").touch()
+    os.mkfifo(tmp_path / "made.1")
+    monkeypatch.setattr("multiprocessing.util.get_temp_dir", lambda: str(tmp_path / "pymp-own"))
+    cleanup.record(str(tmp_path), 0, "another" if change == "launch" else "this")
+    listing = tmp_path / "made.0"
+    inode = (tmp_path / "shared").stat().st_ino + (change == "inode")
+    files = {str(tmp_path / name): inode * (name == "shared") for name in names}
+    listing.write_text(json.dumps(json.loads(listing.read_text()) | {"files": files}))
+    if change == "mode":
+        listing.chmod(0o664)
+    if change == "owner":
+        monkeypatch.setattr(os, "geteuid", lambda: listing.stat().st_uid + 1)
+    cleanup.remove(tmp_path, "this", ended={0} if change == "ended" else ())
+    assert names - set(os.listdir(tmp_path)) == removed
