@@ -410,5 +410,6 @@ def _append_history(root: str, saved: str) -> None:
     text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
     filesystem, history = get_filesystem(root), os.path.join(root, HISTORY)
     filesystem.makedirs(root, exist_ok=True)
-    filesystem.write_text(f"{history}.tmp", text)
-    filesystem.mv(f"{history}.tmp", history)
+    temporary = f"{history}.{os.urandom(6).hex()}.tmp"  # a fixed name could be taken by a link
+    filesystem.write_text(temporary, text)
+    filesystem.mv(temporary, history)

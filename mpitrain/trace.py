@@ -184,7 +184,7 @@ class Recorder:
         self._events = deque(maxlen=WAITING)
         self._tracks = {}        # name: number
         self._lock = threading.Lock()
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
+        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
         self._end = 0            # where END lies
         self._write([_line("M", rank, 0, "process_name",
                            args={"name": f"rank {rank} on {socket.gethostname()}"}),

@@ -76,7 +76,7 @@ class Directory:
                 os.rename(self.file(name), self.file(replaced[1]))
             elif name.startswith(".tmp-") and self._dead(name, now):
                 LOG.info("removing %s, left by a save that did not finish", name)
-                files.remove(self.file(name))
+                files.clean_up(self.file(name))  # another user's may have to stay
 
     def _dead(self, name, now):
         host, _, rest = name.removeprefix(".tmp-").rpartition("@")
@@ -106,8 +106,8 @@ class Directory:
         line = json.dumps({"time": round(time.time(), 3), "event": event, "checkpoint": name,
                            **details}) + "\n"
         try:
-            descriptor = os.open(self.file("history.jsonl"),
-                                 os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            descriptor = filesystem.open_regular(self.file("history.jsonl"),
+                                                 os.O_WRONLY | os.O_APPEND | os.O_CREAT)
             try:
                 os.write(descriptor, line.encode())
             finally:
@@ -123,7 +123,7 @@ class Directory:
         """Pin the checkpoint of `step`, or no longer."""
         path = self.file(f"step-{step:08d}.pin")
         if pinned:
-            with open(path, "a"):
+            with open(path, "a", opener=filesystem.open_regular):
                 pass
         else:
             files.remove(path)

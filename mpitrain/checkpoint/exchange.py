@@ -31,8 +31,8 @@ def create(job):
 def tell(job, what, value):
     """Publish `value` as `what`, at once and in whole."""
     path = f"{job.path}.{what}"
-    with open(f"{path}~{job.rank}", "w") as file:  # several ranks may fail at once
-        json.dump(value, file)
+    with open(f"{path}~{job.rank}", "w", opener=filesystem.open_regular) as file:
+        json.dump(value, file)  # under a name of its own: several ranks may fail at once
     os.replace(f"{path}~{job.rank}", path)
 
 

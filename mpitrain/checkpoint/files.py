@@ -163,7 +163,7 @@ def _function(name):
 
 def remove(path):
     """Remove a file or a directory with all that is in it, if it is there."""
-    if os.path.isdir(path):
+    if os.path.isdir(path) and not os.path.islink(path):
         shutil.rmtree(path, ignore_errors=True)
         return
     with contextlib.suppress(FileNotFoundError):
@@ -178,7 +178,7 @@ def clean_up(path):
 
 def write_small(path, data, temporary):
     """Replace the file at `path` by one that holds `data`, at once and durably."""
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
     try:
         write_at(descriptor, data, 0)
         sync(descriptor)

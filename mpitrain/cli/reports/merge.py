@@ -15,6 +15,7 @@ from mpitrain.cli.common import plotting
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.reports import clocks, picture, read
 from mpitrain.errors import UsageError
+from mpitrain.utils import filesystem
 
 
 def main(argv):
@@ -37,7 +38,7 @@ def main(argv):
         lines = {rank.rank: clocks.by_wall_clock(rank.facts, ranks[0].facts) for rank in ranks}
     out = Path(chosen.out or Path(chosen.directory) / "merged.json")
     try:
-        count = write(out, ranks, lines)
+        count = write(out, ranks, lines, None if chosen.out else filesystem.open_regular)
     except OSError as error:
         raise UsageError(f"--out={str(out)!r}: {error.strerror}") from None
     said = [clocks.describe(rank, found) for rank, found in lines.items() if rank > 0]
@@ -65,13 +66,13 @@ def aligned(ranks, lines):
     return ranks
 
 
-def write(path, ranks, lines):
+def write(path, ranks, lines, opener=None):
     """Write all events, on rank 0's clock, from 0 on; return how many there are."""
     moved = [_moved(event, lines[rank.rank]) for rank in ranks for event in rank.events]
     origin = min((event["ts"] for event in moved if "ts" in event), default=0.0)
     errors = {f"clock of rank {rank}": clocks.describe(rank, found)
               for rank, found in lines.items()}
-    with open(path, "w", encoding="utf-8") as file:
+    with open(path, "w", encoding="utf-8", opener=opener) as file:
         file.write(f'{{"displayTimeUnit":"ms","otherData":{json.dumps(errors)},"traceEvents":[\n')
         for place, event in enumerate(moved):
             if "ts" in event:

@@ -40,7 +40,7 @@ class Rank:
 def ranks(directory):
     """Return the Rank of every file in `directory`, by number. Raises UsageError if none is."""
     paths = [path for path in Path(directory).glob("rank-*.json")
-             if re.fullmatch(r"rank-\d+\.json", path.name)]
+             if re.fullmatch(r"rank-\d+\.json", path.name) and path.is_file()]
     texts = {path.name: path.read_text() for path in paths}
     found = sorted((rank_of(text, name) for name, text in texts.items()
                     if text.strip()),  # one that a full disk or a kill has left empty tells nothing
