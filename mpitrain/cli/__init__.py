@@ -5,6 +5,7 @@ import os
 import sys
 
 from mpitrain import __version__, config, errors
+from mpitrain.utils import textfile
 
 # command: the module whose main(arguments) -> exit code does it, and what it does
 COMMANDS = {
@@ -40,7 +41,7 @@ def main(argv=None):
         module, _ = COMMANDS[argv[0]]
         return importlib.import_module(f"{__name__}.{module}").main(argv[1:])
     except errors.UsageError as error:
-        print(f"mpitrain: {error}", file=sys.stderr)
+        print(f"mpitrain: {textfile.shorten(str(error))}", file=sys.stderr)
         return 2
     except ModuleNotFoundError as error:
         print(f"mpitrain {argv[0]} needs {error.name}, which is not installed; "

@@ -75,7 +75,9 @@ def measured(document, table):
     rows = []
     for collective, entries in document["best"].items():
         if collective not in table:
-            raise ValueError(f"best.{collective}: choose one of {', '.join(table)}")
+            raise ValueError(f"best has {collective!r}: choose one of {', '.join(table)}")
+        if not isinstance(entries, (list, tuple)):
+            raise ValueError(f"best.{collective}={entries!r}: a list of rows is expected")
         rows += [_row(collective, place, entry, table[collective])
                  for place, entry in enumerate(entries)]
     return Measured(tuple(about[name] for name in PROVENANCE), _machine(document["machine"]),
@@ -94,7 +96,7 @@ def _row(collective, place, entry, names):
         raise ValueError(f"{where}: nodes={nodes!r}: {ranks} ranks are on 1 to {ranks} nodes")
     if upto is not None and (not _whole(upto) or upto < 0):
         raise ValueError(f"{where}: bytes_upto={upto!r}: give a number of bytes, or null")
-    if name != "library" and name not in names:
+    if name not in ("library", *names):
         raise ValueError(f"{where}: name={name!r}: choose one of library, {', '.join(names)}")
     return collective, ranks, nodes, float("inf") if upto is None else upto, name
 

@@ -19,6 +19,8 @@ from mpitrain.errors import UsageError
 from mpitrain.runtime import mpi_lifecycle
 from mpitrain.utils import filesystem, mpi_library, textfile
 
+MAX_BYTES = 1 << 20
+
 
 def usual_place(environment, vendor):
     """Return the Path of the user's own table for this kind of host and the MPI of `vendor`."""
@@ -42,14 +44,14 @@ def read(path):
     """Return the Measured in the file `path`; raises UsageError naming what is wrong with it."""
     filesystem.revalidate(path)
     try:
-        written = textfile.plain(textfile.read(path))
+        written = textfile.plain(textfile.read(path, MAX_BYTES))
         if not written.strip():
             raise ValueError("the file is empty")
-        return measured(json.loads(written), TABLE)
+        return measured(textfile.parse(json.loads, written), TABLE)
     except OSError as error:
         reason = error.strerror
     except ValueError as error:
-        reason = str(error)
+        reason = textfile.shorten(str(error))
     raise UsageError(f"measured table {str(path)!r}: {reason}; run `mpitrain tune` again, remove "
                      "the file, or set MPITRAIN_TABLE=none")
 

@@ -1,13 +1,18 @@
 """Reads users' text files, whatever their byte-order mark, Unicode encoding and line endings.
 
 Legacy encodings are not guessed. Their bytes become lone surrogates, which are harmless in a
-comment; where they matter, the caller refuses them.
+comment; where they matter, the caller refuses them. Size and depth are limited, so that a wrong
+file is refused before it takes all memory or time.
 """
 
 import codecs
+import os
 import re
+import select
+import stat
+from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from mpitrain.errors import UsageError
 
@@ -22,14 +27,76 @@ MARKS = (
 LOOK = 4096  # bytes examined to detect an encoding without a mark
 _BY_ZEROS = {"x0x0": "utf-16-le", "0x0x": "utf-16-be", "x000": "utf-32-le", "000x": "utf-32-be"}
 _UNKNOWN = re.compile("[\udc80-\udcff]")
+MAX_BYTES = 16 << 20
+MAX_DEPTH = 16
+MAX_DIGITS = 100
+MAX_MESSAGE = 600  # characters of a line in an error message
+PIPE_SECONDS = 30  # for the next bytes from a pipe, such as <(scontrol show hostnames)
+TOO_DEEP = f"values are nested more than {MAX_DEPTH} deep"
+TOO_LONG = f"a number has more than {MAX_DIGITS} digits"
 
 
-def read(path: str | Path) -> str:
-    """Return the text of a file. Raises OSError, and UsageError for a binary file."""
-    text = decode(Path(path).read_bytes())
+class BeyondLimit(ValueError):
+    """A document is nested too deeply, or has too long a number."""
+
+
+def read(path: str | Path, max_bytes: int = MAX_BYTES) -> str:
+    """Return the text of a file. Raises OSError, and UsageError for a binary or long file."""
+    text = decode(_read_bytes(str(path), max_bytes))
     if text is None:
         raise UsageError(f"{str(path)!r} is not a text file: it has NUL bytes; save it as UTF-8")
     return text
+
+
+def _read_bytes(path: str, max_bytes: int) -> bytes:
+    data, ready = bytearray(), select.poll()
+    with open(path, "rb", 0, opener=lambda *args: os.open(path, args[1] | os.O_NONBLOCK)) as file:
+        ready.register(file, select.POLLIN)
+        while (chunk := file.read(1 << 16)) != b"":
+            if chunk is None and not ready.poll(1000 * PIPE_SECONDS):
+                raise UsageError(f"{path!r} has sent nothing for {PIPE_SECONDS} s; give a file")
+            data += chunk or b""
+            if len(data) > max_bytes:
+                raise UsageError(
+                    f"{path!r} is longer than the limit of {max_bytes >> 20} MiB; check that it "
+                    "is the right file, or shorten it"
+                )
+        if not data and stat.S_ISFIFO(os.fstat(file.fileno()).st_mode):
+            raise UsageError(f"{path!r} is a pipe to which nothing was written; give a file")
+    return bytes(data)
+
+
+def parse(loads: Callable[[str], Any], text: str) -> Any:
+    """Return the JSON or TOML document `loads(text)`. Raises BeyondLimit, or the parser's error."""
+    try:
+        document = loads(text)
+    except RecursionError:
+        raise BeyondLimit(TOO_DEEP) from None
+    except ValueError as error:
+        if type(error) is ValueError:  # from int(); errors of syntax have classes of their own
+            raise BeyondLimit(TOO_LONG) from None
+        raise
+    _check_limits(document, MAX_DEPTH)
+    return document
+
+
+def _check_limits(value: Any, depth: int) -> None:
+    if isinstance(value, (dict, list)):
+        if not depth:
+            raise BeyondLimit(TOO_DEEP)
+        for member in value.values() if isinstance(value, dict) else value:
+            _check_limits(member, depth - 1)
+    elif isinstance(value, int) and abs(value) >= 10**MAX_DIGITS:
+        raise BeyondLimit(TOO_LONG)
+
+
+def shorten(message: str) -> str:
+    """Drop the middle of each long line: the place and the remedy are at its ends."""
+    half = MAX_MESSAGE // 2
+    return "\n".join(
+        f"{line[:half]} ... {line[-half:]}" if len(line) > MAX_MESSAGE else line
+        for line in message.split("\n")
+    )
 
 
 def decode(data: bytes) -> str | None:

@@ -14,6 +14,8 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
 SEPARATORS = ",;\t|"
+MAX_BYTES = 4 << 20
+MAX_ROWS = 10_000
 COMMENT = re.compile(r'\s*"?#(?!\w+[/!?])')  # but not cells such as #N/A and #REF!
 TOTALS = ("total", "totals", "sum", "summe", "gesamt", "somme", "suma")
 _SPACES = re.compile(r"(?<=\d)[\s'\u2019_](?=\d{3})")  # 1 048 576
@@ -34,7 +36,7 @@ def rows(text: str, columns: tuple[str, ...]) -> Iterator[Row]:
     """Return the rows below the first line that names all `columns`."""
     lines = ["" if COMMENT.match(line) else line for line in textfile.plain(text).split("\n")]
     for start, line in enumerate(lines, 1):
-        for separator in SEPARATORS:
+        for separator in SEPARATORS if columns[0] in line.casefold() else "":
             cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
             header = [cell.strip().casefold() for cell in cells]
             if set(columns) <= set(header):
@@ -49,6 +51,8 @@ def _body(lines: list[str], start: int, header: list[str], separator: str) -> It
     reader = csv.reader(lines[start:], delimiter=separator, skipinitialspace=True)
     for number, cells in enumerate((row for row in reader if any(map(str.strip, row))), 1):
         where = f"row {number}, line {start + reader.line_num}"
+        if number > MAX_ROWS:
+            raise UsageError(f"{where} is beyond the limit of {MAX_ROWS} rows; merge small rows")
         if any(cells[len(header) :]):
             hint = "separate the cells by semicolons where the numbers have decimal commas"
             raise UsageError(f"{where} has {len(cells)} cells for {len(header)} columns; {hint}")

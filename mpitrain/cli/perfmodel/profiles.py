@@ -16,6 +16,8 @@ from mpitrain.utils import textfile
 
 FOLDER = Path(__file__).parent / "profiles"
 COLUMNS = ("name", "nbytes", "forward", "backward")
+MAX_NBYTES = 1 << 40  # of all layers; a simulation takes time and memory in proportion
+MAX_SECONDS = 86400  # of one layer
 
 
 class Layer(NamedTuple):
@@ -87,12 +89,15 @@ def read(name):
         if not path.suffix and not path.is_file():
             config.check_choice("--profile", name, names())
     try:
-        text = textfile.read(path)
+        text = textfile.read(path, csv_reader.MAX_BYTES)
         return Profile(path.stem, csv_reader.comments(text), _layers(text))
     except OSError as error:
         raise UsageError(f"--profile={name!r}: {error.strerror}; give a file, or one of "
                          + ", ".join(names())) from None
-    except (UsageError, csv.Error) as error:
+    except csv.Error as error:
+        raise UsageError(f"--profile={name!r}: {error}; check that it is a CSV file, and that "
+                         "its quotes are closed") from None
+    except UsageError as error:
         raise UsageError(f"--profile={name!r}: {error}") from None
 
 
@@ -105,10 +110,18 @@ def _layers(text):
             raise UsageError(f"{row.where}: nbytes={row.cells['nbytes']!r}: give whole bytes")
         if min(nbytes, *seconds) < 0:
             raise UsageError(f"{row.where}: {row.cells} has a number below 0")
+        if max(seconds) > MAX_SECONDS:
+            raise UsageError(f"{row.where}: {max(seconds):g} s is beyond the limit of "
+                             f"{MAX_SECONDS} s; give the times in seconds")
     labels = [row.cells["name"] for row in rows]
     count = csv_reader.without_total(labels, numbers)
     layers = tuple(Layer(label, int(nbytes), *seconds) for label, (nbytes, *seconds)
                    in zip(labels[:count], numbers[:count], strict=True))
     if not any(layer.nbytes for layer in layers):
         raise UsageError("no layer has a gradient")
+    if (total := sum(float(layer.nbytes) for layer in layers)) > MAX_NBYTES:
+        largest = max(range(count), key=lambda index: layers[index].nbytes)
+        raise UsageError(f"the layers have {total:g} bytes, beyond the limit of "
+                         f"{MAX_NBYTES >> 30} GiB; check nbytes={rows[largest].cells['nbytes']!r} "
+                         f"in {rows[largest].where}")
     return layers

@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,22 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import resources, textfile
 
 EXAMPLE = "jobs/train_text.toml"
+MAX_BYTES = 1 << 20
 # typographic characters that word processors substitute, and their remedies
 TYPESET = dict.fromkeys("\u201c\u201d\u201e\u2018\u2019", "straight quotes")
 TYPESET |= {"\u00a0": "plain spaces", "\u2013": "a plain minus", "\u2014": "a plain minus"}
+_KEY = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
+_LONG_KEY = re.compile(rf"(?:\.[ \t]*{_KEY}[ \t]*){{64}}")  # takes the parser quadratic time
+
+
+class _Float(float):
+    """Prints as it was typed, so that the argument 3.10 does not become 3.1."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
 
 
 def _parser() -> Any:
@@ -28,7 +42,7 @@ def read(path: str | Path) -> dict[str, Any]:
     """Return the table in the file; raises UsageError naming the line and what is wrong with it."""
     tomllib = _parser()
     try:
-        text = textfile.read(resources.find(str(path)) or path)
+        text = textfile.read(resources.find(str(path)) or path, MAX_BYTES)
     except FileNotFoundError:
         others = sorted(map(str, Path(path).parent.glob("*.toml")))
         raise UsageError(
@@ -38,9 +52,13 @@ def read(path: str | Path) -> dict[str, Any]:
         raise UsageError(
             f"{str(path)!r}: {error.strerror}; give a TOML file as {EXAMPLE}"
         ) from None
-    lines = text.split("\n")
+    lines, loads = text.split("\n"), partial(tomllib.loads, parse_float=_Float)
     try:
-        table: dict[str, Any] = tomllib.loads(text)
+        if _LONG_KEY.search(text):
+            raise textfile.BeyondLimit(textfile.TOO_DEEP)
+        table: dict[str, Any] = textfile.parse(loads, text)
+    except textfile.BeyondLimit as error:
+        raise UsageError(f"{path}: {error}; give a configuration such as {EXAMPLE}") from None
     except tomllib.TOMLDecodeError as error:
         number = re.search(r"at line (\d+)", str(error))
         line = lines[int(number[1]) - 1].strip() if number else ""
@@ -48,7 +66,7 @@ def read(path: str | Path) -> dict[str, Any]:
             textfile.refuse(line, f"{path}, line {number[1]}")
         remedy = next((f"; write {plain}" for mark, plain in TYPESET.items() if mark in line), "")
         raise UsageError(f"{path}: {error}{f': {line!r}' if line else ''}{remedy}") from None
-    if tomllib.loads(textfile.plain(text)) != table:  # letters of an older encoding, in a value
+    if repr(loads(textfile.plain(text))) != repr(table):  # letters of an older encoding in a value
         for index, line in enumerate(lines, 1):
             if textfile.plain(line) != line and not line.lstrip().startswith("#"):
                 textfile.refuse(line, f"{path}, line {index}")

@@ -3,6 +3,7 @@ names the line, the value and the remedy."""
 
 import codecs
 import json
+import os
 import re
 
 import pytest
@@ -74,6 +75,60 @@ def test_what_is_no_text_is_said_to_be_none(tmp_path, what):
     path.write_bytes(bytes(range(256)) * 20)
     with pytest.raises(UsageError, match="is not a text file"):
         READERS[what][1](path)
+
+
+@pytest.mark.parametrize("what", READERS)
+def test_a_pipe_is_read_but_not_one_without_a_writer_nor_an_endless_file(tmp_path, what):
+    text, read = READERS[what]
+    (tmp_path / "clean.txt").write_text(text, encoding="utf-8")
+    source, sink = os.pipe()
+    os.write(sink, text.encode())
+    os.close(sink)
+    (tmp_path / "pipe.txt").symlink_to(f"/dev/fd/{source}")
+    assert read(tmp_path / "pipe.txt") == read(tmp_path / "clean.txt")
+    os.close(source)
+    os.mkfifo(tmp_path / "fifo.txt")
+    with pytest.raises(UsageError, match="is a pipe to which nothing was written"):
+        read(tmp_path / "fifo.txt")
+    (tmp_path / "zeros.txt").symlink_to("/dev/zero")
+    with pytest.raises(UsageError, match=r"longer than the limit of \d+ MiB"):
+        read(tmp_path / "zeros.txt")
+
+
+SUBMIT, STEP = "submit --site local --print", "simulate step --ranks 4 --profile"
+SIMULATE, JOB, HEAD = "simulate --table", 'name = "a"\n', "name,nbytes,forward,backward\n"
+BEYOND = {  # the command, the file, and the cause
+    "deep TOML": (SUBMIT, f"{JOB}program = {'[' * 5000}{']' * 5000}", "more than 16 deep"),
+    "TOML just too deep": (SUBMIT, f"{JOB}program = {'[' * 16}{']' * 16}", "more than 16 deep"),
+    "dotted key": (SUBMIT, "a." * 400_000 + "a = 1", "more than 16 deep"),
+    "decimal": (SUBMIT, f"{JOB}spares = {'9' * 5000}", "more than 100 digits"),
+    "hexadecimal": (SUBMIT, f"{JOB}spares = 0x{'f' * 5000}", "more than 100 digits"),
+    "time": (SUBMIT, f"{JOB}program = []\ntime = '{'9' * 5000}'", "give a minute or more"),
+    "long line": (SUBMIT, "x" * 50_000 + "\n", "at line 1"),
+    "long TOML": (SUBMIT, "x" * 5_000_000, "limit of 1 MiB"),
+    "deep table": (SIMULATE, "[" * 5000 + "]" * 5000, "more than 16 deep"),
+    "number in a table": (SIMULATE, MEASURED.replace("0.0", "9" * 400), "more than 100 digits"),
+    "other JSON": (SIMULATE, json.dumps(["x"] * 50_000), "run `mpitrain tune` again"),
+    "rows of a table": (
+        SIMULATE,
+        MEASURED.replace('"best": {', '"best": {"broadcast": 1,'),
+        "rows",
+    ),
+    "long cell": (STEP, HEAD + "a" * 10**6 + ",4,1,1", "quotes are closed"),
+    "number in a cell": (STEP, HEAD + f"a,{'9' * 5000},1,1", "is no number"),
+    "many rows": (STEP, HEAD + "a,4,1,1\n" * 10_001, "limit of 10000 rows"),
+    "large layer": (STEP, HEAD + "a,4,1,1\nb,1e15,1,1", "check nbytes='1e15' in row 2"),
+    "slow layer": (STEP, HEAD + "a,4,1e308,1", "limit of 86400 s"),
+}
+
+
+@pytest.mark.parametrize("case", BEYOND)
+def test_a_file_beyond_a_limit_is_refused_in_one_short_line(tmp_path, capsys, case):
+    command, text, cause = BEYOND[case]
+    (tmp_path / "file").write_text(text)
+    assert main([*command.split(), str(tmp_path / "file")]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert cause in line and len(line) < 700
 
 
 def test_letters_of_an_older_encoding_are_refused_where_they_matter(tmp_path):
