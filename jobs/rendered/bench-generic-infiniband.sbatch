@@ -29,6 +29,7 @@ ulimit -c 0
 mkdir -p "$run_dir"
 launch=("$python" -m mpitrain launch -n "$ranks" --run-dir "$run_dir" --no-tag-output)
 for collective in "${collectives[@]}"; do
+    rm -f "$run_dir/$collective.txt"
     "${launch[@]}" -m mpitrain.bench "$collective" --sizes "$sizes" --pairs "$pairs" \
         --peers library | tee "$run_dir/$collective.txt"
 done

@@ -65,7 +65,9 @@ again() {  # run the job again, from the newest checkpoint
 
 rm -f "$run_dir/stop"
 # Signals reach this shell only: the file asks all ranks to save after the same step.
-ask() { printf '%s\n%s\n' "$1" "$2" > "$run_dir/.stop" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
+# never through a link
+create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
+ask() { create "$run_dir/.stop" "$1" "$2" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
 # sent before the limit
 trap 'ask requeue "warned of the time limit"' USR1
 # of an array one task's own id may mean them all
@@ -111,6 +113,8 @@ fi
 if [[ $outcome == stop && $why == "ended by SIGTERM"* ]] && preempted; then
     # in its grace time a job's first SIGTERM is for the ranks alone
     outcome=requeue why="preempted${why#ended by SIGTERM}"
+    # or a link by that name would be followed
+    rm -f "$run_dir/outcome"
     printf '%s\n' "$outcome" "$why" > "$run_dir/outcome"
 fi
 echo "$(date +%FT%T) outcome: $outcome: $why"

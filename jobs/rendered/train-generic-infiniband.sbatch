@@ -47,7 +47,8 @@ again() {  # run the job again, from the newest checkpoint
 
 rm -f "$run_dir/stop"
 # Signals reach this shell only: the file asks all ranks to save after the same step.
-ask() { printf '%s\n%s\n' "$1" "$2" > "$run_dir/.stop" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
+create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
+ask() { create "$run_dir/.stop" "$1" "$2" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
 trap 'ask requeue "warned of the time limit"' USR1
 job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
 job=${job:-$SLURM_JOB_ID}
@@ -87,6 +88,7 @@ elif [[ $(tail -n 3 "$run_dir/starts" 2> /dev/null | uniq -c) =~ ^\ *3\  ]]; the
 fi
 if [[ $outcome == stop && $why == "ended by SIGTERM"* ]] && preempted; then
     outcome=requeue why="preempted${why#ended by SIGTERM}"
+    rm -f "$run_dir/outcome"
     printf '%s\n' "$outcome" "$why" > "$run_dir/outcome"
 fi
 echo "$(date +%FT%T) outcome: $outcome: $why"

@@ -13,7 +13,8 @@ most_restarts=1000
 mkdir -p "$run_dir"
 rm -f "$run_dir/stop"
 # Signals reach this shell only: the file asks all ranks to save after the same step.
-ask() { printf '%s\n%s\n' "$1" "$2" > "$run_dir/.stop" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
+create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
+ask() { create "$run_dir/.stop" "$1" "$2" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
 trap 'ask stop cancelled' INT TERM
 
 restarts=0

@@ -4,7 +4,6 @@ import argparse
 import io
 import os
 import re
-import shlex
 import subprocess
 import sys
 import time
@@ -93,7 +92,7 @@ def _warnings(run, options, text, chose_expand):
         yield (f"warn_seconds={run.warn_seconds} in a job of {limit} s: it is asked to stop as "
                "soon as it starts; lower warn_seconds or raise --time")
     script = str(run.program[0]) if run.program else "-"
-    expanded = plan.quote(script, run.expand) != shlex.quote(script)  # known only in the job
+    expanded = plan.quote(script, run.expand) != plan.literal(script)  # known only in the job
     if not (script.startswith("-") or expanded or options.kind == "apptainer"
             or os.path.exists(script)):
         yield f"{script!r}: no such script, seen from {os.getcwd()!r}; the job fails without it"
@@ -102,7 +101,7 @@ def _warnings(run, options, text, chose_expand):
 def unused(stem, ending):
     """Return a path that no file has: PBS reads the script of a job again when the run goes on."""
     path, number = Path(stem + ending), 1
-    while path.exists():
+    while os.path.lexists(path):
         number += 1
         path = Path(f"{stem}-{number}{ending}")
     return path

@@ -25,7 +25,9 @@ KINDS = {
 }
 # what a word of the program may hold: the shell's word for it
 PLACES = {"{run_dir}": '"$run_dir"', "{task}": '"$SLURM_ARRAY_TASK_ID"'}
-VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~(?=/|$)"
+VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~(?=/|\Z)"
+# Written as escapes: sbatch refuses a carriage return, bsub reads #BSUB on any line of a script.
+UNPRINTABLE = re.compile("[\x00-\x1f\x7f\udc80-\udcff]")
 ACCOUNT = {"slurm": ("--account", "-A"), "pbs": ("-A",), "lsf": ("-P",), "local": ()}
 # how a value of a type is written in TOML
 WRITTEN = {str: 'text in quotes, as "a"', int: "a whole number without quotes, as 4",
@@ -111,6 +113,11 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     if array and run.run_dir and "{task}" not in run.run_dir:
         raise UsageError(f"run_dir={run.run_dir!r}: the tasks of an array would overwrite each "
                          "other; put {task} in it")
+    directives = [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives]
+    _check_text(run, site, site_name, directives)
+    if kind == "apptainer" and ":" in run.program:
+        raise UsageError("program has the argument ':', at which srun starts another program; "
+                         "join it to its option, as '--separator=:'")
     env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
     per_node = run.ranks_per_node or site.ranks_per_node
     spares = run.spares if kind == "train" and site.scheduler == "slurm" else 0
@@ -120,8 +127,7 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "scheduler": site.scheduler, "nodes": nodes, "spares": spares,
         "ranks_per_node": per_node, "cpus_per_rank": run.cpus_per_rank or site.cpus_per_rank,
         "time": clock(time), "time_hhmm": clock(time).rpartition(":")[0],
-        "directives": [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives],
-        "setup": [*site.setup, *run.setup],
+        "directives": directives, "setup": [*site.setup, *run.setup],
         "env": {**site.env, **env}, "python": quote(run.python, run.expand),
         "own_run_dir": run.run_dir and quote(run.run_dir, True),
         "program": words(run.program, run.expand), "preflight": run.preflight,
@@ -129,6 +135,25 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     }
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"])
     return KINDS[kind] or TEMPLATES[site.scheduler][0], found
+
+
+def _check_text(run, site, site_name, directives):
+    """Refuse what bash cannot hold, and what would become shell code by mistake."""
+    for name in [*site.env, *run.env]:
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
+            raise UsageError(f"env: {name!r} is not the name of a variable; give letters, digits "
+                             "and _, and put shell code in setup")
+    for key, line in [("--site", site_name), *(("directives", line) for line in directives)]:
+        if UNPRINTABLE.search(str(line).replace("\t", " ")):
+            raise UsageError(f"{key}: {line!r} has a line break or an unprintable character; "
+                             "give one line of text" + " for each" * (key == "directives"))
+    texts = {"program": run.program, "python": [run.python], "run_dir": [run.run_dir],
+             "setup": [*site.setup, *run.setup], "env": [*site.env.values(), *run.env.values()],
+             "launch_by": [site.launch_by]}
+    for key, given in texts.items():
+        if text := next((text for text in map(str, given) if "\0" in text), None):
+            raise UsageError(f"{key}: {text!r} has a NUL character, which no program can be "
+                             "given; remove it")
 
 
 def _site_directives(site, run):
@@ -141,7 +166,7 @@ def _site_directives(site, run):
 
 def _queue(site, run, nodes):
     """Return the line that names the queue for so many nodes, if the user names none."""
-    if not all(least.isdigit() for least in site.queues):
+    if not all(re.fullmatch(r"0|[1-9][0-9]{0,8}", least) for least in site.queues):
         raise UsageError(f"queues={site.queues!r}: give the queue for each least number of nodes, "
                          "as 10 = 'prod'")
     fitting = [int(least) for least in site.queues if int(least) <= nodes]
@@ -173,14 +198,22 @@ def quote(word, expand):
     """Return one word for bash. expand: $NAME, ${NAME} and ~ are variables; nothing else is."""
     pattern = "|".join([*map(re.escape, PLACES), *[VARIABLE] * expand])
     parts = re.split(f"({pattern})", str(word))
-    parts[::2] = [text and shlex.quote(text) for text in parts[::2]]
+    parts[::2] = [text and literal(text) for text in parts[::2]]
     parts[1::2] = [{**PLACES, "~": '"$HOME"'}.get(name, f'"{name}"') for name in parts[1::2]]
     return Quoted("".join(parts) or "''")
 
 
+def literal(text):
+    """Return one line of printable characters that bash reads as exactly `text`."""
+    if not UNPRINTABLE.search(text):
+        return shlex.quote(text)
+    text = text.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n")
+    return "$'" + UNPRINTABLE.sub(lambda match: f"\\x{ord(match[0]) & 0xff:02x}", text) + "'"
+
+
 def slurm_time(text):
     """Return the key `time` as HH:MM:SS. As in Slurm, '30:00' is minutes and seconds."""
-    match = re.fullmatch(r"(\d+):(\d\d)", text)
+    match = re.fullmatch(r"(\d{1,9}):(\d\d)", text)
     try:
         return clock(f"{int(match[1]) // 60}:{int(match[1]) % 60:02}:{match[2]}" if match else text)
     except UsageError:
@@ -190,10 +223,10 @@ def slurm_time(text):
 
 def clock(text):
     """Return a time as HH:MM:SS, of '90' (minutes), '4:00' (hours), '4:00:00' or '1-00:00:00'."""
-    match = re.fullmatch(r"(?:(\d+)-)?(\d+)(?::(\d\d))?(?::(\d\d))?", text)
+    match = re.fullmatch(r"(?:(\d{1,9})-)?(\d{1,9})(?::(\d\d))?(?::(\d\d))?", text)
     parts = match.groups() if match else [0] * 4
     days, hours, minutes, seconds = (int(part or 0) for part in parts)
-    if text.isdigit():
+    if match and text.isdigit():
         hours, minutes = divmod(int(text), 60)
     if max(minutes, seconds) > 59 or not (days or hours or minutes):
         raise UsageError(f"--time={text!r}: give minutes, as 90, or hours, as 4:00:00")

@@ -4,14 +4,14 @@ They are left out, or, to explain, become comments above their lines.
 """
 
 import re
-import shlex
 from pathlib import Path
 
-from mpitrain.cli.submit.plan import Quoted
+from mpitrain.cli.submit.plan import Quoted, literal
 from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
 REMEDY = "pip install jinja2 tomli"
+MARK = "\0"  # stands for the '#?' of a template while it is rendered: no value can contain it
 
 
 def render(folder, template, values, explain=False):
@@ -24,10 +24,9 @@ def render(folder, template, values, explain=False):
         loader=jinja2.FunctionLoader(lambda name: _source(Path(folder, name))),
         trim_blocks=True, lstrip_blocks=True, undefined=jinja2.StrictUndefined,
         keep_trailing_newline=True, autoescape=False)
-    environment.filters["q"] = lambda text: (
-        text if isinstance(text, Quoted) else shlex.quote(str(text)))
+    environment.filters["q"] = lambda text: text if isinstance(text, Quoted) else literal(str(text))
     try:
-        return reasons(environment.get_template(template).render(values), explain)
+        return reasons(environment.get_template(template).render(values), explain, MARK)
     except jinja2.TemplateNotFound as error:
         raise UsageError(f"{folder}/{error.message}: no such template; copy it from mpitrain's "
                          "own") from None
@@ -41,22 +40,21 @@ def render(folder, template, values, explain=False):
 def _source(path):
     """Return the text of a template, None if there is none: a script may do without."""
     try:
-        return textfile.read(path)
+        return textfile.read(path).replace("#?", MARK)
     except (FileNotFoundError, NotADirectoryError):
         return None
 
 
-def reasons(text, explain):
+def reasons(text, explain, mark="#?"):
     """Return `text` without its reasons, or with each as a comment above its line. Pure."""
     lines = []
-    for line in text.splitlines():
-        code, mark, reason = line.partition("#?")
-        code = code.rstrip()
-        if mark and explain:
+    for line in text.removesuffix("\n").split("\n"):
+        code, found, reason = line.partition(mark)
+        if found and explain:
             place = len(lines)
             while place and lines[place - 1].endswith("\\"):  # above the whole of a continued line
                 place -= 1
-            lines.insert(place, f"{re.match(' *', code)[0]}# {reason.strip()}")
-        if code or not mark:
-            lines.append(code)
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)) + "\n"
+            lines.insert(place, f"{re.match(' *', code)[0]}# {reason.strip().replace(mark, '#?')}")
+        if code.strip() or not found:
+            lines.append(code.rstrip(" \t") if found else code)
+    return "\n".join(lines) + "\n"

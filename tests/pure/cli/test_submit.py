@@ -1,5 +1,6 @@
 """`mpitrain submit`: each rendering is the one that is kept, is sound bash, says its reasons."""
 
+import json
 import os
 import re
 import shutil
@@ -128,7 +129,7 @@ def test_explained_it_is_the_same_script_with_reasons():
 
 
 def test_a_reason_becomes_a_comment_above_its_line_or_nothing():
-    text = "  a=1  #? because\nb\n\n\n\nc"
+    text = "  a=1  #? because\nb\n\nc"
     assert reasons(text, explain=True) == "  # because\n  a=1\nb\n\nc\n"
     assert reasons(text, explain=False) == "  a=1\nb\n\nc\n"
 
@@ -208,6 +209,9 @@ def test_an_array_is_a_line_for_slurm(tasks, capsys):
         ('name = "a"\nprogram = "x"', "not of type list"),
         ("name = ", "run.toml: "),
         ('name = "a b"\nprogram = []', "letters and digits"),
+        ('name = "a"\nprogram = ["a\\u0000"]', r"program: 'a\x00' has a NUL character"),
+        ('name = "a"\nprogram = []\nenv = {"A $(b)" = "1"}', "'A $(b)' is not the name of a"),
+        ('name = "a"\nprogram = []\ndirectives = ["-p a\\nb"]', r"'-p a\nb' has a line break"),
     ],
 )
 def test_a_wrong_configuration_is_one_line(tmp_path, text, said):
@@ -326,6 +330,12 @@ def test_bash_expands_variables_on_request_and_nothing_else(
     ).splitlines()
     assert words == ["/s s/my run", *expected, "a~ $(echo b) `echo c` * it's"]
     assert ("stay literal" in err) == (not expand)
+
+
+def test_setup_lines_and_numbers_stay_as_typed(capsys, project):
+    setup = ["", "A=${name#?}  ", "cat <<END\na \n\n\n\nb #? c\nEND"]
+    out, _ = printed(capsys, f'program = ["a.py", 3.10, 1e-5]\nsetup = {json.dumps(setup)}')
+    assert "\n".join(["", *setup, "set -u"]) in out and "(a.py 3.10 1e-5)" in out
 
 
 def test_nodes_time_and_account_come_from_the_configuration(capsys, project):
