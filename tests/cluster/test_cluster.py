@@ -1,6 +1,7 @@
 """mpitrain on emulated nodes: right results, the right bytes on wires, the right order of speed."""
 
 import json
+import re
 import statistics
 
 import pytest
@@ -73,3 +74,9 @@ def test_long_messages_are_cut_short_on_slow_links_without_a_table(nodes, layout
     nodes.shape("1gbit", 50)
     text = nodes.launch(layout, "piece.py", variables={"MPITRAIN_TABLE": "none"})
     assert str(LEAST) in text.split()
+
+
+@pytest.mark.rare
+def test_the_store_listens_late_and_only_on_the_address_between_nodes(cluster):
+    output = cluster.launch((1, 2), "../../system/programs/ports.py")
+    assert re.search(r"the store listens on (?!0\.|127\.)\d+\.\d+\.\d+\.1\n", output), output
