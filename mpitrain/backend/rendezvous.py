@@ -13,6 +13,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from multiprocessing.util import get_temp_dir
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -115,6 +116,8 @@ class LazyStore(dist.Store):
 
     Rank 0 may not be among its users, so a thread there answers requests for the port over MPI.
     """
+
+    timeout: timedelta  # of the base class; torch's type stubs lack it
 
     def __init__(self, comm: "Communicator") -> None:
         super().__init__()
