@@ -14,8 +14,8 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
 SEPARATORS = ",;\t|"
-MAX_BYTES = 4 << 20
-MAX_ROWS = 10_000
+MAX_BYTES = 8 << 20
+MAX_ROWS = 100_000
 COMMENT = re.compile(r'\s*"?#(?!\w+[/!?])')  # but not cells such as #N/A and #REF!
 TOTALS = ("total", "totals", "sum", "summe", "gesamt", "somme", "suma")
 _SPACES = re.compile(r"(?<=\d)[\s'\u2019_](?=\d{3})")  # 1 048 576

@@ -116,7 +116,7 @@ BEYOND = {  # the command, the file, and the cause
     ),
     "long cell": (STEP, HEAD + "a" * 10**6 + ",4,1,1", "quotes are closed"),
     "number in a cell": (STEP, HEAD + f"a,{'9' * 5000},1,1", "is no number"),
-    "many rows": (STEP, HEAD + "a,4,1,1\n" * 10_001, "limit of 10000 rows"),
+    "many rows": (STEP, HEAD + "a,4,1,1\n" * 100_001, "limit of 100000 rows"),
     "large layer": (STEP, HEAD + "a,4,1,1\nb,1e15,1,1", "check nbytes='1e15' in row 2"),
     "slow layer": (STEP, HEAD + "a,4,1e308,1", "limit of 86400 s"),
 }
