@@ -17,12 +17,11 @@ import threading
 
 import torch
 from torch.nn import Parameter
-from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.gradients import left_behind
 from mpitrain.utils import torch_compat
 
-_waits = WeakIdKeyDictionary()  # parameter under way -> the Waiter that brings it
+_waits = {}  # id of a parameter under way -> the Waiter that brings it, and holds it
 
 _FREE = frozenset({*(getattr(torch.Tensor, name).__get__ for name in (
     "shape", "dtype", "device", "layout", "ndim", "requires_grad", "is_leaf", "grad", "grad_fn",
@@ -48,26 +47,30 @@ class Awaited(Parameter):
         if func in _FREE:
             with torch_compat.disable_torch_function():
                 return func(*args, **kwargs)
-        if func in _MAY_MOVE:
-            for waiter in _waits[args[0]].beside:
+        if func in _MAY_MOVE and (own := _waits.get(id(args[0]))):
+            for waiter in own.beside:
                 waiter.wait()
         _arrive((args, kwargs))
         return func(*args, **kwargs)
 
     def __deepcopy__(self, memo):
-        _waits[self].wait()
+        _arrive(self)
         return self.__deepcopy__(memo)
 
     def __reduce_ex__(self, protocol):
-        _waits[self].wait()
+        _arrive(self)
         return self.__reduce_ex__(protocol)
 
 
 @torch_compat.disable_dynamo
 def _arrive(values):
     for leaf in torch_compat.tree_leaves(values):
-        if type(leaf) is Awaited:
-            _waits[leaf].wait()
+        if type(leaf) is not Awaited:
+            continue
+        if waiter := _waits.get(id(leaf)):
+            waiter.wait()
+        else:  # a new parameter, made by type(param)(values)
+            leaf.__class__ = Parameter
 
 
 def _wait_before_fork():
@@ -98,7 +101,7 @@ class Waiter:
             self.wait()
             return
         for param in self.every:
-            _waits[param] = self
+            _waits[id(param)] = self
             param.__class__ = Awaited
 
     @torch_compat.disable_dynamo
@@ -110,6 +113,7 @@ class Waiter:
         for param in self.every:
             if type(param) is Awaited:
                 param.__class__ = Parameter
+            _waits.pop(id(param), None)
         with torch_compat.temporarily_clear_interpreter_stack():  # a transform may be under way
             self._arrive()
 

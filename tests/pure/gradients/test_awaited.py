@@ -24,6 +24,15 @@ WAYS = {
 }
 
 
+def test_a_new_parameter_of_the_class_of_one_in_flight_is_usable():
+    param = torch.nn.Parameter(torch.zeros(2))
+    waiter = Waiter([param], lambda: None)
+    waiter.send()
+    new = type(param)(torch.ones(2))
+    waiter.wait()
+    assert new.sum().item() == 2 and type(new) is torch.nn.Parameter
+
+
 @pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("way", WAYS)

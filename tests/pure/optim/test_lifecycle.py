@@ -205,6 +205,17 @@ def test_a_model_that_holds_its_optimizer_is_collected(size):
     until(lambda: gc.collect() >= 0 and not any(net() for net in nets))
 
 
+def test_parameters_that_were_in_flight_are_collected_after_close():
+    def program(comm):
+        net = network()
+        with mt.DistributedOptimizer(sgd(net.parameters()), net, comm, schedule="dear") as opt:
+            train(net, opt, [comm.rank], range(2))
+        return [weakref.ref(param) for param in net.parameters()]
+
+    params = run(2, program)[0]
+    until(lambda: gc.collect() >= 0 and all(param() is None for param in params))
+
+
 @pytest.mark.parametrize("options", SCHEDULES, ids=str)
 @pytest.mark.parametrize("when", ["between steps", "on the inner", "in no_sync", "after backward"])
 def test_a_group_added_later_trains_as_in_torch(options, when):
