@@ -116,12 +116,13 @@ def check_optimizer(saved, optimizer, model):
         raise Mismatch(f"the optimizer had {len(saved['groups'])} parameter groups and has "
                        f"{len(mine)}")
     for number, (group, names) in enumerate(zip(saved["groups"], mine, strict=True)):
+        before, now = set(group["params"]), set(names)
         for name in names:
-            if name not in group["params"]:
+            if name not in before:
                 raise Mismatch(f"group {number} of the optimizer holds {name!r}, which was not "
                                "in it when the checkpoint was saved")
         for name in group["params"]:
-            if name not in names:
+            if name not in now:
                 raise Mismatch(f"group {number} of the optimizer held {name!r}, which is not in "
                                "it now")
     known = {name for names in mine for name in names}
