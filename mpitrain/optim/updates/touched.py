@@ -8,6 +8,9 @@ code alone while the modes are there.
 """
 
 import warnings
+from bisect import bisect_left, bisect_right
+from itertools import accumulate
+from operator import itemgetter
 
 import torch
 from torch.nn import Parameter
@@ -26,7 +29,7 @@ class Touched:
 
     def __init__(self, params, names):
         self._names = dict(zip(map(id, params), names, strict=True))
-        self._spans = []     # (first byte, last byte + 1, parameter, waiter)
+        self.watch(())
         self._told = set()
         self._modes = _Functions(self), _Operators(self)
         for mode in self._modes:
@@ -34,12 +37,15 @@ class Touched:
 
     def watch(self, waiters):
         """Look at the parameters that `waiters` bring, from now on these."""
-        self._spans = [(*_memory(param), param, waiter)
-                       for waiter in waiters for param in waiter.every if param.numel()]
+        spans = [(*_memory(param), param, waiter)  # first byte, last byte + 1
+                 for waiter in waiters for param in waiter.every if param.numel()]
+        self._waiters, self._spans = waiters, sorted(spans, key=itemgetter(0))
+        self._reach = list(accumulate(map(itemgetter(1), self._spans), max))  # spans may overlap
+        self._by_id = {id(param): (param, waiter) for _, _, param, waiter in spans}
 
     def detach(self):
         """Look at nothing. The modes are left where others have been entered since."""
-        self._spans = []
+        self.watch(())
         for mode, top in zip(self._modes, (top_function_mode(), top_dispatch_mode()),
                              strict=True):
             if mode is top:
@@ -47,19 +53,20 @@ class Touched:
 
     def by_object(self, values):
         """Return the (parameter, waiter) under way that are among `values`."""
-        ids = {id(leaf) for leaf in tree_leaves(values)}
-        return [(param, waiter) for _, _, param, waiter in self._spans
-                if waiter.under_way and id(param) in ids]
+        found = filter(None, map(self._by_id.get, map(id, tree_leaves(values))))
+        return [(param, waiter) for param, waiter in found if waiter.under_way]
 
     def by_memory(self, values):
         """Return the (parameter, waiter) under way whose memory is that of some of `values`."""
-        under_way = [span for span in self._spans if span[3].under_way]
-        if not under_way:
+        if not any(waiter.under_way for waiter in self._waiters):
             return []
         places = [_memory(leaf) for leaf in tree_leaves(values)
                   if type(leaf) in (torch.Tensor, Parameter) and _readable(leaf)]
-        return [(param, waiter) for lo, hi, param, waiter in under_way
-                if any(first < hi and lo < last for first, last in places)]
+        return [(param, waiter) for first, last in places
+                for _, hi, param, waiter in self._spans[
+                    bisect_right(self._reach, first):
+                    bisect_left(self._spans, last, key=itemgetter(0))]
+                if first < hi and waiter.under_way]
 
     def tell(self, what, params):
         """Warn that `what` has touched `params`, once for each."""
