@@ -39,7 +39,8 @@ class Suite(NamedTuple):
 # tests/mpi where there are more ranks than 2: what has other rounds, pieces or nodes there
 ROUNDS = (
     "test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
-    "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps"
+    "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps or "
+    "test_hierarchical_compression"
 )
 THREE = f"{ROUNDS} or clipping_equals_the_reference or local_steps_equal_the_reference"
 # of ROUNDS, what an odd number of ranks changes

@@ -2,11 +2,14 @@
 
 import functools
 
+import fake_device
 import pytest
+import torch
+from device_backend import group  # noqa: F401
+from device_methods import trained, with_ddp, with_optimizer
 
-torch = pytest.importorskip("torch")
-import mpitrain as mt  # noqa: E402
-from mpitrain.comm.communicator import Communicator  # noqa: E402
+import mpitrain as mt
+from mpitrain.comm.communicator import Communicator
 
 pytestmark = pytest.mark.mpi(min_size=3)
 SHAPES = (64, 128), (16, 16), (300, 512), (24, 32)
@@ -43,3 +46,36 @@ def test_buckets_of_flat_and_hierarchical_compressors_share_a_pipeline(comm):
         opt.step()
     assert (opt.traffic.within_node > 0) == (comm.local_size > 1)
     opt.close()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"compressor": "top_k"}, marks=pytest.mark.long),
+        pytest.param({"compressor": "int8"}, marks=pytest.mark.rare),
+        pytest.param(
+            {"compressor": "int8", "synchronizer": mt.DiLoCo(every=3, delay=2)},
+            marks=pytest.mark.rare,
+        ),
+    ],
+)
+def test_the_ddp_hook_trains_as_the_optimizer_does(comm, group, monkeypatch, options):  # noqa: F811
+    nodes = on_nodes(comm)
+    monkeypatch.setattr("mpitrain.optim.ddp.comm_of", lambda group: nodes)
+    result = trained(comm, None, with_ddp, options)
+    expected = trained(comm, None, with_optimizer, {**options, "comm": nodes})
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
+    flat = trained(comm, None, with_optimizer, options)
+    assert (result - expected).norm() < 0.1 * (result - flat).norm()
+
+
+@pytest.mark.rare
+@pytest.mark.parametrize("compressor", ["int4", "top_k"])
+def test_a_device_trains_as_the_cpu_does(comm, monkeypatch, compressor):
+    options = {"compressor": compressor, "comm": on_nodes(comm)}
+    device = fake_device.install(monkeypatch, fake_device.FakeDevice(comm.rank))
+    try:
+        result = trained(comm, device, with_optimizer, options)
+    finally:
+        device.close()
+    torch.testing.assert_close(result, trained(comm, None, with_optimizer, options), rtol=0, atol=0)

@@ -45,6 +45,7 @@ def main(argv: list[str]) -> int:
     host = host._replace(cpu_per_message=constants.CPU_PER_MESSAGE)
     for size in args.sizes:
         cluster = network.make_cluster(args.network, size, args.per_node, host)
+        cluster = cluster._replace(flat=args.ddp and not args.traced.get("engine"))
         results[size] = predict_rows(
             args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes
         )

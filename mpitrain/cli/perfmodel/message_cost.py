@@ -42,6 +42,7 @@ def is_hierarchical(options: Options, cluster: Cluster) -> bool:
     compressor = options.get("compressor")
     return (
         1 < cluster.per_node < cluster.size
+        and not cluster.flat
         and bool(compressor and node_split(compressor))
         and waits_for_all_ranks(options.get("synchronizer"))
     )

@@ -32,6 +32,7 @@ from mpitrain.cli.advise.calibration import BUCKET_BYTES
 from mpitrain.cli.bench import models, ways
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.perfmodel import constants, network, profiles, step_model
+from mpitrain.cli.perfmodel.message_cost import encoders
 from mpitrain.collectives.machine import DEFAULT, Link
 from mpitrain.gradients import arena
 
@@ -272,9 +273,9 @@ def seconds(found, name, gauged, link, tcp):
     ]
     if name == "wait_free":
         return step_model.dense_step(profile, name, ranks, models.AHEAD, ends).seconds
-    return step_model.method_step(
-        profile, options(name), ranks, 1 / gauged["pack"], models.AHEAD, ends
-    ).seconds
+    shards = 1 if "synchronizer" in options(name) else encoders(options(name), ranks)[1]
+    speed = shards / gauged["pack"]
+    return step_model.method_step(profile, options(name), ranks, speed, models.AHEAD, ends).seconds
 
 
 if __name__ == "__main__":

@@ -151,6 +151,19 @@ def test_the_bytes_are_those_that_training_counts(method):
     assert step(method, profile=small).sent == pytest.approx(sent, rel=0.02)
 
 
+@pytest.mark.parametrize("method", ["int8", "top_k", "local_sgd(every=4)+bf16"])
+def test_the_link_of_a_node_carries_one_compressed_message_for_all_its_ranks(method):
+    machine, options = Machine(Link(0.0, 0.0), Link(0.0, BETA), 0.0), method_spec.options(method)
+    spread = network.make_cluster(machine, 12, 4)
+    found, flat = (
+        step_model.method_step(ONE, options, cluster, SPEED)
+        for cluster in (spread, spread._replace(flat=True))
+    )
+    alone, every = step(method, 3), 4 if "synchronizer" in options else 1
+    assert found.seconds == pytest.approx(alone.seconds) and flat.seconds > 1.1 * alone.seconds
+    assert found.sent == pytest.approx(alone.sent / 4 + 2 * 3 / 4 * DENSE / every)
+
+
 def test_messages_longer_than_the_gradients_travel_as_they_are():
     assert step("top_k", 99) != step_model.dense_step(ONE, "wait_free", far(99))
     assert step("top_k", 101) == step_model.dense_step(ONE, "wait_free", far(101))
