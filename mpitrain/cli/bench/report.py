@@ -4,10 +4,12 @@ time: of one call, the median over the samples, of the slowest rank. algbw: mess
 busbw: algbw times what the algorithm-free count of bytes per link is, as in nccl-tests: comparable
 between collectives and numbers of ranks. ratio: time over that of the first peer (the library's own
 call, if it runs) in the same round, with the 95 % interval of its median. bound: see `limits`.
+peer_ratio: the same ratio to whichever of mpi and gloo has the lower median at that size.
 """
 
 import json
 from dataclasses import asdict, dataclass, fields
+from statistics import geometric_mean
 
 from mpitrain.cli.bench import limits
 from mpitrain.cli.common.format import format_size
@@ -17,6 +19,7 @@ from mpitrain.utils import textfile
 
 FAILED = 1.05  # of the bound: who is that fast shows that it is none
 REFERENCES = ("mpi", "library", "gloo")  # what ratios are taken to: the first that runs
+PEERS = ("mpi", "gloo")  # these run none of our code
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,7 @@ class Row:
     bound_part: float | None  # bound over time: 1 is as fast as this machine can be
     before: float       # seconds in the baseline, 0 if it has no such row
     cores: str = ""     # those of the ranks: near, far, both in turn; "" if not known
+    peer_ratio: float | None = None  # to the faster peer; None for a peer, or if none runs
 
 
 class Sheet:
@@ -67,8 +71,10 @@ class Sheet:
         parts = {name: median(ratios(bounds, samples[name])) for name in names}
         held = max(parts.values()) <= FAILED
         reference = next((name for name in REFERENCES if name in names), names[0])
+        faster = min((samples[name] for name in PEERS if name in names), key=median, default=None)
         rows = []
         for name in names:
+            to_peer = None if name in PEERS or not faster else median(ratios(samples[name], faster))
             seconds = median(samples[name])
             paired = ratios(samples[name], samples[reference])
             algbw = task.nbytes / seconds
@@ -76,7 +82,7 @@ class Sheet:
                             reference, median(paired), *interval(paired), algbw,
                             algbw * factor(task.collective, comm.size),
                             median(bounds) if held else None, parts[name] if held else None,
-                            self.before.get((task.nbytes, name), 0.0), cores))
+                            self.before.get((task.nbytes, name), 0.0), cores, to_peer))
         self.rows += rows
         return rows
 
@@ -124,7 +130,13 @@ class Table:
                   f"{row.busbw / 1e9:>7.2f} {bound} {row.cores or '?':>5}{change}", flush=True)
 
     def end(self):
-        """Print what was measured beside, and what was left out."""
+        """Print the ratios to the faster peer, what was measured beside, and what was left out."""
+        compared = [row for row in self.sheet.rows if row.peer_ratio is not None]
+        for name in dict.fromkeys(row.name for row in compared):
+            rows = [row for row in compared if row.name == name]
+            each = ", ".join(f"{format_size(row.nbytes)} {row.peer_ratio:.2f}" for row in rows)
+            print(f"# {name}, time over the faster peer's: {each}; geometric mean "
+                  f"{geometric_mean(row.peer_ratio for row in rows):.2f}")
         for nbytes, rates in self.sheet.rates[-1:]:
             rates = ", ".join(f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items())
             print(f"# the bound's rates at {format_size(nbytes)}: {rates}")

@@ -157,6 +157,17 @@ def test_bandwidths_and_ratios_follow_nccl_tests():
     assert auto.bound_part == pytest.approx(0.1)
 
 
+def test_the_ratio_is_to_the_peer_that_is_faster_at_each_size(capsys):
+    made = report.Sheet("all_reduce", "float32", {"when": "", "where": "", "how": ""}, {})
+    for nbytes, mpi, gloo in [(1024, 8.0, 16.0), (4096, 4.0, 0.5)]:
+        task = SimpleNamespace(nbytes=nbytes, count=nbytes // 4, collective="all_reduce")
+        samples = {"auto": [1.0], "mpi": [mpi], "gloo": [gloo], "copy": [1e-4]}
+        made.add(RANKS, task, ["auto", "mpi", "gloo"], samples, {"copy": nbytes})
+    assert [row.peer_ratio for row in made.rows] == [0.125, None, None, 2.0, None, None]
+    report.Table(made).end()
+    assert "faster peer's: 1K 0.12, 4K 2.00; geometric mean 0.50\n" in capsys.readouterr().out
+
+
 def test_a_bound_that_was_beaten_is_none(capsys):
     """The gauge was slow once, beside a call that was not: in most rounds nothing is wrong."""
     made, (task, names, gauged) = sheet(), measured()
