@@ -45,7 +45,10 @@ class Contender:
         for _ in range(calls):
             run()
         self.task.finish()
-        return (time.perf_counter() - begun) / calls
+        seconds = (time.perf_counter() - begun) / calls
+        if self.task.comm.node_count > 1:
+            self.task.comm.barrier()  # it sleeps; the next contender may spin on a late rank's core
+        return seconds
 
     def wrong(self):
         """Do it once on the pattern; return (wrong elements, the first of them) of this rank."""

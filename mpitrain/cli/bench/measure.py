@@ -1,8 +1,8 @@
 """All of one size in one interleaved run: A B C, A B C, ... so that what drifts, drifts for all.
 
-Each sample is the mean of as many calls as last half a millisecond, after one call more and a
-barrier; the slowest rank counts. Every contender is checked before its first sample and after its
-last.
+Each sample is the mean of as many calls as last half a millisecond, or ten between nodes, after one
+call more and a barrier; the slowest rank counts. Every contender is checked before its first sample
+and after its last.
 """
 
 import numpy
@@ -10,6 +10,7 @@ import numpy
 from mpitrain.errors import Error
 
 SAMPLE = 0.0005  # seconds
+NETWORK_SAMPLE = 0.01  # ranks on several nodes leave a barrier up to a short call's time apart
 MOST = 1000      # calls a sample
 
 
@@ -52,4 +53,5 @@ def _calls(comm, runner):
         return 1
     tries = numpy.array([runner.seconds(2) for _ in range(3)])
     comm.all_reduce(tries, "max")
-    return max(1, min(MOST, int(SAMPLE / max(tries.min(), 1e-9))))
+    sample = SAMPLE if comm.node_count == 1 else NETWORK_SAMPLE
+    return max(1, min(MOST, int(sample / max(tries.min(), 1e-9))))
