@@ -11,7 +11,7 @@ from math import inf
 from mpitrain.collectives.machine import DEFAULT
 
 FEW = 8       # nodes whose messages to all others at once do not flood a network
-NEARLY = 1.1  # times the least cost
+NEARLY = 1.05  # times the least cost
 
 
 @lru_cache(maxsize=4096)
@@ -24,8 +24,8 @@ def choose(collective, size, nbytes, nodes=None, machine=DEFAULT, reproducible=F
     at all remain). measured: a `Measured`; its row wins where it has one for these ranks and may be
     library, its machine replaces `machine`. slots: the ranks of each node share slots, which makes
     hierarchical faster. Of equal costs the row that the table lists first wins. Among few nodes of
-    a rank each `direct` wins if it costs little more: in one round nobody awaits a neighbour who
-    awaits another, which the model does not know.
+    a rank each, fewer rounds win if they cost little more (`direct`, else `recursive_doubling`): in
+    every round a rank waits for the slowest of its peers, which the model does not know.
     Cost: O(P log P) on the first call, O(P) later; raises ValueError for an unknown collective.
     """
     from mpitrain.collectives import TABLE  # the table's rows import nothing of this module
@@ -40,8 +40,10 @@ def choose(collective, size, nbytes, nodes=None, machine=DEFAULT, reproducible=F
         machine = measured.machine
     costs = {name: row.cost(size, nbytes, machine, nodes, slots) for name, row in fit.items()}
     least = min(costs.values())
-    if 2 < size == len(set(nodes or ())) <= FEW and costs.get("direct", inf) <= NEARLY * least:
-        return "direct"
+    if 1 < size == len(set(nodes or ())) <= FEW:
+        for name in ("direct", "recursive_doubling") if size > 2 else ("recursive_doubling",):
+            if costs.get(name, inf) <= NEARLY * least:
+                return name
     # a hair more than the least: forms that are equal on paper differ in their last bits
     return next(name for name in costs if costs[name] <= least * (1 + 1e-9))
 

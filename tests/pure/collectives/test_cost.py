@@ -230,6 +230,8 @@ def test_choose_lets_few_nodes_speak_all_at_once_where_it_costs_little_more():
     assert "direct" not in {chosen(count, 4 << 20) for count in (2, FEW + 1, 64)}
     assert "direct" not in {chosen(4, 4096), chosen(4, 4 << 20, reproducible=True)}
     assert choose("all_reduce", 4, 4 << 20, nodes=blocks(2, 2)) != "direct"
+    assert chosen(2, 4 << 20) == chosen(4, 64 << 10) == "recursive_doubling"
+    assert chosen(2, 16 << 20) == "ring"
 
 
 def test_choose_never_costs_more_than_any_row():
@@ -242,7 +244,9 @@ def test_choose_never_costs_more_than_any_row():
                     least = min(r.cost(size, nbytes, DEFAULT, nodes) for r in fit)
                     cost = chosen.cost(size, nbytes, DEFAULT, nodes)
                     assert isclose(cost, least, rel_tol=1e-9) or (
-                        chosen.name == "direct" and size <= FEW and cost <= NEARLY * least
+                        chosen.name in ("direct", "recursive_doubling")
+                        and size <= FEW
+                        and cost <= NEARLY * least
                     )
 
 
