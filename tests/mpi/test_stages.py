@@ -112,6 +112,24 @@ def test_segments_leave_the_same_values(comm, communicators, segment):
             assert torch.equal(x, sum(every)), (several, count)
 
 
+def test_a_blocking_call_goes_on_from_the_stage_that_outlasts_its_time(
+    comm, communicators, monkeypatch
+):
+    run, seconds = comm._engine.runner.run, []
+
+    def limited(plan, address, where, tag, longest, spin):
+        return run(plan, address, where, tag, seconds.pop(0) if seconds else longest, spin)
+
+    monkeypatch.setattr(comm._engine.runner, "run", limited)
+    for several in communicators:
+        every = values(several, 30_001, torch.float32)
+        for stage in (0, 1, 2, 1, 0):  # the operation is reused
+            seconds[:] = [30.0] * stage + [0.0]
+            x = every[comm.rank].clone()
+            several.all_reduce(x, algorithm="hierarchical")
+            assert torch.equal(x, sum(every)), (several, stage)
+
+
 def test_all_ranks_get_the_same_bits_of_inexact_sums(comm, communicators):
     for several in communicators:
         x = torch.from_numpy(np.random.default_rng(comm.rank).normal(size=70_001)).float()

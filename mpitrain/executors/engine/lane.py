@@ -107,18 +107,17 @@ class Operation:
         self.prepared = prepared  # for a plan that is done often: see `Engine.prepare`
         # whether it is prepared and calls no MPI, in which a thread can be stuck
         self.local = prepared is not None and (plan.shared or plan.rests)
-        if prepared is None and isinstance(plan, Staged):
-            self._progress = Progress(plan.stages)
+        self._staged = prepared is None and isinstance(plan, Staged)
 
     @property
     def single(self):
         """Whether `run_alone` can do it."""
-        return self.plan is not None and self._progress is None
+        return self.plan.sequential if self._staged else self.plan is not None
 
     @property
     def quick(self):
         """Whether it takes but a moment to start."""
-        return self.single and (self.plan.shared or not self.plan.prescale)
+        return not self._staged and self.single and (self.plan.shared or not self.plan.prescale)
 
     def guard_operand(self):
         """Have `Work.wait` check that the tensor is still where the result is written."""
@@ -127,7 +126,8 @@ class Operation:
 
     def start(self, runner):
         """Start what may start: all of it, or those stages whose turn has come; return the Runs."""
-        if self._progress is not None:
+        if self._staged:
+            self._progress = self._progress or Progress(self.plan.stages)
             runs = [self._progress.begun(stage, self._start(runner, stage.plan, stage.offset))
                     for stage in self._progress.ready()]
             self.run = self._progress.oldest
@@ -145,21 +145,30 @@ class Operation:
 
         Else `run` goes on, or has failed. What is prepared can do without this.
         """
-        lane, place = self.work.lane, self.work.place
-        where = lane.slots_of(place) if self.plan.shared else lane.comm
-        self.run = runner.run(self.plan, self.address, where, place % TAGS, seconds, spin)
-        return self.run is None
+        if not self._staged:
+            self.run = runner.run(*self._arguments(self.plan, 0), seconds, spin)
+            return self.run is None
+        for stage in self.plan.stages:
+            self.run = runner.run(*self._arguments(stage.plan, stage.offset), seconds, spin)
+            if self.run is not None:
+                self._progress = Progress(self.plan.stages)
+                self._progress.resume(stage, self.run)
+                return False
+        return True
 
     def _start(self, runner, plan, offset):
+        return runner.start(*self._arguments(plan, offset))
+
+    def _arguments(self, plan, offset):
         lane, place = self.work.lane, self.work.place
         where = lane.slots_of(place) if plan.shared else lane.comm
-        return runner.start(plan, self.address + offset, where, place % TAGS)
+        return plan, self.address + offset, where, place % TAGS
 
     def end(self, run):
         """Note that `run` has ended well; return whether that was all."""
         if self._progress is not None and not self._progress.end(run):
             return False
-        self.run = None  # which an operation that is kept need not keep
+        self.run = self._progress = None  # which an operation that is kept need not keep
         if self._finish is not None:
             self._finish()
         return True

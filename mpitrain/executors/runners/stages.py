@@ -25,7 +25,7 @@ Where messages serve all ranks at once: `plan`.
 
 from collections import deque
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -66,6 +66,11 @@ class Staged:
     op: str | None
     stages: tuple  # of Stage
 
+    @cached_property
+    def sequential(self):
+        """Whether each stage waits for the one before it, so that no two overlap."""
+        return all(stage.place - 1 in stage.after for stage in self.stages[1:])
+
 
 class Progress:
     """Which stages of one operation have begun and which have ended."""
@@ -76,6 +81,13 @@ class Progress:
                          for shared in (True, False)]
         self._places = {}   # Run -> the place of its stage
         self._ended = set()
+
+    def resume(self, stage, run):
+        """Note that the stages before `stage` have ended and that `run` carries it out."""
+        self._ended.update(range(stage.place))
+        self._waiting = [deque(place for place in waiting if place > stage.place)
+                         for waiting in self._waiting]
+        self.begun(stage, run)
 
     def ready(self):
         """Yield the stages that may begin now, once: the caller begins them."""
