@@ -8,6 +8,7 @@
 #include <string.h>
 
 #define MOMENT 20e-6 /* seconds: more than a short exchange takes where its peer is there */
+#define PREEMPTED 50 /* times the shortest poll that copies: in a longer one others had the core */
 
 typedef int post_narrow(void *, int, int, int, int, int, void *);
 typedef int post_wide(void *, int, void *, int, int, void *, void *);
@@ -207,11 +208,11 @@ static int64_t collect(struct mt_engine *engine)
     return found;
 }
 
-#define COPIED 100e-6 /* seconds: in a longer poll others had the core */
-/* Say whether so long a poll has copied 16 KB in shared memory: the next may copy the next 16. */
+/* Say whether a poll of so many seconds has copied part of a message: 16 KB in shared memory, or a
+ * segment from or to a socket. The next poll may copy the next part, so no sleep should follow. */
 static int copied(const struct mt_engine *engine, double seconds)
 {
-    return seconds > engine->copying && seconds < COPIED;
+    return seconds > engine->copying && seconds < PREEMPTED * engine->copying;
 }
 
 int64_t mt_advance(struct mt_engine *engine, double seconds, double spin)

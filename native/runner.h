@@ -76,7 +76,7 @@ struct mt_engine;
 
 int64_t mt_abi(void);
 /* An engine that reports ended runs at `ended`, at most `room` at a time; NULL: no memory. copying:
- * seconds of a poll above which the MPI library has copied; HUGE_VAL where no poll can tell. */
+ * seconds of a poll above which the MPI library has copied part of a message. */
 struct mt_engine *mt_open(const struct mt_mpi *mpi, struct mt_run **ended, int64_t room,
                           double polite, double copying);
 /* With no run active. */

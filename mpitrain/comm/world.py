@@ -278,9 +278,10 @@ def _engine(MPI, comm, nodes, timeout, environment):
     if environment.executor != "python":
         from mpitrain.executors.runners import native
 
+        near = len(set(nodes)) == 1  # else the kernel's work for TCP may be waiting for the core
         runner = native.make_runner(environment.native,
-                                    polite=native.POLITE if crowded <= 1 else 0.0,
-                                    near=len(set(nodes)) == 1)
+                                    polite=native.POLITE if near and crowded <= 1 else 0.0,
+                                    near=near)
         if runner is None and environment.executor == "native":
             raise UsageError(f"MPITRAIN_EXECUTOR='native': {native.reason()}; run `make native`, "
                              "or leave it out for the Python executor")

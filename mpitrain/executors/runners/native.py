@@ -13,7 +13,6 @@ import weakref
 from ctypes import POINTER, Structure, c_double, c_int, c_int64, c_uint32, c_void_p
 from importlib.machinery import EXTENSION_SUFFIXES
 from itertools import takewhile
-from math import inf
 from pathlib import Path
 
 from mpi4py import MPI
@@ -30,6 +29,7 @@ SHORT = -3    # MT_SHORT of native/runner.h
 MOST = 64     # runs that one advance can report as ended
 POLITE = 20e-6
 COPYING = 3e-6  # seconds of a poll that copies; one that finds nothing takes 0.8e-6 on a Zen 1
+NETWORK_COPYING = 12e-6  # the same between nodes, where an empty poll makes system calls
 _STATES = ("active", "done", "failed")
 _SLOT_ERRORS = {-1: "the process of rank {}, on this node, is gone",
                 -2: "rank {}, on this node, is in another call"}
@@ -93,7 +93,7 @@ class NativeRunner:
     """Advances many Runs at once. One thread at a time may call it, `wake` excepted.
 
     polite: seconds of polling before each poll offers the core to others, 0 where ranks share it.
-    near: whether all messages stay on the node; a poll of a network's takes as long without one.
+    near: whether all messages stay on the node.
     """
 
     def __init__(self, library, polite=POLITE, near=False):
@@ -103,7 +103,7 @@ class NativeRunner:
         self._ended = (c_void_p * MOST)()
         self.again = library.again  # see native/again.c; None without it
         self._engine = library.mt_open(ctypes.byref(self._mpi), self._ended, MOST, polite,
-                                       COPYING if near else inf)
+                                       COPYING if near else NETWORK_COPYING)
         if not self._engine:
             raise MemoryError("the native runner could not be made")
         self._tables = weakref.WeakKeyDictionary()
