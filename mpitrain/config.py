@@ -101,6 +101,12 @@ def backend_wanted(variables=os.environ):
                         ("0", "1")) == "1"
 
 
+def transport_defaults_wanted(variables=os.environ):
+    """Say whether MPI is given our TCP settings: MPITRAIN_TRANSPORT_DEFAULTS. Local."""
+    name = "MPITRAIN_TRANSPORT_DEFAULTS"
+    return check_choice(name, variables.get(name) or "1", ("0", "1")) == "1"
+
+
 def _seconds(variables, name, default):
     text = variables.get(name, default)
     try:

@@ -75,6 +75,8 @@ def main(argv):
         exit_hooks.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
         forwarder.start()
     try:
+        if run_dir:  # all ranks come through here, and the program may initialize MPI itself
+            launch.set_transport_defaults(me)
         run(argv)
     except SystemExit as stop:
         # The launcher reads files; at an exit code mpiexec would end the ranks that still save.

@@ -60,6 +60,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     mine.Set_errhandler(MPI.ERRORS_RETURN)
     nodes, placement = _nodes(MPI, mine)
     if len(set(nodes)) > 1:
+        launch.check_transport_defaults(mine)
         launch.meet_at(mine.bcast(socket.gethostname()))
     engine = _engine(MPI, mine, nodes, timeout, environment)
     engine.neighbours = neighbours.of(MPI, mine)
@@ -81,7 +82,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
 def connect(comm=None, timeout=None):
     """Start MPI and return `comm`, default COMM_WORLD, once all its ranks are here. Collective."""
     global _in_use, _sound
-    MPI = launch.load_mpi(timeout=timeout)
+    MPI = launch.load_mpi(timeout=timeout, all_ranks=comm is None)
     if MPI.Is_finalized():
         raise UsageError("MPI.Finalize() has been called, and MPI cannot start again; call it last")
     launch.check_world(MPI)
@@ -102,7 +103,7 @@ def init_ranks(ranks):
     """Call `init` on these ranks of COMM_WORLD. Collective over them only."""
     if _world is None:
         _take_device()
-    everyone = launch.load_mpi().COMM_WORLD
+    everyone = launch.load_mpi(all_ranks=False).COMM_WORLD
     rank, size = everyone.rank, everyone.size
     if rank not in ranks or len(set(ranks) & set(range(size))) < len(ranks):
         raise UsageError(f"comm={ranks!r}: give different ranks from 0 to {size - 1}, with this "

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, mpi_lifecycle, pmi_proxy
+from mpitrain.runtime import cleanup, mpi_lifecycle, pmi_proxy, transport_defaults
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import rdma, shared_memory
 
@@ -102,13 +102,14 @@ def _count(text):
     return int(digits) if digits.isdigit() else None
 
 
-def load_mpi(variables=os.environ, timeout=None):
+def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
     """Import mpi4py, initialise MPI unless that is done, and return the module MPI. Collective.
 
     The thread level is MPITRAIN_THREAD_LEVEL (single, funneled, serialized, multiple), default
     multiple. MPI is not finalised at exit by mpi4py: a broken job would wait for ever; `finalize`
     does it. Raises UsageError for an unknown level or if mpi4py or its MPI library is missing.
     The process ends if MPI_Init takes longer than `timeout` seconds (default MPITRAIN_TIMEOUT).
+    all_ranks: False if other ranks of the job may initialize MPI without us.
     """
     global _finalizes
     level = check_choice("MPITRAIN_THREAD_LEVEL",
@@ -135,6 +136,8 @@ def load_mpi(variables=os.environ, timeout=None):
                 warning := shared_memory.warning(me.local_size, os.cpu_count() or 1,
                                                  MPI.get_vendor()[0]))):
             mpi_lifecycle.warn(me.rank, warning)
+        if all_ranks:
+            set_transport_defaults(me, variables)
         mpi_lifecycle.initialize(MPI, level, me.rank, timeout)
         if mpi4py.rc.errors == "exception":  # as mpi4py does when it initializes MPI
             for comm in (MPI.COMM_SELF, MPI.COMM_WORLD):
@@ -146,6 +149,16 @@ def load_mpi(variables=os.environ, timeout=None):
         mpi_lifecycle.abort_on_uncaught_exception()
     watch_forks()
     return MPI
+
+
+def set_transport_defaults(me, environ=os.environ):
+    """Set our TCP settings before MPI_Init. Local, but all ranks of the job must call it."""
+    transport_defaults.apply(environ, me.size, me.local_size)
+
+
+def check_transport_defaults(comm):
+    """Raise UsageError if only some ranks of the mpi4py `comm` have them. Collective."""
+    transport_defaults.check(comm, os.environ)
 
 
 def finalizes():

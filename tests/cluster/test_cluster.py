@@ -55,6 +55,12 @@ def test_hierarchical_beats_the_flat_ring_between_slow_links(nodes, nbytes, dela
     assert statistics.median(ratios) > 1.1, seconds
 
 
+def test_transport_defaults_reach_every_rank_or_init_refuses(cluster):
+    assert "set on 3 ranks" in cluster.launch((2, 1), "transport.py")
+    with pytest.raises(AssertionError, match="is 256K on rank 0 but not set on rank 2"):
+        cluster.launch((2, 1), "transport.py", 2, timeout=60)
+
+
 def test_a_rate_and_a_delay_are_what_was_asked(nodes):
     """8 MiB are no faster than a link of 1 Gbit/s; 50 us each way are felt by 8 bytes."""
     nodes.shape("1gbit", 50)
