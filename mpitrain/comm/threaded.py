@@ -197,7 +197,7 @@ class Channel:
             result = {
                 "mean": lambda: stack.sum(0) / len(flats),
                 "sum": lambda: stack.sum(0),
-                "max": lambda: stack.abs().amax(0),
+                "max": lambda: stack.amax(0),
             }[op]()
             _fill(flats, result)
 

@@ -7,12 +7,12 @@ import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.background import DONE, AsyncMethod, Report, training_ranks
+from mpitrain.synchronizers.background import AsyncMethod, Report
 from mpitrain.synchronizers.delayed_reduce import ReduceBuffer, fill, synchronize_devices
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.parameter_server import ParameterServers
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.replica import clone
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -96,10 +96,10 @@ class AsyncUpdates(AsyncMethod):
         self._trained = True
         return step(closure)
 
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         self._apply_incoming(0.0)
         self._queue.broadcast_model()
-        super().finish(statuses)
+        super().finish(summary)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         discard = not self.in_sync
@@ -155,23 +155,22 @@ class AsyncUpdates(AsyncMethod):
         self._queue.release(buffer)
         return total
 
-    def _report(self, phase: int) -> Report:
-        return Report(phase, self._outgoing_count, self._calls, self._end_requested(), 0.0, ())
+    def _readiness(self) -> tuple[bool, bool, bool]:
+        return self._outgoing_count > 0, self._outgoing_count >= SEND_AFTER, False
 
     @torch.no_grad()
-    def _serve(self, reports: list[Report]) -> bool:
-        pending, size = [report.pending for report in reports], self._tools.comm.size
-        all_ready = all(pending[rank] for rank in training_ranks(reports))
-        if not any(pending) or max(pending) < SEND_AFTER and not all_ready:
+    def _serve(self, own: Report, total: Report) -> bool:
+        if not total.pending or total.missing and not total.urgent:
             return False
+        size = self._tools.comm.size
         with self._lock:
-            self._active_ranks = max(1, sum(report.phase != DONE for report in reports))
+            self._active_ranks = max(1, int(total.active))
             buffer, count = self._outgoing or self._queue.acquire(), self._outgoing_count
             if self._outgoing is None:
                 fill(buffer, [None] * len(buffer.views))
             self._outgoing, self._outgoing_count = None, 0
             self.background.wake_rank()
-        own = clone(buffer.flats)
+        sent = clone(buffer.flats)
         buffer.set_count(count)
         if self._servers is None:
             self._queue.send(buffer)
@@ -179,13 +178,13 @@ class AsyncUpdates(AsyncMethod):
         else:
             self._servers.all_reduce(buffer)
         for kind, flat in buffer.flats.items():
-            flat.mul_(size).sub_(own[kind])
+            flat.mul_(size).sub_(sent[kind])
         synchronize_devices(buffer.replica)
         with self._lock:
-            total = int(buffer.counts[0])
-            self._incoming_count += total - count
+            updates = int(buffer.counts[0])
+            self._incoming_count += updates - count
             self._incoming = self._accumulate(self._incoming, buffer)
-            steps, self._remainder = divmod(self._remainder + total, size)
+            steps, self._remainder = divmod(self._remainder + updates, size)
             self.background.steps += steps
         return True
 

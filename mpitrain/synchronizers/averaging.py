@@ -18,7 +18,7 @@ from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state, average_tensors
-from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (
     Flats,
     Replica,
@@ -48,18 +48,17 @@ class Period:
         self._grow, self._waiting, self._follows_loss = grow, waiting, loss is not None
         self._rounds, self._first_loss = 0, 0.0
 
-    def end_round(self, statuses: list[RankStatus]) -> None:
+    def end_round(self, summary: Summary) -> None:
         self._rounds += 1
         self.every += self._grow
         if self._follows_loss:
-            loss = sum(status.loss for status in statuses) / len(statuses)
+            loss = summary.loss
             if self._rounds == 1:
                 self._first_loss = loss
             if isfinite(loss):
                 self.every = period_from_loss(self._initial, self._first_loss, loss)
         if self._waiting is not None and self._rounds == TIMING_ROUNDS:
-            exchange = min(status.exchange_seconds for status in statuses)  # includes no waiting
-            step = max(status.step_seconds for status in statuses)
+            exchange, step = summary.exchange_seconds, summary.step_seconds
             self.every = period_from_timing(exchange, step, self._waiting)
 
     def state_dict(self) -> dict[str, Any]:
@@ -185,7 +184,7 @@ class Averaging(LocalMethod):
     def needs_status(self, event: int) -> bool:
         return (event - EXCHANGE) % 2 == 0
 
-    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+    def run(self, event: int, summary: Summary | None) -> None:
         i, applies = divmod(event - EXCHANGE, 2)
         fragment = self._fragments[i]
         if applies:
@@ -193,21 +192,21 @@ class Averaging(LocalMethod):
             return
         self._prepare_anchors()
         start = time.perf_counter()
-        fragment.send(self._factor(statuses or []), fragment.outer.needs_own_delta)
+        fragment.send(self._factor(summary or Summary()), fragment.outer.needs_own_delta)
         if self._delay:
             fragment.countdown = self._delay
         else:
             self._apply(fragment)
             self.exchange_seconds = time.perf_counter() - start
         if i == self._parts - 1:
-            self._end_round(statuses or [])
+            self._end_round(summary or Summary())
 
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         for fragment in self._in_flight():
             self._apply(fragment)
         self._prepare_anchors()
         for fragment in self._fragments:
-            fragment.send(self._factor(statuses), keep_delta=False)
+            fragment.send(self._factor(summary), keep_delta=False)
         for fragment in self._fragments:
             fragment.receive()
             fragment.outer.finish(fragment.replica)
@@ -251,15 +250,15 @@ class Averaging(LocalMethod):
         fragment.outer.apply(fragment.replica, fragment.receive())
         self.in_sync = fragment.outer.synchronizes and self._blocking
 
-    def _end_round(self, statuses: list[RankStatus]) -> None:
+    def _end_round(self, summary: Summary) -> None:
         tools = self._tools
-        self._period.end_round(statuses)
+        self._period.end_round(summary)
         self._age = 0  # also on ranks that are out of batches
         self._rounds += 1
         if self._moments and self._rounds % self._moments == 0:
             tools.meter.send(average_optimizer_state(tools.optimizer, tools.comm), 2)
 
-    def _factor(self, statuses: list[RankStatus]) -> float:
+    def _factor(self, summary: Summary) -> float:
         """Return the factor that leaves ranks without a batch in this round out of the mean."""
-        updated = sum(bool(status.updated) for status in statuses)
-        return len(statuses) / updated if self._blocking and updated else 1.0
+        size = self._tools.comm.size
+        return size / summary.updated if self._blocking and summary.updated else 1.0

@@ -3,7 +3,7 @@
     rank      compute .......... submit   compute .......... submit
     thread    poll  poll  poll  poll SERVE  poll  poll  poll  poll SERVE
 
-In each poll the threads of all ranks gather a short report. They read the same table, so they agree
+In each poll the threads of all ranks add up a short report. They get the same sums, so they agree
 on when to serve, whether or not their own rank is ready. They stop before the ranks synchronize.
 """
 
@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -20,7 +20,7 @@ from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.delayed_reduce import ReduceQueue
 from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import sync_schedulers
-from mpitrain.synchronizers.rank_status import RankStatus, StatusExchange
+from mpitrain.synchronizers.rank_status import StatusExchange, Summary
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils import gpu_threads
 
@@ -31,12 +31,15 @@ POLL_FRACTION, PAUSE_FRACTION = 0.02, 0.5  # the same, of the time between the l
 
 
 class Report(NamedTuple):
-    phase: float
-    pending: float  # submissions of the rank that are not sent yet
-    steps: float
-    end_round: float  # whether a save or a stop is requested
-    grace_over: float  # by this rank's clock
-    hyperparameters: tuple[float, ...]
+    """Each field is 0 or 1 for one rank, and a number of ranks in the sum that a poll returns."""
+
+    active: float  # it has batches
+    training: float  # it does not wait to synchronize
+    pending: float  # it has submissions that are not sent yet
+    missing: float  # it trains and has none
+    end_round: float  # it has made ROUND_STEPS steps, or a save or a stop is requested
+    urgent: float  # it wants to serve without the missing ranks
+    awaited: float  # it is missing, and gets a grace period
 
 
 class BackgroundThread:
@@ -46,14 +49,14 @@ class BackgroundThread:
         self,
         tools: Tools,
         report: Callable[[int], Report],
-        serve: Callable[[list[Report]], bool],
+        serve: Callable[[Report, Report], bool],
         consume: Callable[[], None],
     ) -> None:
         self.lock = threading.Condition()  # guards what the rank and the thread share
         self.round_due = False
         self.steps = 0  # of the model since `pop_steps`
         self.late = 0  # submissions that came too late
-        self._status = StatusExchange(tools.lane("clerks"), tools.comm.rank, tools.comm.size)
+        self.status = StatusExchange(tools.lane("clerks"), tools.comm.rank, tools.comm.size)
         self._arrivals = tools.lane("arrivals")
         self._report, self._serve, self._consume = report, serve, consume
         self._phase = TRAINING
@@ -129,20 +132,17 @@ class BackgroundThread:
             self.wake_rank()
 
     def _poll_until_stopped(self) -> None:
-        last_served, first_step = time.monotonic(), -1.0
+        last_served = time.monotonic()
         while True:
             self._poll_now.clear()
             with self.lock:
                 own = self._report(self._phase)
-            rows = self._status.gather_rows([*own[:-1], *own.hyperparameters], "status poll")
-            reports = [Report._make([*row[:5], tuple(row[5:])]) for row in rows]
-            if not any(report.phase == TRAINING or report.pending for report in reports):
+            total = Report._make(self.status.all_reduce(own, "sum", "status poll"))
+            if not (training_ranks(total) or total.pending):
                 return
-            step = max(report.steps for report in reports)
-            first_step = step if first_step < 0 else first_step
-            if step - first_step >= ROUND_STEPS or any(report.end_round for report in reports):
+            if total.end_round:
                 self.round_due = True
-            if self._serve(reports):
+            if self._serve(own, total):
                 now = time.monotonic()
                 elapsed, last_served = now - last_served, now
                 # The estimate grows slowly, so that a late serve does not delay the next.
@@ -163,6 +163,7 @@ class AsyncMethod(LocalMethod):
         self.background = BackgroundThread(tools, self._report, self._serve, self._consume)
         self._tools, self._queue, self._lock = tools, ReduceQueue(tools), self.background.lock
         self._calls = 0  # of step() on this rank
+        self._round_start = 0  # `_calls` when this rank last waited for all others
         self._trained = False  # in this step; not so after an overflow
 
     def events(self) -> Iterable[int]:
@@ -172,34 +173,42 @@ class AsyncMethod(LocalMethod):
         self.exchange_seconds = time.perf_counter() - start
         return ()
 
-    def finish(self, statuses: list[RankStatus]) -> None:
-        steps = [status.steps for status in statuses]
-        sync_schedulers(self._tools, steps)
-        self._calls, self.in_sync = int(max(steps)), True
+    def finish(self, summary: Summary) -> None:
+        sync_schedulers(self._tools, summary)
+        self._calls = self._round_start = summary.max_steps
+        self.in_sync = True
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if not self.in_sync:
             self.background.stop(done=False)
         self.in_sync = True
 
-    def _end_requested(self) -> bool:
-        return self._tools.comm.control.stop or self._tools.comm.control.save
+    def _report(self, phase: int) -> Report:
+        """Return this rank's report. Runs in the thread, under the lock."""
+        control, (pending, urgent, awaited) = self._tools.comm.control, self._readiness()
+        training = phase == TRAINING
+        missing = training and not pending
+        end_round = self._calls - self._round_start >= ROUND_STEPS or control.stop or control.save
+        if not training:
+            self._round_start = self._calls
+        flags = phase != DONE, training, pending, missing, end_round, urgent, missing and awaited
+        return Report._make(map(float, flags))
 
     @abstractmethod
     def _submit(self) -> None:
         """Pass the result of this step to the thread, and wait until the rank may continue."""
 
     @abstractmethod
-    def _report(self, phase: int) -> Report:
-        """Return this rank's report. Runs in the thread, under the lock."""
+    def _readiness(self) -> tuple[bool, bool, bool]:
+        """Return `pending`, `urgent` and `awaited` of `Report`. Runs under the lock."""
 
     @abstractmethod
-    def _serve(self, reports: list[Report]) -> bool:
+    def _serve(self, own: Report, total: Report) -> bool:
         """Run the all-reduce if it is due, and return whether it was. Runs in the thread."""
 
     def _consume(self) -> None:
         """Apply the thread's results while the rank waits."""
 
 
-def training_ranks(reports: Sequence[Report]) -> list[int]:
-    return [rank for rank, report in enumerate(reports) if report.phase == TRAINING]
+def training_ranks(total: Report) -> int:
+    return int(total.training)

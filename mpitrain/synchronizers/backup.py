@@ -8,7 +8,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.config import check_choice
 from mpitrain.synchronizers import checks, delayed_reduce
-from mpitrain.synchronizers.background import DONE, AsyncMethod, Report, training_ranks
+from mpitrain.synchronizers.background import AsyncMethod, Report
 from mpitrain.synchronizers.delayed_reduce import ReduceBuffer, fill_gradients, synchronize_devices
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.optimizer_state import get_hyperparameters, override_hyperparameters
@@ -93,8 +93,8 @@ class PartialAllReduce(AsyncMethod):
         self._hyperparameters = get_hyperparameters(tools.optimizer)
         self._means: deque[PendingStep] = deque()
         self._quorum_time = 0.0  # when enough ranks were ready; 0 until then
-        self._on_time = set(range(tools.comm.size))  # the ranks in the last mean
-        self._late_streaks = [0] * tools.comm.size
+        self._on_time = True  # whether this rank was in the last mean
+        self._late_streak = 0
         self._step_seconds, self._last_mean_time = 0.0, time.monotonic()
 
     def snapshot(self) -> None:
@@ -143,30 +143,35 @@ class PartialAllReduce(AsyncMethod):
         if self._options.late == "drop" and self._submitted is not None:
             fill_gradients(self._submitted, self._tools.params, False)
 
-    def _report(self, phase: int) -> Report:
+    def _readiness(self) -> tuple[bool, bool, bool]:
         timed = self._quorum_time and self._step_seconds
         waited = time.monotonic() - self._quorum_time if timed else -1.0
         grace_over = waited >= self._options.grace * self._step_seconds
-        pending, end_round = self._submitted is not None, self._end_requested()
-        return Report(phase, pending, self._calls, end_round, grace_over, self._hyperparameters)
+        awaited = self._on_time and self._late_streak < LATE_LIMIT
+        return self._submitted is not None, grace_over, awaited
 
-    def _serve(self, reports: list[Report]) -> bool:
-        ready = [rank for rank, report in enumerate(reports) if report.pending]
-        missing = set(training_ranks(reports)) - set(ready)
-        if not ready or len(missing) > self._options.ranks:
+    def _serve(self, own: Report, total: Report) -> bool:
+        if not total.pending or total.missing > self._options.ranks:
             return False
-        awaited = any(self._late_streaks[rank] < LATE_LIMIT for rank in missing & self._on_time)
-        if awaited and not any(report.grace_over for report in reports):
+        if total.awaited and not total.urgent:
             self._quorum_time = self._quorum_time or time.monotonic()
             return False
-        for rank in ready:
-            self._late_streaks[rank] = 0 if rank in self._on_time else self._late_streaks[rank] + 1
-        self._quorum_time, self._on_time = 0.0, set(ready)
-        self._reduce(reports, ready)
+        if own.pending:
+            self._late_streak = 0 if self._on_time else self._late_streak + 1
+        self._quorum_time, self._on_time = 0.0, bool(own.pending)
+        self._reduce(bool(own.pending), total.active)
         return True
 
-    def _reduce(self, reports: list[Report], ready: list[int]) -> None:
-        size, included = self._tools.comm.size, self._tools.comm.rank in ready
+    def _leader_hyperparameters(self, included: bool) -> tuple[float, ...]:
+        """Return those of the included rank that has made the most steps. Collective."""
+        status, own = self.background.status, self._hyperparameters
+        steps = status.tagged(self._calls) if included else -1.0
+        leads = status.all_reduce([steps], "max", "leader") == [steps]
+        values = own if leads else [0.0] * len(own)
+        return tuple(status.all_reduce(values, "sum", "hyperparameters")) if own else ()
+
+    def _reduce(self, included: bool, active: float) -> None:
+        size = self._tools.comm.size
         with self._lock:
             self._lock.wait_for(lambda: len(self._means) < MAX_LAG)
             buffer = self._submitted if included else self._queue.acquire()
@@ -174,9 +179,9 @@ class PartialAllReduce(AsyncMethod):
         if not included:
             fill_gradients(buffer, self._tools.params, False)
         self._queue.send(buffer)
+        hyperparameters = self._leader_hyperparameters(included)  # while the gradients are sent
         self._queue.receive()
-        leader = reports[max(ready, key=lambda rank: (reports[rank].steps, -rank))]
-        trained, active = float(buffer.counts[0]), sum(report.phase != DONE for report in reports)
+        trained = float(buffer.counts[0])
         # A rank that is alone because the others wait to synchronize must not get their weight.
         factor = size / max(trained, min(active, size - self._options.ranks)) if trained else 0.0
         now = time.monotonic()
@@ -184,7 +189,7 @@ class PartialAllReduce(AsyncMethod):
             # The estimate at most doubles, so that a pause does not count as a step.
             self._step_seconds = min(now - self._last_mean_time, 2 * self._step_seconds or inf)
             self._last_mean_time = now
-            self._means.append(PendingStep(buffer, factor, leader.hyperparameters))
+            self._means.append(PendingStep(buffer, factor, hyperparameters))
             if included:
                 self._submitted = None
             elif self._submitted is not None:

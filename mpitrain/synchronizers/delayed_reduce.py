@@ -18,7 +18,7 @@ from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import Closure, LocalMethod
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import Flats, Replica, launch, multiply, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.protocols import Channel, Work
@@ -150,13 +150,13 @@ class PipelinedMethod(LocalMethod):
     def needs_status(self, event: int) -> bool:
         return (self._steps + 1) % ROUND_STEPS == 0
 
-    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+    def run(self, event: int, summary: Summary | None) -> None:
         self._steps += 1
-        self._exchange(statuses)
+        self._exchange(summary)
         self._trained = False
 
     @abstractmethod
-    def _exchange(self, statuses: list[RankStatus] | None) -> None:
+    def _exchange(self, summary: Summary | None) -> None:
         """Launch this step's all-reduce, and apply the results that are due."""
 
     def state_dict(self) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Gossip: each rank averages its model with a few peers, without a global all-reduce."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -80,6 +80,13 @@ class Gossip:
             return topology.TABLE[self.graph](size, turn, self.seed)
         return topology.from_links(self.graph)
 
+    def links(self, size: int, rank: int) -> Callable[[int], list[topology.Link]]:
+        """Return a function that gives the messages of `rank` in an exchange, by its number."""
+        if not (period := self.period(size)):
+            return lambda turn: topology.pair_links(size, turn, self.seed, rank)
+        links = [topology.links_of(self.edges(size, turn), size, rank) for turn in range(period)]
+        return lambda turn: links[turn % period]
+
     def period(self, size: int) -> int:
         """Return the number of exchanges after which the edges repeat, or 0 if they never do."""
         if self.graph == "one_peer":
@@ -122,5 +129,6 @@ class Gossip:
         if size == 1:
             return EveryStep()
         options = self.every, self.overlap, self.consensus, self.waits
-        method = GossipMixing(tools, partial(self.edges, size), self.period(size), *options)
+        graph = self.edges(size, 0), self.links(size, tools.comm.rank), self.period(size)
+        method = GossipMixing(tools, *graph, *options)
         return LocalRounds(tools, method, self.start)

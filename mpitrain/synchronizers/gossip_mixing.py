@@ -23,7 +23,7 @@ from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers import topology
 from mpitrain.synchronizers.compressed import bucket_compressor, tensor_bounds
 from mpitrain.synchronizers.local_base import LocalMethod
-from mpitrain.synchronizers.rank_status import EXCHANGE, RankStatus
+from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import Flats, Replica, clone, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.protocols import Work
@@ -45,19 +45,23 @@ class Message(NamedTuple):
 
 
 class GossipMixing(LocalMethod):
-    """Exchange k uses `edges(k)`, which repeat after `period`. The rest is as in `Gossip`."""
+    """Exchange k uses `links(k)`, which repeat after `period`. The rest is as in `Gossip`.
+
+    `edges` are those of the first exchange. Graphs that need push-sum have no others.
+    """
 
     def __init__(
         self,
         tools: Tools,
-        edges: Callable[[int], list[topology.Edge]],
+        edges: list[topology.Edge],
+        links: Callable[[int], list[topology.Link]],
         period: int,
         every: int,
         overlap: bool,
         consensus: float | None,
         waits: bool,
     ) -> None:
-        self._tools, self._edges, self._period, self._every = tools, edges, period, every
+        self._tools, self._links, self._period, self._every = tools, links, period, every
         self._overlap, self._consensus, self.lockstep = overlap, consensus, waits
         self._rank, self._size = tools.comm.rank, tools.comm.size
         self._channel = tools.lane("gossip")
@@ -66,9 +70,10 @@ class GossipMixing(LocalMethod):
         self._in_flight: list[Message] = []
         self._buffers: dict[tuple[int, int], torch.Tensor] = {}  # by matching and part
         self._estimates: dict[tuple[str, int, int], torch.Tensor] = {}  # by direction, peer, part
-        self._imbalances = topology.imbalances(edges(0), self._size)
+        self._imbalances = topology.imbalances(edges, self._size)
         self._push_sum = any(self._imbalances)
-        self._weights = torch.ones(self._size, dtype=torch.float64)  # push-sum: of each rank
+        self._weights = torch.ones(self._size, dtype=torch.float64, device="cpu")  # of each rank
+        self._mix_weights = topology.mixer(edges)
         self._excess: Flats = {}  # push-sum: the sum minus the model
 
     @property
@@ -88,11 +93,11 @@ class GossipMixing(LocalMethod):
             return
         replica.read_params()
         for exchange in range(self._period):
-            for to, source, _ in topology.matchings(self._edges(exchange), self._size):
+            for to, source, *_ in self._links(exchange):
                 for part in replica.arena.parts:
                     if useful_compressor(part) is not None:
-                        self._estimates["to", to[self._rank], part.index] = part.span.clone()
-                        self._estimates["from", source[self._rank], part.index] = part.span.clone()
+                        self._estimates["to", to, part.index] = part.span.clone()
+                        self._estimates["from", source, part.index] = part.span.clone()
 
     def events(self) -> Iterator[int]:
         self._age += 1
@@ -113,20 +118,20 @@ class GossipMixing(LocalMethod):
     def needs_status(self, event: int) -> bool:
         return event == BARRIER or self.lockstep and (self._exchanges + 1) % ROUND_EXCHANGES == 0
 
-    def run(self, event: int, statuses: list[RankStatus] | None) -> None:
+    def run(self, event: int, summary: Summary | None) -> None:
         if event == UNFREEZE:
-            self.finish([])
+            self.finish(Summary())
         elif event == EXCHANGE:
             start = time.perf_counter()
             self._mix()
             if self._add_new_params():
-                self.finish([])
+                self.finish(Summary())
             self._send()
             if not self._overlap:
                 self._mix()
             self.exchange_seconds = time.perf_counter() - start
 
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         self._catch_up(self._mix)
         self._add_new_params()
         parts = self._read_sum()
@@ -189,8 +194,7 @@ class GossipMixing(LocalMethod):
 
     def _send(self) -> None:
         rank, parts = self._rank, self._read_sum()
-        for i, matching in enumerate(topology.matchings(self._edges(self._exchanges), self._size)):
-            to, source, weight = matching.to[rank], matching.source[rank], matching.weight[rank]
+        for i, (to, source, weight, sent_weight) in enumerate(self._links(self._exchanges)):
             for part in parts:
                 if (compressor := useful_compressor(part)) is None:
                     pair, out_weight, estimates = self._dense_pair(i, part), weight, None
@@ -199,7 +203,7 @@ class GossipMixing(LocalMethod):
                     estimates = own, self._estimates["from", source, part.index]
                     context = RankContext(rank, self._size, self._exchanges)
                     pair = encode_difference(compressor, part, own, context)
-                    out_weight = matching.weight[to] if to != rank else 0.0
+                    out_weight = sent_weight
                 work = self._channel.swap(pair, to, source, what=part.what)
                 if to != rank:
                     self._tools.meter.message(pair.nbytes // 2)
@@ -252,8 +256,7 @@ class GossipMixing(LocalMethod):
             part.span.add_(pair.chunk(2)[0], alpha=self._imbalances[self._rank])
         changes = clone(replica.flats)
         replica.read_params()
-        matrix = topology.mixing_matrix(self._edges(self._exchanges - 1), self._size)
-        self._weights = matrix @ self._weights
+        self._weights = self._mix_weights(self._weights)
         for kind, flat in replica.flats.items():
             total = flat + self._excess[kind] + changes[kind]
             torch.div(total, float(self._weights[self._rank]), out=flat)

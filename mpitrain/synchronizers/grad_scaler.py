@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.user_code import warn
 
@@ -55,16 +55,16 @@ class LossScale:
         overflow = max((flag.item() for flag in _overflow_flags(scaler)), default=0.0)
         return scaler._scale.item(), scaler._growth_tracker.item(), overflow
 
-    def align(self, statuses: list[RankStatus]) -> None:
+    def align(self, summary: Summary) -> None:
         """Give the scaler the state that all ranks continue with. Local."""
-        scaler, scaled = self._scaler(), [status for status in statuses if status.scale]
-        if scaler is None or scaler._scale is None or not scaled:
+        scaler = self._scaler()
+        if scaler is None or scaler._scale is None or not summary.scale:
             return
         if states := scaler._per_optimizer_states:
             _step_scales[scaler] = states, _step_scale(scaler, scaler._scale.item())
-        scaler._scale.fill_(min(status.scale for status in scaled))
-        scaler._growth_tracker.fill_(int(min(status.growth_tracker for status in scaled)))
-        if any(status.overflow for status in statuses):
+        scaler._scale.fill_(summary.scale)
+        scaler._growth_tracker.fill_(summary.growth_tracker)
+        if summary.overflow:
             for flag in _overflow_flags(scaler):
                 flag.fill_(1.0)
 

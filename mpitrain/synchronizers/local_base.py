@@ -25,6 +25,7 @@ from mpitrain.synchronizers.rank_status import (
     IDLE,
     RankStatus,
     StatusExchange,
+    Summary,
     next_event,
     partly_finished,
 )
@@ -68,11 +69,11 @@ class LocalMethod(ABC):
     def needs_status(self, event: int) -> bool:
         return True
 
-    def run(self, event: int, statuses: list[RankStatus] | None) -> None:  # noqa: B027
+    def run(self, event: int, summary: Summary | None) -> None:  # noqa: B027
         """Run `event`. Collective."""
 
     @abstractmethod
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         """Complete what is in flight, and give all ranks the same model. Collective."""
 
     def state_dict(self) -> dict[str, Any]:
@@ -144,9 +145,9 @@ class LocalRounds(Rounds):
         if not self._method.in_sync:
             self.begin()  # a state that was saved within a round may just have been loaded
         if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
-            while partly_finished(statuses := self._gather(FINISH)):
+            while partly_finished(summary := self._gather(FINISH)):
                 pass
-            self._finish(statuses)
+            self._finish(summary)
         self._has_snapshot = False  # what the program does to the model next is not a local step
 
     @contextlib.contextmanager
@@ -185,8 +186,8 @@ class LocalRounds(Rounds):
         self._method.run(event, self._gather(event) if gather else None)
         self._check_round_time()
 
-    def _gather(self, event: int) -> list[RankStatus]:
-        """Announce `event`, and return the status of all ranks. Collective."""
+    def _gather(self, event: int) -> Summary:
+        """Announce `event`, and return the summary of all ranks. Collective."""
         method, background = self._method, self.clerk
         self.extended_timeout.close()
         if self._steps_since_event:
@@ -196,11 +197,11 @@ class LocalRounds(Rounds):
         progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
         timing = self._step_seconds, method.exchange_seconds
         own = RankStatus(*progress, *timing, *self._loss_scale.status())
-        statuses = self._status.gather(own, background is not None)
-        self._loss_scale.align(statuses)
-        if background is not None and next_event(statuses) == END_ROUND:
+        summary = self._status.summarize(own, background is not None)
+        self._loss_scale.align(summary)
+        if background is not None and next_event(summary) == END_ROUND:
             background.start()
-        return statuses
+        return summary
 
     def _check_round_time(self) -> None:
         seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
@@ -216,10 +217,10 @@ class LocalRounds(Rounds):
             )
         self._steps_since_event, self._event_time = 0, time.perf_counter()
 
-    def _finish(self, statuses: list[RankStatus]) -> None:
-        self._steps = int(max(status.steps for status in statuses))
-        if any(status.updated for status in statuses):
-            self._method.finish(statuses)
+    def _finish(self, summary: Summary) -> None:
+        self._steps = summary.max_steps
+        if summary.updated:
+            self._method.finish(summary)
             self._sync_buffers()
         self._check_round_time()
 
@@ -230,19 +231,19 @@ class LocalRounds(Rounds):
 
     def _shadow(self, control: Callable[[], object]) -> None:
         """Take part in the other ranks' events without training, until all are out of batches."""
-        while (event := next_event(statuses := self._gather(IDLE))) != IDLE:
-            if partly_finished(statuses):
+        while (event := next_event(summary := self._gather(IDLE))) != IDLE:
+            if partly_finished(summary):
                 continue
             if event == FINISH:
-                self._finish(statuses)
+                self._finish(summary)
                 self._has_snapshot = False
                 self.begin()
             elif event == END_ROUND:
                 self._sync_buffers()
                 control()
             else:
-                self._method.run(event, statuses)
-        self._finish(statuses)
+                self._method.run(event, summary)
+        self._finish(summary)
 
 
 class UnsyncedWarning:

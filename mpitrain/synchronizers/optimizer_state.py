@@ -9,6 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from mpitrain.comm.replicas import broadcast_tree
+from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils import flatten
 from mpitrain.utils.protocols import Comm
@@ -118,13 +119,13 @@ def override_hyperparameters(optimizer: Optimizer, numbers: Sequence[float]) -> 
                 group[key] = old
 
 
-def sync_schedulers(tools: Tools, steps: Sequence[float]) -> None:
-    """Copy the scheduler state of the rank with the most `steps` to the others. Collective."""
-    if min(steps) == max(steps):
+def sync_schedulers(tools: Tools, summary: Summary) -> None:
+    """Copy the scheduler state of the rank with the most steps to the others. Collective."""
+    if summary.min_steps == summary.max_steps:
         return
-    comm, companions, leader = tools.comm, tools.companions, steps.index(max(steps))
+    comm, companions, leader = tools.comm, tools.companions, summary.leader
     state: Any = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
-    if steps[comm.rank] < max(steps):
+    if summary.own.steps < summary.max_steps:
         companions.load(*state)
 
 

@@ -1,10 +1,12 @@
 """The status that ranks exchange before they synchronize after local steps.
 
-All ranks read the same table, so they make the same decisions. Within `join` the exchange precedes
-every event, so that a rank without batches learns which event to take part in.
+All ranks get the same summary, so they make the same decisions. Its size does not depend on their
+number. Within `join` the exchange precedes every event, so that a rank without batches learns which
+event to take part in.
 """
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 import torch
@@ -28,35 +30,74 @@ class RankStatus(NamedTuple):
     overflow: float = 0.0  # whether the last step overflowed
 
 
+class Summary(NamedTuple):
+    """The `RankStatus` of all ranks, reduced. Only `own` differs between ranks."""
+
+    own: RankStatus = RankStatus()
+    events: tuple[int, int] = (IDLE, IDLE)  # the lowest and highest of the ranks with batches
+    updated: int = 0  # the number of such ranks
+    loss: float = 0.0  # the mean
+    min_steps: int = 0
+    max_steps: int = 0
+    leader: int = 0  # the first rank with `max_steps`
+    step_seconds: float = 0.0  # the longest
+    exchange_seconds: float = 0.0  # the shortest, which includes no waiting
+    scale: float = 0.0  # the smallest; 0 if no rank has a scaler
+    growth_tracker: int = 0  # the smallest
+    overflow: bool = False  # on any rank
+
+
 class StatusExchange:
-    """Gathers the status of all ranks on a channel that has no other use."""
+    """Reduces a few numbers over all ranks, on a channel that has no other use."""
 
     def __init__(self, channel: Channel, rank: int, size: int) -> None:
         self._channel, self._rank, self._size = channel, rank, size
 
-    def gather(self, own: RankStatus, asynchronous: bool = False) -> list[RankStatus]:
+    def summarize(self, own: RankStatus, asynchronous: bool = False) -> Summary:
         """Collective. `asynchronous`: some ranks may end their loop while others still train."""
-        statuses = [RankStatus(*row) for row in self.gather_rows(own, "rank status")]
-        events = {row.event: rank for rank, row in enumerate(statuses) if row.event != IDLE}
-        if len(events) > 1 and not (asynchronous and partly_finished(statuses)):
+        sums = torch.tensor([own.updated, own.loss], dtype=torch.float64, device="cpu")
+        work = self._channel.all_reduce(sums, op="sum", what="rank status")
+        event, size = self.tagged(own.event), self._size
+        highest = event, self.tagged(own.steps), own.step_seconds, own.overflow
+        lowest = [inf if own.event == IDLE else event, own.steps, own.exchange_seconds]
+        lowest += [own.scale, own.growth_tracker] if own.scale else [inf, inf]
+        maxima = self.all_reduce([*highest, *(-value for value in lowest)], "max", "rank status")
+        work.wait()
+        last, steps, step_seconds, overflow = maxima[:4]
+        first, min_steps, exchange_seconds, scale, tracker = (-value for value in maxima[4:])
+        events, ranks = zip(self.untagged(min(first, last)), self.untagged(last), strict=True)
+        scaler = (scale, int(tracker)) if scale < inf else (0.0, 0)
+        progress = events, int(sums[0]), float(sums[1]) / size, int(min_steps)
+        timing = step_seconds, exchange_seconds
+        summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, bool(overflow))
+        if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(
-                f"ranks {sorted(events.values())} are at different points of a round: all ranks "
-                "must call step(), synchronize() and save in the same order; if their numbers of "
-                "batches differ, train within opt.join()"
+                f"ranks {sorted(ranks)} are at different points of a round: all ranks must call "
+                "step(), synchronize() and save in the same order; if their numbers of batches "
+                "differ, train within opt.join()"
             )
-        return statuses
+        return summary
 
-    def gather_rows(self, row: Sequence[float], label: str) -> list[list[float]]:
-        table = torch.zeros(self._size, len(row), dtype=torch.float64, device="cpu")
-        table[self._rank] = torch.tensor(row, dtype=torch.float64)
-        self._channel.all_reduce(table.view(-1), op="sum", what=label).wait()
-        return table.tolist()
+    def all_reduce(self, values: Sequence[float], op: str, label: str) -> list[float]:
+        """Collective and blocking."""
+        flat = torch.tensor(values, dtype=torch.float64, device="cpu")
+        self._channel.all_reduce(flat, op=op, what=label).wait()
+        return flat.tolist()
+
+    def tagged(self, count: float) -> float:
+        """Combine a whole number with this rank, so that a maximum also tells its first rank."""
+        return count * self._size + self._size - 1 - self._rank
+
+    def untagged(self, value: float) -> tuple[int, int]:
+        """Return the number and the rank in a result of `tagged`."""
+        count, rest = divmod(int(value), self._size)
+        return count, self._size - 1 - rest
 
 
-def next_event(statuses: list[RankStatus]) -> int:
-    return int(max(status.event for status in statuses))
+def next_event(summary: Summary) -> int:
+    return summary.events[1]
 
 
-def partly_finished(statuses: list[RankStatus]) -> bool:
+def partly_finished(summary: Summary) -> bool:
     """Return whether some ranks wait in `finish` while others continue to train."""
-    return {status.event for status in statuses} - {IDLE} == {FINISH, END_ROUND}
+    return summary.events == (FINISH, END_ROUND)

@@ -171,4 +171,5 @@ def partition(params: Sequence[torch.Tensor], order: Sequence[int], count: int) 
         smallest = nbytes.index(min(nbytes))
         groups[smallest].append(index)
         nbytes[smallest] += params[index].nbytes
-    return [sorted(group, key=list(order).index) for group in groups]
+    places = {index: place for place, index in enumerate(order)}
+    return [sorted(group, key=places.__getitem__) for group in groups]

@@ -9,7 +9,7 @@ from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.delayed_reduce import PipelinedMethod, check_no_feedback, fill
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.replica import Flats, clone
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -65,7 +65,7 @@ class BoundedStaleness(PipelinedMethod):
         self._trained = True
         return step(closure)
 
-    def _exchange(self, statuses: list[RankStatus] | None) -> None:
+    def _exchange(self, summary: Summary | None) -> None:
         start = time.perf_counter()
         self._add_new_params()
         buffer, replica = self._queue.acquire(), self._queue.replica
@@ -79,7 +79,7 @@ class BoundedStaleness(PipelinedMethod):
         self._apply_means(self._depth)
         self.exchange_seconds = time.perf_counter() - start
 
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         self._apply_means(0)
         self._queue.broadcast_model()
         self.in_sync = True

@@ -9,7 +9,7 @@ from mpitrain.synchronizers import checks, delayed_reduce
 from mpitrain.synchronizers.delayed_reduce import PipelinedMethod, ReduceBuffer
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 
@@ -61,9 +61,9 @@ class DelayedGradients(PipelinedMethod):
         self._trained = True
         return delayed_reduce.run_closure(closure)
 
-    def _exchange(self, statuses: list[RankStatus] | None) -> None:
+    def _exchange(self, summary: Summary | None) -> None:
         start, queue = time.perf_counter(), self._queue
-        if statuses is not None and not statuses[self._tools.comm.rank].training:
+        if summary is not None and not summary.own.training:
             self.replicas_equal = False  # it does not know the hyperparameters of the others
         due = queue.receive() if len(queue) == self._depth else None
         if queue:
@@ -76,12 +76,11 @@ class DelayedGradients(PipelinedMethod):
         if due is not None:
             self._apply(due)
 
-    def finish(self, statuses: list[RankStatus]) -> None:
+    def finish(self, summary: Summary) -> None:
         while self._queue:
             self._apply(self._queue.receive())
-        steps = [status.steps for status in statuses]
-        if min(steps) < max(steps):  # some ranks have skipped updates
-            comm, leader = self._tools.comm, steps.index(max(steps))
+        if summary.min_steps < summary.max_steps:  # some ranks have skipped updates
+            comm, leader = self._tools.comm, summary.leader
             broadcast_parameters(dict(enumerate(self._tools.params)), comm, leader)
             broadcast_optimizer_state(self._tools.optimizer, comm, leader)
         self.in_sync = self.replicas_equal = True

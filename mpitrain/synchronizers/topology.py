@@ -11,9 +11,10 @@ Sources: Lian et al., D-PSGD (NeurIPS 2017); Ying et al., Exponential graph is p
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import isqrt
-from random import Random
 from typing import NamedTuple
+from zlib import crc32
 
+import numpy
 import torch
 
 RANDOM_SAMPLES = 512  # exchanges over which the mixing rate of a random graph is estimated
@@ -31,6 +32,15 @@ class Matching(NamedTuple):
     to: tuple[int, ...]
     source: tuple[int, ...]
     weight: tuple[float, ...]  # of the received message
+
+
+class Link(NamedTuple):
+    """One rank's part of a `Matching`."""
+
+    to: int
+    source: int
+    in_weight: float  # of the received message
+    out_weight: float  # that the receiver gives to the sent message
 
 
 def ring(size: int, turn: int, seed: int = 0) -> list[Edge]:
@@ -56,9 +66,20 @@ def grid(size: int, turn: int, seed: int = 0) -> list[Edge]:
 
 def pairs(size: int, turn: int, seed: int = 0) -> list[Edge]:
     """Draw new pairs in each turn. With an odd size, a rank sits out."""
-    order = list(range(size))
-    Random(f"{seed} {turn}").shuffle(order)
+    order = _shuffled(size, turn, seed).tolist()
     return [Edge(order[i], order[i ^ 1], 0.5) for i in range(size - size % 2)]
+
+
+def pair_links(size: int, turn: int, seed: int, rank: int) -> list[Link]:
+    """Return `links_of` for the graph `pairs`, without building its edges."""
+    order = _shuffled(size, turn, seed)
+    place = int((order == rank).argmax()) ^ 1
+    peer, weight = (int(order[place]), 0.5) if place < size else (rank, 0.0)
+    return [Link(peer, peer, weight, weight)]
+
+
+def _shuffled(size: int, turn: int, seed: int) -> numpy.ndarray:
+    return numpy.random.RandomState([crc32(str(seed).encode()), turn]).permutation(size)
 
 
 TABLE: Mapping[str, Callable[[int, int, int], list[Edge]]] = {
@@ -100,6 +121,14 @@ def matchings(edges: Iterable[Edge], size: int) -> list[Matching]:
     return [Matching(tuple(to), tuple(source), tuple(weights)) for to, source, weights in found]
 
 
+def links_of(edges: Iterable[Edge], size: int, rank: int) -> list[Link]:
+    """Return what `rank` sends and receives in each of the `matchings`."""
+    return [
+        Link(to[rank], source[rank], weight[rank], weight[to[rank]] if to[rank] != rank else 0.0)
+        for to, source, weight in matchings(edges, size)
+    ]
+
+
 def imbalances(edges: Iterable[Edge], size: int) -> list[float]:
     """Return each rank's received minus given weight. Push-sum is needed unless all are zero."""
     totals = [0.0] * size
@@ -107,6 +136,18 @@ def imbalances(edges: Iterable[Edge], size: int) -> list[float]:
         totals[receiver] += weight
         totals[sender] -= weight
     return [total if abs(total) > 1e-12 else 0.0 for total in totals]
+
+
+def mixer(edges: Iterable[Edge]) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Return a function that multiplies a vector by the `mixing_matrix`, without forming it."""
+    table = torch.tensor(list(edges), dtype=torch.float64, device="cpu")
+    senders, receivers, weights = table[:, 0].long(), table[:, 1].long(), table[:, 2]
+
+    def mix(values: torch.Tensor) -> torch.Tensor:
+        sent = values[senders] * weights
+        return values.index_add(0, receivers, sent).index_add_(0, senders, sent, alpha=-1)
+
+    return mix
 
 
 def mixing_matrix(edges: Iterable[Edge], size: int) -> torch.Tensor:

@@ -100,10 +100,10 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
     times, made, vain = 10, [0] * 3, []
     act = backup.PartialAllReduce._serve
 
-    def counted(method, table):
-        acts = act(method, table)
-        if acts and not table[2].pending and any(row.grace_over for row in table):
-            vain.append(table)
+    def counted(method, own, total):
+        acts = act(method, own, total)
+        if acts and total.missing and total.urgent:
+            vain.append(total)
         return acts
 
     monkeypatch.setattr(backup.PartialAllReduce, "_serve", counted)

@@ -14,7 +14,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.averaging import Period
-from mpitrain.synchronizers.rank_status import RankStatus
+from mpitrain.synchronizers.rank_status import Summary
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
@@ -191,7 +191,7 @@ def test_rounds_get_shorter_as_the_loss_falls():
     period = Period(16, loss=lambda: 0.0)
     lengths = []
     for loss in (4.0, 1.0, 0.25, float("nan"), 9.0):
-        period.end_round([RankStatus(loss=loss - 0.1), RankStatus(loss=loss + 0.1)])
+        period.end_round(Summary(loss=loss))
         lengths.append(period.every)
     assert lengths == [16, 8, 4, 4, 16]
 
@@ -199,12 +199,7 @@ def test_rounds_get_shorter_as_the_loss_falls():
 def test_rounds_are_as_long_as_it_takes_to_wait_for_a_tenth_of_the_time():
     period = Period(8, waiting=0.1)
     for exchange in (99.0, 9.0, 2.0):  # the last that was told is that of the round before
-        period.end_round(
-            [
-                RankStatus(step_seconds=0.5, exchange_seconds=exchange + 5),
-                RankStatus(step_seconds=1.0, exchange_seconds=exchange),
-            ]
-        )
+        period.end_round(Summary(step_seconds=1.0, exchange_seconds=exchange))
     assert period.every == 18
     steps, exchange = period.every * 1.0, 2.0
     assert exchange / (steps + exchange) <= 0.1
@@ -573,6 +568,6 @@ def test_numbers_that_cannot_be_are_refused(make, said):
 
 def test_adacomm_follows_the_square_root():
     period = Period(10, loss=lambda: 0.0)
-    period.end_round([RankStatus(loss=9.0)])
-    period.end_round([RankStatus(loss=3.0)])
+    period.end_round(Summary(loss=9.0))
+    period.end_round(Summary(loss=3.0))
     assert period.every == -int(-10 * sqrt(3.0 / 9.0) // 1)
