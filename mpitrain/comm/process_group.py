@@ -13,6 +13,7 @@ import time
 import weakref
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -21,6 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain import config, trace
+from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
@@ -129,7 +131,7 @@ class ProcessGroupComm:
 
 
 class Channel:
-    """The collectives of `utils.protocols.Channel`, except the halves that "dear" needs."""
+    """The collectives of `utils.protocols.Channel`, without `bounds`: chunks are even."""
 
     def __init__(self, comm: ProcessGroupComm) -> None:
         self.lane, self.waited, self._comm = self, 0.0, comm
@@ -151,7 +153,26 @@ class Channel:
         work = dist.broadcast(_bytes(x), group=self._comm.group, async_op=True, group_src=root)
         return Work(self, work, x, flat)
 
+    def reduce_scatter(self, flat: Tensor, op: str = "mean", what: str | None = None) -> Work:
+        """Blocking. It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
+        (own, sizes), size = self._chunks(flat), self._comm.size
+        rows = flat.new_empty(size, own.numel())
+        work = self._all_to_all(rows, flat, [own.nbytes] * size, sizes)
+        work.wait()
+        {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
+        work.value = flat
+        return work
+
+    def _chunks(self, flat: Tensor) -> tuple[Tensor, list[int]]:
+        """Return this rank's chunk, and the bytes of each rank's."""
+        bounds, rank = chunk_bounds(flat.numel(), self._comm.size), self._comm.rank
+        sizes = [(hi - lo) * flat.element_size() for lo, hi in pairwise(bounds)]
+        return flat[bounds[rank] : bounds[rank + 1]], sizes
+
     def all_gather(self, flat: Tensor, what: str | None = None) -> Work:
+        if flat.numel() % (size := self._comm.size):  # torch gathers only chunks of one length
+            own, sizes = self._chunks(flat)
+            return self._all_to_all(flat, own.repeat(size), sizes, [own.nbytes] * size)
         x = self._stage(flat)
         rows = _bytes(x).view(self._comm.size, -1).unbind()
         work = dist.all_gather(list(rows), rows[self._comm.rank], self._comm.group, async_op=True)

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from mpitrain import compressors
-from mpitrain.compressors import Compressor, RankContext, ResidualBuffer
+from mpitrain.compressors import Compressor, RankContext
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierarchy
@@ -27,12 +27,12 @@ from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
-from mpitrain.synchronizers import SSP, Gossip, Stale
+from mpitrain.synchronizers import SSP, Gossip, Stale, outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import EveryStep, NamedState, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
@@ -82,7 +82,7 @@ class Strategy:
         self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
         self._carryover = ResidualCarryover(params, self._loss_scale)
         cleanup.callback(self._carryover.remove_hooks)
-        self._states: list[tuple[str, ResidualBuffer]] = []  # (kind, per-parameter state)
+        self._states: list[tuple[str, Any]] = []  # (kind, per-parameter state)
         self._loaded: State = {}  # for states that the synchronizer creates later
         self._averaged = True  # whether all ranks hold the same state
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
@@ -178,7 +178,7 @@ class Strategy:
         if isinstance(self.transport, CompressedTransport) and not (on or self._sends_gradients):
             self._carryover.add("gradients", self.transport.residuals.release())
 
-    def _register(self, kind: str, state: ResidualBuffer) -> None:
+    def _register(self, kind: str, state: NamedState) -> None:
         state.load_state_dict(self._names, self._loaded.get(kind, {}))
         self._states.append((kind, state))
 
@@ -214,10 +214,21 @@ class Strategy:
             return True
         if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
             self.transport.residuals.commit()
+        if self._loaded and self.rounds.local:
+            self._release_loaded()
         round_ended = self.rounds.step()
         if round_ended and self._tuner is not None:
             self._tuner.step(warns=self._comm.rank == 0)
         return round_ended
+
+    def _release_loaded(self) -> None:
+        """Drop what the synchronizer's states have taken, by its first local step."""
+        frozen = {n for n, p in zip(self._names, self._params, strict=True) if not p.requires_grad}
+        kept = {
+            kind: {key: tensor for key, tensor in tensors.items() if key in frozen}
+            for kind, tensors in self._loaded.items()
+        }
+        self._loaded = {kind: tensors for kind, tensors in kept.items() if tensors}
 
     def zero_grad(self) -> None:
         """Discard the residuals of the backward passes after the last step."""
@@ -288,7 +299,8 @@ class Strategy:
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()
         used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
-        self._loaded = {kind: tensors for kind, tensors in used.items() if kind != "gradients"}
+        registered = "gradients", outer_momentum.KIND  # from the start
+        self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self._states:
             state.load_state_dict(self._names, used.get(kind, {}))
         self._carryover.replace()
@@ -307,6 +319,7 @@ class Strategy:
         state, rank, size = self.state(), self._comm.rank, self._comm.size
         residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
         own = size > 1 and not self._averaged and (residuals or not self.rounds.level)
+        own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -320,8 +333,8 @@ class Strategy:
         if owner not in (None, [rank, size]) and rank < 2:
             warn(
                 f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
-                "so the residuals and local steps of the other ranks are lost: save one on each "
-                "rank, or call full_state_dict() on all ranks and save that"
+                "so the other ranks' residuals, local steps and shards of the outer momentum are "
+                "lost: save one on each rank, or call full_state_dict() on all ranks and save that"
             )
 
     def _uses(self, kind: str, note: str, index: int) -> bool:

@@ -8,13 +8,12 @@ The methods differ in their `OuterUpdate`.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import ceil, isfinite, sqrt
 from typing import Any
 
 import torch
 
-from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state, average_tensors
@@ -22,9 +21,11 @@ from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (
     Flats,
     Replica,
+    broadcast_anchors,
     clone,
     launch,
     multiply,
+    norm,
     partition,
     trainable,
     wait,
@@ -84,10 +85,33 @@ def period_from_timing(exchange: float, step: float, waiting: float) -> int:
 
 
 class OuterUpdate:
-    """Applies the mean delta in `replica.flats`. By default all ranks continue from the mean."""
+    """Averages the deltas of any fragment and applies the mean, which is in `replica.flats`.
+
+    By default all ranks continue from the mean.
+    """
 
     synchronizes = True  # all ranks have the same parameters after `apply`
     needs_own_delta = False  # otherwise `apply` gets an empty dict
+
+    def prepare(self, orders: Sequence[Sequence[int]]) -> None:
+        """Expect fragments with these parameter indices, which may have no memory yet. Local."""
+
+    def before_exchange(self, regroups: bool) -> None:
+        """`regroups`: a fragment is about to get more parameters. Collective."""
+
+    def before_send(self, replica: Replica) -> None:
+        """Use this rank's delta, which is in `replica.flats`. It is not called in a `finish`."""
+
+    def launch(self, replica: Replica, transport: CompressedTransport) -> None:
+        launch(transport, replica.arena, replica.arena.parts)
+
+    def wait(self, replica: Replica) -> float:
+        """Wait for the mean, and return its norm."""
+        wait(replica.arena.parts)
+        return norm(replica.flats.values())
+
+    def gather_state(self, replicas: Sequence[Replica]) -> None:
+        """Make sharded state whole. It may release `replicas`, which are idle. Collective."""
 
     def apply(self, replica: Replica, own_delta: Flats) -> None:
         replica.apply_delta()
@@ -108,19 +132,20 @@ class Fragment:
         self.drift = self._own_norm = 0.0
         self._own_delta: Flats = {}
 
-    def send(self, factor: float, keep_delta: bool) -> None:
-        replica = self.replica
+    def send(self, factor: float, final: bool) -> None:
+        replica, outer = self.replica, self.outer
         replica.compute_delta()
-        self._own_norm = replica.norm()
-        self._own_delta = clone(replica.flats) if keep_delta else {}
+        self._own_norm = norm(replica.flats.values())
+        if not final:
+            self._own_delta = clone(replica.flats) if outer.needs_own_delta else {}
+            outer.before_send(replica)
         multiply(replica.flats, factor)
-        launch(self.transport, replica.arena, replica.arena.parts)
+        outer.launch(replica, self.transport)
 
     def receive(self) -> Flats:
         """Wait until `replica.flats` holds the mean; return this rank's delta if it was kept."""
-        wait(self.replica.arena.parts)
-        norm = self.replica.norm()
-        self.drift = max(self._own_norm**2 - norm**2, 0.0) ** 0.5 / norm if norm else 0.0
+        mean = self.outer.wait(self.replica)
+        self.drift = max(self._own_norm**2 - mean**2, 0.0) ** 0.5 / mean if mean else 0.0
         own_delta, self._own_delta, self.countdown = self._own_delta, {}, 0
         return own_delta
 
@@ -128,7 +153,7 @@ class Fragment:
 class Averaging(LocalMethod):
     """Event EXCHANGE + 2i sends fragment i, and the next number applies its mean.
 
-    `outer` creates the update of each fragment. `moments` is as in `LocalSGD`.
+    `moments` is as in `LocalSGD`.
     """
 
     drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
@@ -137,7 +162,7 @@ class Averaging(LocalMethod):
         self,
         tools: Tools,
         period: Period,
-        outer: Callable[[], OuterUpdate] = OuterUpdate,
+        outer: OuterUpdate,
         parts: int = 1,
         delay: int = 0,
         moments: int = 0,
@@ -145,6 +170,7 @@ class Averaging(LocalMethod):
         self._tools, self._period, self._outer = tools, period, outer
         self._parts, self._delay, self._moments = parts, delay, moments
         self._blocking = parts == 1 and not delay  # the whole model is averaged at once
+        self._in_place = outer.synchronizes and not delay
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
         self._anchors_equal = False
@@ -156,11 +182,12 @@ class Averaging(LocalMethod):
 
     def snapshot(self) -> None:
         tools, params = self._tools, self._tools.params
+        orders = [fragment.replica.indices for fragment in self._fragments]
+        orders = orders or partition(params, trainable(params), self._parts)
+        self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
-            self._fragments = [
-                Fragment(Replica(params, tools.codes, order), tools.carry(), self._outer())
-                for order in partition(params, trainable(params), self._parts)
-            ]
+            replicas = map(self._new_replica, orders)
+            self._fragments = [Fragment(each, tools.carry(), self._outer) for each in replicas]
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
         self._anchors_equal, self._loaded_anchors = False, {}
@@ -192,7 +219,7 @@ class Averaging(LocalMethod):
             return
         self._prepare_anchors()
         start = time.perf_counter()
-        fragment.send(self._factor(summary or Summary()), fragment.outer.needs_own_delta)
+        fragment.send(self._factor(summary or Summary()), final=False)
         if self._delay:
             fragment.countdown = self._delay
         else:
@@ -206,11 +233,14 @@ class Averaging(LocalMethod):
             self._apply(fragment)
         self._prepare_anchors()
         for fragment in self._fragments:
-            fragment.send(self._factor(summary), keep_delta=False)
+            fragment.send(self._factor(summary), final=True)
         for fragment in self._fragments:
             fragment.receive()
             fragment.outer.finish(fragment.replica)
         self.in_sync, self._age = True, 0
+
+    def gather_state(self) -> None:
+        self._outer.gather_state([fragment.replica for fragment in self._fragments])
 
     def state_dict(self) -> dict[str, Any]:
         state = {"pace": self._period.state_dict(), "rounds": self._rounds}
@@ -229,6 +259,9 @@ class Averaging(LocalMethod):
         self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
         self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
 
+    def _new_replica(self, order: Sequence[int]) -> Replica:
+        return Replica(self._tools.params, self._tools.codes, order, self._in_place)
+
     def _in_flight(self) -> list[Fragment]:
         return [fragment for fragment in self._fragments if fragment.countdown]
 
@@ -236,14 +269,16 @@ class Averaging(LocalMethod):
         """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
         tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
         if not self._anchors_equal:  # a forward pass may have changed weights on each rank
-            anchors = [flat for replica in replicas for flat in replica.anchors.values()]
-            broadcast_parameters(dict(enumerate(anchors)), tools.comm)
+            broadcast_anchors(replicas, tools.comm)
             self._anchors_equal = True
         new = trainable(tools.params, (i for replica in replicas for i in replica.indices))
-        if new and not self._in_flight():
+        regroups = bool(new) and not self._in_flight()
+        self._outer.before_exchange(regroups)
+        if regroups:
             tools.meter.send(average_tensors([tools.params[i] for i in new], tools.comm), 2)
-            replica = Replica(tools.params, tools.codes, replicas[-1].indices + new)
+            replica = self._new_replica(replicas[-1].indices + new)
             replica.load_anchors(replicas[-1].anchors_by_index())
+            replicas[-1].release()
             self._fragments[-1].replica = replica
 
     def _apply(self, fragment: Fragment) -> None:

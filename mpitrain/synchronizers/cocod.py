@@ -44,7 +44,8 @@ class CoCoD:
     def rounds(self, tools: Tools) -> Rounds:
         if tools.comm.size == 1:
             return EveryStep()
-        method = Averaging(tools, Period(self.every), OverlapUpdate, delay=self.delay or self.every)
+        delay = self.delay or self.every
+        method = Averaging(tools, Period(self.every), OverlapUpdate(), delay=delay)
         return LocalRounds(tools, method, self.start)
 
 

@@ -1,18 +1,20 @@
 """DiLoCo: local steps, then an outer optimizer step on the mean parameter delta."""
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 
 import torch
 
-from mpitrain.compressors import ResidualBuffer
+from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
+from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.outer_momentum import KIND, OuterMomentum
 from mpitrain.synchronizers.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.synchronizers.shards import Shards
 
 
 @dataclass(frozen=True)
@@ -20,8 +22,9 @@ class DiLoCo:
     """Take many local steps, then an outer SGD step along the mean parameter delta.
 
     `lr=1, momentum=0` is LocalSGD. `lr=1, nesterov=False` is SlowMo with `momentum=0.5`, and BMUF
-    with `momentum=1 - 1/ranks`. A single rank also takes the outer step. Memory: three times the
-    parameters. Sources: Douillard et al., DiLoCo (arXiv 2311.08105); Streaming DiLoCo (2501.18512).
+    with `momentum=1 - 1/ranks`. A single rank also takes the outer step. Memory: a copy of the
+    parameters, another with `delay`, and the outer momentum. Sources: Douillard et al., DiLoCo
+    (arXiv 2311.08105); Streaming DiLoCo (2501.18512).
 
     Args:
         every: Steps per round. Lower it if the losses of the ranks diverge.
@@ -34,6 +37,9 @@ class DiLoCo:
         delay: Steps that training continues while a fragment is in flight.
         mixing: With `delay`, the fraction of its own parameters that each rank keeps.
         between: "nodes" averages gradients within each node in every step; see `LocalSGD`.
+        shard_state: Each rank holds 1/ranks of the outer momentum, until `synchronize()` or a save
+            gathers it. False keeps it whole, so that one rank's `state_dict()` always has it. With
+            a compressor or `delay` it is always whole.
 
     Raises:
         UsageError: If an option is invalid.
@@ -51,11 +57,14 @@ class DiLoCo:
     delay: int = 0
     mixing: float = 0.0
     between: str = "ranks"
+    shard_state: bool = True
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0, fragments=1, delay=0)
         checks.between_nodes(self)
         checks.in_range(self, lr=(0, inf), momentum=(0, 1), mixing=(0, 1))
+        if not isinstance(self.shard_state, bool):
+            raise checks.option_error(self, "shard_state", "give True or False")
         interval, rest = divmod(self.every, self.fragments)
         if rest:
             example = (interval + 1) * self.fragments
@@ -70,10 +79,10 @@ class DiLoCo:
 
     @property
     def keeps(self) -> tuple[str, ...]:
-        return ("moves", "outer momentum") if self.momentum else ("moves",)
+        return ("moves", KIND) if self.momentum else ("moves",)
 
     def rounds(self, tools: Tools) -> Rounds:
-        outer = partial(OuterSGD, self.lr, self.momentum, self.nesterov, self.mixing, tools.keep)
+        outer = OuterSGD(self, tools)
         method = Averaging(tools, Period(self.every), outer, self.fragments, self.delay)
         return LocalRounds(tools, method, self.start)
 
@@ -81,43 +90,62 @@ class DiLoCo:
 class OuterSGD(OuterUpdate):
     """For the mean delta d: v = momentum * v + d, and the step is lr * (d + momentum * v)."""
 
-    def __init__(
-        self,
-        lr: float,
-        momentum: float,
-        nesterov: bool,
-        mixing: float,
-        keep: Callable[[str, ResidualBuffer], None],
-    ) -> None:
-        self._lr, self._momentum, self._nesterov, self._mixing = lr, momentum, nesterov, mixing
-        self._velocity = ResidualBuffer(lambda kind: kind != "flags")
-        if momentum:
-            keep("outer momentum", self._velocity)
+    def __init__(self, options: DiLoCo, tools: Tools) -> None:
+        self._options = options
+        # The all-gather of a sharded step could be neither compressed nor hidden by the delay.
+        sharded = options.shard_state and options.momentum and not (tools.codes or options.delay)
+        self._shards = Shards(tools) if sharded and tools.comm.size > 1 else None
+        self._velocity = OuterMomentum(tools.params, tools.comm, self._shards)
+        if options.momentum:
+            tools.keep(KIND, self._velocity)
+
+    def prepare(self, orders: Sequence[Sequence[int]]) -> None:
+        self._velocity.split(orders)
+
+    def before_exchange(self, regroups: bool) -> None:
+        if regroups:  # the bounds of the shards move
+            self._velocity.merge()
+        else:
+            self._velocity.complete()
+
+    def launch(self, replica: Replica, transport: CompressedTransport) -> None:
+        if self._shards is None:
+            super().launch(replica, transport)
+        else:
+            self._shards.reduce_scatter(replica.flats)
+
+    def wait(self, replica: Replica) -> float:
+        return super().wait(replica) if self._shards is None else self._shards.norm(replica.flats)
 
     def apply(self, replica: Replica, own_delta: Flats) -> None:
         self._compute_step(replica)
-        replica.apply_delta(self._mixing)
+        replica.apply_delta(self._options.mixing)
 
     def finish(self, replica: Replica) -> None:
         self._compute_step(replica)
         replica.apply_delta()
 
+    def gather_state(self, replicas: Sequence[Replica]) -> None:
+        self._velocity.gather(replicas)
+
     @torch.no_grad()
     def _compute_step(self, replica: Replica) -> None:
-        slots = zip(replica.arena.slots, replica.params, strict=True)
-        frozen = [(slot.view, slot.view.clone()) for slot, p in slots if not p.requires_grad]
-        if self._momentum:
-            self._velocity.begin(replica.arena, False)
-        for kind, delta in replica.flats.items():
-            if self._momentum and kind != "flags":
-                previous, velocity = self._velocity.spans(kind, delta)
-                torch.add(delta, previous, alpha=self._momentum, out=velocity)
-                if self._nesterov:
-                    delta.add_(velocity, alpha=self._momentum)
+        """Replace the mean delta by the outer step. Frozen parameters keep the mean."""
+        lr, momentum, slots = self._options.lr, self._options.momentum, replica.arena.slots
+        if not momentum:
+            for slot in slots:
+                if lr != 1 and slot.param.requires_grad:
+                    slot.view.mul_(lr)
+            return
+        for slot, pieces in zip(slots, self._velocity.pieces(replica.indices), strict=True):
+            for where, velocity in pieces:
+                delta = flat_view(slot.view)[where]
+                torch.add(delta, velocity, alpha=momentum, out=velocity)
+                if not slot.param.requires_grad:
+                    continue
+                if self._options.nesterov:
+                    delta.add_(velocity, alpha=momentum).mul_(lr)
                 else:
-                    delta.copy_(velocity)
-            if self._lr != 1:
-                delta.mul_(self._lr)
-        for view, mean in frozen:  # momentum must not move frozen parameters
-            view.copy_(mean)
-        self._velocity.commit()
+                    torch.mul(velocity, lr, out=delta)
+        if self._shards is not None:
+            self._shards.all_gather(replica.flats, "outer step")

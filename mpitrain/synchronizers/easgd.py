@@ -1,7 +1,6 @@
 """Elastic averaging SGD: replicas and a shared centre are pulled towards each other."""
 
 from dataclasses import dataclass
-from functools import partial
 
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
@@ -15,7 +14,7 @@ class EASGD:
     """Pull each rank's parameters towards a shared centre, and the centre towards their mean.
 
     The replicas differ until `synchronize()`, which takes the mean of them and the centre. Every
-    rank stores the centre, so there is no server. Memory: three times the parameters. Source: the
+    rank stores the centre, so there is no server. Memory: twice the parameters. Source: the
     synchronous form in Zhang et al., Deep learning with elastic averaging SGD (NeurIPS 2015).
 
     Args:
@@ -42,22 +41,24 @@ class EASGD:
     def rounds(self, tools: Tools) -> Rounds:
         if tools.comm.size == 1:
             return EveryStep()
-        outer = partial(ElasticUpdate, self.pull, tools.comm.size)
+        outer = ElasticUpdate(self.pull, tools.comm.size)
         return LocalRounds(tools, Averaging(tools, Period(self.every), outer), self.start)
 
 
 class ElasticUpdate(OuterUpdate):
     """The anchors are the centre. The sum of the centre and all replicas is preserved."""
 
-    synchronizes, needs_own_delta = False, True
+    synchronizes = False
 
     def __init__(self, pull: float, size: int) -> None:
         self._pull, self._size = pull, size
 
+    def before_send(self, replica: Replica) -> None:
+        replica.add_to_params(replica.flats, -self._pull / self._size)
+
     def apply(self, replica: Replica, own_delta: Flats) -> None:
         multiply(replica.flats, self._pull)
         replica.advance_anchors()
-        replica.add_to_params(own_delta, -self._pull / self._size)
 
     def finish(self, replica: Replica) -> None:
         multiply(replica.flats, self._size / (self._size + 1))

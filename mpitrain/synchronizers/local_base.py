@@ -76,6 +76,9 @@ class LocalMethod(ABC):
     def finish(self, summary: Summary) -> None:
         """Complete what is in flight, and give all ranks the same model. Collective."""
 
+    def gather_state(self) -> None:  # noqa: B027
+        """Make sharded state whole. `snapshot` is called before the next step. Collective."""
+
     def state_dict(self) -> dict[str, Any]:
         """Return the checkpoint state, except what is registered with `Tools.keep`. Local."""
         return {}
@@ -142,13 +145,15 @@ class LocalRounds(Rounds):
         return self._method.round_ended
 
     def finish(self) -> None:
-        if not self._method.in_sync:
-            self.begin()  # a state that was saved within a round may just have been loaded
+        # A state from within a round may just have been loaded, and ranks without batches begin.
+        if not self._method.in_sync or self._joining:
+            self.begin()
         if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
             while partly_finished(summary := self._gather(FINISH)):
                 pass
             self._finish(summary)
-        self._has_snapshot = False  # what the program does to the model next is not a local step
+        else:
+            self._leave_round()
 
     @contextlib.contextmanager
     def join(self, word: Callable[[], object]) -> Iterator[None]:
@@ -222,7 +227,12 @@ class LocalRounds(Rounds):
         if summary.updated:
             self._method.finish(summary)
             self._sync_buffers()
+        self._leave_round()
         self._check_round_time()
+
+    def _leave_round(self) -> None:
+        self._method.gather_state()
+        self._has_snapshot = False  # what the program does to the model next is not a local step
 
     def _sync_buffers(self) -> None:
         self._tools.buffers.start()
@@ -236,7 +246,6 @@ class LocalRounds(Rounds):
                 continue
             if event == FINISH:
                 self._finish(summary)
-                self._has_snapshot = False
                 self.begin()
             elif event == END_ROUND:
                 self._sync_buffers()

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.averaging import Averaging, Period
+from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
@@ -63,5 +63,5 @@ class LocalSGD:
         if self.every == 1 and fixed or checks.single_replica(self, tools.comm):
             return EveryStep()
         period = Period(self.every, self.grow, self.waiting, self.loss)
-        method = Averaging(tools, period, moments=self.moments)
+        method = Averaging(tools, period, OuterUpdate(), moments=self.moments)
         return LocalRounds(tools, method, self.start, self.loss)

@@ -45,6 +45,7 @@ def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
         comm.all_reduce(flat, op="mean")
         for tensor, mean in flatten.split(flat, bucket):
             tensor.copy_(mean)
+        del flat, mean  # before the next is allocated
     return sum(tensor.nbytes for tensor in tensors)
 
 

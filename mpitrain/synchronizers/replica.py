@@ -1,7 +1,12 @@
 """A rank's parameters as flat tensors, and their delta from a point that all ranks share.
 
 That point is the anchor. Deltas are laid out in parts like gradients, so any compressor can encode
-them. Memory: twice the parameters, in float32 where they have 16 bits.
+them. Anchors and deltas are each a copy of the parameters, in float32 where those have 16 bits. If
+the rank does not train while its delta is sent, one copy serves for both (`in_place`):
+
+                   training       exchange
+    parameters     parameters     anchors
+    flats          anchors        delta
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,10 +14,12 @@ from typing import Any
 
 import torch
 
+from mpitrain.comm.replicas import compare
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
-from mpitrain.gradients.arena import Arena, Part
+from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.utils.protocols import Comm
 
 PART_BYTES = 25 << 20  # the most that is sent at once
 NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
@@ -23,22 +30,35 @@ class Replica:
     """The `params` whose indices are in `order`, their anchors, and the work buffer `flats`."""
 
     def __init__(
-        self, params: Sequence[torch.Tensor], codes: Mapping[int, Compressor], order: Sequence[int]
+        self,
+        params: Sequence[torch.Tensor],
+        codes: Mapping[int, Compressor],
+        order: Sequence[int],
+        in_place: bool = False,
+        part_bytes: int = PART_BYTES,
     ) -> None:
-        widened = {
-            i: torch.empty_like(params[i], dtype=ACCUMULATION_DTYPES[params[i].dtype])
-            for i in order
-            if params[i].dtype in ACCUMULATION_DTYPES
-        }
-        templates = {i: params[i] for i in order} | widened
-        self.arena = Arena(templates, order, PART_BYTES, codes=codes)
+        self.indices = list(order)
+        self.params = [params[i] for i in order]
+        self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
+        self._low_precision = any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
+        self._allocate()
+
+    def _allocate(self) -> None:
+        templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
+        self.arena: Any = Arena(templates, self.indices, self._part_bytes, codes=self._codes)
         self.flats: Flats = self.arena.flats
-        self.indices: list[int] = [slot.index for slot in self.arena.slots]
-        self.params = [params[i] for i in self.indices]
         self.anchors: Flats = {}
         self._views = [slot.view for slot in self.arena.slots]
         self._anchor_views: list[torch.Tensor] = []
-        self._low_precision = bool(widened)
+        for slot, param in zip(self.arena.slots, self.params, strict=True):
+            slot.param = param  # frees the template
+
+    def release(self) -> None:
+        """Give up all memory. `set_anchors` allocates it again."""
+        for bucket in self.arena.buckets:  # their reference cycles would wait for the collector
+            bucket.slots, bucket.parts = [], []
+        self.arena, self.flats, self.anchors = None, {}, {}
+        self._views, self._anchor_views = [], []
 
     def zeros(self) -> Flats:
         return {kind: torch.zeros_like(flat) for kind, flat in self.flats.items()}
@@ -55,8 +75,10 @@ class Replica:
 
     def set_anchors(self) -> None:
         """Copy the parameters, which are equal on all ranks, to the anchors."""
+        if self.arena is None:
+            self._allocate()
         if not self.anchors:
-            self.anchors = self.zeros()
+            self.anchors = self.flats if self._in_place else self.zeros()
             self._anchor_views = self.views_of(self.anchors)
         _foreach(torch._foreach_copy_, self._anchor_views, self.params)
 
@@ -77,10 +99,17 @@ class Replica:
     def write_params(self) -> None:
         _foreach(torch._foreach_copy_, self.params, self._views)
 
+    @torch.no_grad()
     def compute_delta(self) -> None:
-        """Write parameters - anchors to `flats`."""
-        self.read_params()
-        _foreach(torch._foreach_sub_, self._views, self._anchor_views)
+        """Write parameters - anchors to `flats`. If in place, `apply_delta` must follow."""
+        if self._in_place:  # of parameters that share memory, only the first gets a delta
+            for param, view in zip(self.params, self._views, strict=True):
+                delta = param - view
+                param.copy_(view)
+                view.copy_(delta)
+        else:
+            self.read_params()
+            _foreach(torch._foreach_sub_, self._views, self._anchor_views)
         for slot, param in zip(self.arena.slots, self.params, strict=True):
             slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
 
@@ -90,6 +119,10 @@ class Replica:
 
     def apply_delta(self, mixing: float = 0.0) -> None:
         """Advance the anchors and move the parameters there, but for the fraction `mixing`."""
+        if self._in_place:
+            _foreach(torch._foreach_add_, self.params, self._views)
+            self.set_anchors()
+            return
         self.advance_anchors()
         if mixing:
             self.read_params()
@@ -111,11 +144,48 @@ class Replica:
         elif params:
             torch._foreach_add_([*params.values()], [*views.values()], alpha=factor)
 
-    def norm(self) -> float:
-        """Return the L2 norm of `flats`."""
-        chunks = [flat.split(NORM_CHUNK) for flat in self.flats.values() if flat.numel()]
-        norms = [torch.stack(torch._foreach_norm(flat)).double().norm().item() for flat in chunks]
-        return sum(norm**2 for norm in norms) ** 0.5
+
+def wide_dtype(param: torch.Tensor) -> torch.dtype:
+    return ACCUMULATION_DTYPES.get(param.dtype, param.dtype)
+
+
+def _widened(param: torch.Tensor) -> torch.Tensor:
+    dtype = wide_dtype(param)
+    return param if dtype == param.dtype else torch.empty_like(param, dtype=dtype)
+
+
+def flat_offsets(
+    params: Sequence[torch.Tensor], order: Sequence[int]
+) -> dict[tuple[torch.dtype, torch.device], tuple[dict[int, int], int]]:
+    """Return the offsets by parameter index, and the length, of each flat of a `Replica`.
+
+    It allocates nothing, and holds only without a compressor.
+    """
+    layout: dict[tuple[torch.dtype, torch.device], tuple[dict[int, int], int]] = {}
+    for index in order:
+        param, dtype = params[index], wide_dtype(params[index])
+        offsets, end = layout.get((dtype, param.device), ({}, 0))
+        offsets[index] = end
+        nbytes = nbytes_of(torch.empty(param.numel(), dtype=dtype, device="meta"))
+        layout[dtype, param.device] = offsets, end + nbytes // dtype.itemsize
+    return layout
+
+
+def norm(flats: Iterable[torch.Tensor]) -> float:
+    """Return the L2 norm of all elements."""
+    chunks = [flat.split(NORM_CHUNK) for flat in flats if flat.numel()]
+    norms = [torch.stack(torch._foreach_norm(flat)).double().norm().item() for flat in chunks]
+    return sum(value**2 for value in norms) ** 0.5
+
+
+def broadcast_anchors(replicas: Sequence[Replica], comm: Comm) -> None:
+    """Copy rank 0's anchors to all ranks, without a temporary copy. Collective."""
+    flats = [flat for replica in replicas for flat in replica.anchors.values() if flat.numel()]
+    layout = [f"{flat.numel()} of {flat.dtype}" for flat in flats]
+    compare([("the number of trained elements", ", ".join(layout))], comm)
+    for flat in flats if comm.size > 1 else ():
+        for block in flat.split(PART_BYTES // flat.element_size()):
+            comm.broadcast(block, 0)
 
 
 @torch.no_grad()

@@ -9,18 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 
 if TYPE_CHECKING:
-    from mpitrain.compressors import Compressor, ResidualBuffer
+    from mpitrain.compressors import Compressor
     from mpitrain.compressors.stats import Meter
     from mpitrain.gradients.buffers import Buffers
     from mpitrain.synchronizers.background import BackgroundThread
     from mpitrain.synchronizers.compressed import CompressedTransport
     from mpitrain.synchronizers.scheduler_sync import SchedulerSync
     from mpitrain.utils.protocols import Channel, Comm
+
+
+class NamedState(Protocol):
+    """Per-parameter tensors, such as a `ResidualBuffer`. `names` are those of `Tools.params`."""
+
+    def state_dict(self, names: Sequence[str]) -> dict[str, torch.Tensor]: ...
+    def load_state_dict(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None: ...
 
 
 class Tools(NamedTuple):
@@ -34,7 +41,7 @@ class Tools(NamedTuple):
     meter: Meter  # counts the bytes sent
     feed: Callable[[bool], None]  # turns the gradient all-reduce in backward on or off
     carry: Callable[[], CompressedTransport]  # creates a transport for parameter deltas
-    keep: Callable[[str, ResidualBuffer], None]  # adds per-parameter state to checkpoints, by name
+    keep: Callable[[str, NamedState], None]  # adds per-parameter state to checkpoints, by name
     lane: Callable[[str], Channel]  # creates a channel; collective
     companions: SchedulerSync  # the schedulers and the GradScaler
 
