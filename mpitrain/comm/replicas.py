@@ -141,6 +141,7 @@ def _broadcast(tensors, comm, root):
         if comm.rank != root:
             for memory, value in flatten.split(flat, part):
                 memory.copy_(value)
+        flat = value = None  # freed before the next is allocated
 
 
 def names(model, params):

@@ -8,13 +8,14 @@ import torch
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.background import AsyncMethod, Report
-from mpitrain.synchronizers.delayed_reduce import ReduceBuffer, fill, synchronize_devices
+from mpitrain.synchronizers.delayed_reduce import synchronize_devices
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.parameter_server import ParameterServers
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import Summary
-from mpitrain.synchronizers.replica import clone
+from mpitrain.synchronizers.replica import wait
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.update_buffer import BufferPart, buffer_parts, part_bytes
 
 SEND_AFTER = 2  # this many updates of a rank are sent even if other ranks have none
 
@@ -26,9 +27,9 @@ class ASP:
     A background thread on each rank serves a shard of the model: it sums the updates of all ranks
     and distributes the result. With n ranks an update has the weight 1/n, so learning rates carry
     over; it has less if it is more than n - 1 updates stale. `optimizer.steps` counts every n
-    updates as a step: end your loop by it. Results depend on timing. Memory: up to 6 times the
-    parameters. Sources: Dean et al., Large scale distributed deep networks (NIPS 2012); Zhang et
-    al., Staleness-aware async-SGD (IJCAI 2016); Zheng et al., DC-ASGD (ICML 2017).
+    updates as a step: end your loop by it. Results depend on timing. Memory: a little more than
+    twice the parameters. Sources: Dean et al., Large scale distributed deep networks (NIPS 2012);
+    Zhang et al., Staleness-aware async-SGD (IJCAI 2016); Zheng et al., DC-ASGD (ICML 2017).
 
     Args:
         age: A rank waits when this many of its updates are unsent.
@@ -75,19 +76,19 @@ class AsyncUpdates(AsyncMethod):
     """The anchors hold the model: all exchanged updates, plus own unsent updates, weighted."""
 
     def __init__(self, tools: Tools, options: ASP) -> None:
-        super().__init__(tools)
+        super().__init__(tools, part_bytes(tools.params))
         self._options = options
         self._servers = ParameterServers(tools, options.servers) if options.servers else None
-        self._staleness = 0  # updates of other ranks since the gradients were computed
         # Under the lock:
-        self._outgoing: ReduceBuffer | None = None  # the sum of this rank's unsent updates
-        self._incoming: ReduceBuffer | None = None  # the sum of the others' unapplied updates
-        self._outgoing_count = self._incoming_count = 0
+        self._parts: list[BufferPart] = []
+        self._outgoing_count = 0  # this rank's updates that are not sent yet
+        self._incoming_count = 0  # the others' updates that have arrived since the last step
         self._active_ranks = tools.comm.size  # that have batches
         self._remainder = 0  # updates that do not add up to a step yet
 
     def snapshot(self) -> None:
         self._queue.snapshot()
+        self._parts = buffer_parts(self._queue.replica)
 
     def update(self, step: Step, closure: Closure) -> Any:
         if self._queue.has_new_params(allowed=self.in_sync):
@@ -102,91 +103,76 @@ class AsyncUpdates(AsyncMethod):
         super().finish(summary)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        discard = not self.in_sync
         super().load_state_dict(state)
-        if discard:
-            self._incoming, self._incoming_count = None, 0
+        self._parts, self._incoming_count = [], 0
 
     @torch.no_grad()
     def _apply_incoming(self, compensation: float) -> None:
-        with self._lock:
-            incoming, self._incoming = self._incoming, None
-            self._staleness, self._incoming_count = self._incoming_count, 0
-        if incoming is None:
-            return
-        replica = self._queue.replica
-        for kind, anchor in replica.anchors.items():
-            anchor.add_(incoming.flats[kind])
-        replica.reset_to_anchors()
-        if compensation:
-            for param, delta in zip(replica.params, incoming.views, strict=True):
-                if param.grad is not None and param.grad.layout is torch.strided:
-                    compensate_delay(param.grad, delta, compensation)
-        synchronize_devices(incoming.replica)
-        with self._lock:
-            self._queue.release(incoming)
+        for part in self._parts:
+            with self._lock:
+                if not (updates := part.apply_incoming()):
+                    continue
+                for param, delta in zip(part.params, updates, strict=True) if compensation else ():
+                    if param.grad is not None and param.grad.layout is torch.strided:
+                        compensate_delay(param.grad, delta, compensation)
+                synchronize_devices(self._queue.replica)
 
     @torch.no_grad()
     def _submit(self) -> None:
-        self.in_sync, replica = False, self._queue.replica
+        self.in_sync = False
         self.background.start()
         with self._lock:
-            buffer = self._queue.acquire()
-        fill(buffer, replica.params)
-        weight = update_weight(self._active_ranks, self._staleness)
-        for kind, anchor in replica.anchors.items():
-            buffer.flats[kind].sub_(anchor).mul_(weight)
-            anchor.add_(buffer.flats[kind])
-        replica.reset_to_anchors()
-        synchronize_devices(replica)
+            staleness, self._incoming_count = self._incoming_count, 0
+            weight = update_weight(self._active_ranks, staleness)
+        for part in self._parts:
+            with self._lock:
+                part.add_update(weight)
+                synchronize_devices(self._queue.replica)
         with self._lock:
             self._calls += 1
             self._outgoing_count += self._trained
-            self._outgoing = self._accumulate(self._outgoing, buffer)
         self.background.wait(lambda: self._outgoing_count < self._options.age)
 
-    def _accumulate(self, total: ReduceBuffer | None, buffer: ReduceBuffer) -> ReduceBuffer:
-        """Add `buffer` to `total`, and release it. The caller holds the lock."""
-        if total is None:
-            return buffer
-        for kind, flat in total.flats.items():
-            flat.add_(buffer.flats[kind])
-        synchronize_devices(total.replica)
-        self._queue.release(buffer)
-        return total
-
-    def _readiness(self) -> tuple[bool, bool, bool]:
-        return self._outgoing_count > 0, self._outgoing_count >= SEND_AFTER, False
+    def _readiness(self) -> tuple[int, bool, bool]:
+        return self._outgoing_count, self._outgoing_count >= SEND_AFTER, False
 
     @torch.no_grad()
     def _serve(self, own: Report, total: Report) -> bool:
         if not total.pending or total.missing and not total.urgent:
             return False
-        size = self._tools.comm.size
-        with self._lock:
+        with self._lock:  # later updates may be sent too, and are counted in the next exchange
             self._active_ranks = max(1, int(total.active))
-            buffer, count = self._outgoing or self._queue.acquire(), self._outgoing_count
-            if self._outgoing is None:
-                fill(buffer, [None] * len(buffer.views))
-            self._outgoing, self._outgoing_count = None, 0
+            self._outgoing_count -= int(own.pending)
             self.background.wake_rank()
-        sent = clone(buffer.flats)
-        buffer.set_count(count)
-        if self._servers is None:
-            self._queue.send(buffer)
-            self._queue.receive()
-        else:
-            self._servers.all_reduce(buffer)
-        for kind, flat in buffer.flats.items():
-            flat.mul_(size).sub_(sent[kind])
-        synchronize_devices(buffer.replica)
+        transport = self._queue.transport
+        transport.begin(self._queue.replica.arena, False)
+        for part in self._parts:
+            self._exchange(part)
+        transport.residuals.commit()
         with self._lock:
-            updates = int(buffer.counts[0])
-            self._incoming_count += updates - count
-            self._incoming = self._accumulate(self._incoming, buffer)
-            steps, self._remainder = divmod(self._remainder + updates, size)
+            self._incoming_count += int(total.pending - own.pending)
+            updates = self._remainder + int(total.pending)
+            steps, self._remainder = divmod(updates, self._tools.comm.size)
             self.background.steps += steps
         return True
+
+    def _exchange(self, buffer: BufferPart) -> None:
+        """Send this rank's updates of one part, and receive those of the others. Collective."""
+        part, replica = buffer.part, self._queue.replica
+        with self._lock:
+            own = buffer.start_sending()
+            synchronize_devices(replica)
+        if self._servers is None:
+            part.work = self._queue.transport.start(part)
+            wait([part])
+        else:
+            self._servers.all_reduce(part)
+        part.span.mul_(self._tools.comm.size)
+        if own is not None:
+            part.span.sub_(own)
+        with self._lock:
+            buffer.end_sending()
+            synchronize_devices(replica)
 
 
 def update_weight(ranks: int, staleness: int) -> float:

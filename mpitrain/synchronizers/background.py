@@ -21,6 +21,7 @@ from mpitrain.synchronizers.delayed_reduce import ReduceQueue
 from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import sync_schedulers
 from mpitrain.synchronizers.rank_status import StatusExchange, Summary
+from mpitrain.synchronizers.replica import PART_BYTES
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils import gpu_threads
 
@@ -31,11 +32,11 @@ POLL_FRACTION, PAUSE_FRACTION = 0.02, 0.5  # the same, of the time between the l
 
 
 class Report(NamedTuple):
-    """Each field is 0 or 1 for one rank, and a number of ranks in the sum that a poll returns."""
+    """The state of a rank, as flags and a count. A poll returns their sums over all ranks."""
 
     active: float  # it has batches
     training: float  # it does not wait to synchronize
-    pending: float  # it has submissions that are not sent yet
+    pending: float  # the number of its submissions that are not sent yet
     missing: float  # it trains and has none
     end_round: float  # it has made ROUND_STEPS steps, or a save or a stop is requested
     urgent: float  # it wants to serve without the missing ranks
@@ -159,9 +160,10 @@ class AsyncMethod(LocalMethod):
 
     background: BackgroundThread
 
-    def __init__(self, tools: Tools) -> None:
+    def __init__(self, tools: Tools, part_bytes: int = PART_BYTES) -> None:
         self.background = BackgroundThread(tools, self._report, self._serve, self._consume)
-        self._tools, self._queue, self._lock = tools, ReduceQueue(tools), self.background.lock
+        self._tools, self._lock = tools, self.background.lock
+        self._queue = ReduceQueue(tools, part_bytes)
         self._calls = 0  # of step() on this rank
         self._round_start = 0  # `_calls` when this rank last waited for all others
         self._trained = False  # in this step; not so after an overflow
@@ -199,7 +201,7 @@ class AsyncMethod(LocalMethod):
         """Pass the result of this step to the thread, and wait until the rank may continue."""
 
     @abstractmethod
-    def _readiness(self) -> tuple[bool, bool, bool]:
+    def _readiness(self) -> tuple[int, bool, bool]:
         """Return `pending`, `urgent` and `awaited` of `Report`. Runs under the lock."""
 
     @abstractmethod

@@ -19,7 +19,15 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import Closure, LocalMethod
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
-from mpitrain.synchronizers.replica import Flats, Replica, launch, multiply, trainable, wait
+from mpitrain.synchronizers.replica import (
+    PART_BYTES,
+    Flats,
+    Replica,
+    launch,
+    multiply,
+    trainable,
+    wait,
+)
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.protocols import Channel, Work
 
@@ -71,8 +79,9 @@ class ReduceQueue:
     replica: Replica  # of all parameters that were ever trainable; set by `allocate`
     transport: CompressedTransport  # likewise
 
-    def __init__(self, tools: Tools) -> None:
+    def __init__(self, tools: Tools, part_bytes: int = PART_BYTES) -> None:
         self._tools, self._channel = tools, tools.lane("who trains")
+        self._part_bytes = part_bytes
         self._indices: list[int] | None = None
         self._in_flight: deque[ReduceBuffer] = deque()
         self._free: list[ReduceBuffer] = []
@@ -98,7 +107,7 @@ class ReduceQueue:
             self.transport, self._indices = self._tools.carry(), []
         params = self._tools.params
         self._indices = sorted(self._indices + trainable(params, self._indices))
-        self.replica = Replica(params, self._tools.codes, self._indices)
+        self.replica = Replica(params, self._tools.codes, self._indices, False, self._part_bytes)
         self._free = [ReduceBuffer(self.replica, self.replica.flats, len(params))]
 
     def snapshot(self) -> None:

@@ -145,8 +145,8 @@ class LocalRounds(Rounds):
         return self._method.round_ended
 
     def finish(self) -> None:
-        # A state from within a round may just have been loaded, and ranks without batches begin.
-        if not self._method.in_sync or self._joining:
+        # A state from within a round may just have been loaded, or only other ranks have stepped.
+        if not self._method.in_sync or self.uneven:
             self.begin()
         if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
             while partly_finished(summary := self._gather(FINISH)):

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import cache, partial
 
-from mpitrain.synchronizers.delayed_reduce import ReduceBuffer
+from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.rounds import Tools
 
 
@@ -38,11 +38,9 @@ class ParameterServers:
         servers = choose_servers(tools.comm.nodes, count)
         self._bounds = cache(partial(shard_bounds, size=tools.comm.size, servers=servers))
 
-    def all_reduce(self, buffer: ReduceBuffer) -> None:
-        """Average `buffer.flats` and sum `buffer.counts`. Collective and blocking."""
-        for part in buffer.parts:
-            bounds = self._bounds(part.span.numel())
-            self._channel.reduce_scatter(part.span, op="mean", what=part.what, bounds=bounds).wait()
-            self._channel.all_gather(part.span, what=part.what, bounds=bounds).wait()
-            self._meter.send(part.span.nbytes, 2)
-        self._channel.all_reduce(buffer.counts, op="sum", what="who has trained").wait()
+    def all_reduce(self, part: Part) -> None:
+        """Average `part.span`. Collective and blocking."""
+        span, what, bounds = part.span, part.what, self._bounds(part.span.numel())
+        self._channel.reduce_scatter(span, op="mean", what=what, bounds=bounds).wait()
+        self._channel.all_gather(span, what=what, bounds=bounds).wait()
+        self._meter.send(span.nbytes, 2)

@@ -2,6 +2,7 @@
 
 import copy
 import doctest
+import random
 import time
 
 import pytest
@@ -13,6 +14,8 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import asp, parameter_server
+from mpitrain.synchronizers.replica import Replica
+from mpitrain.synchronizers.update_buffer import buffer_parts
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
@@ -158,3 +161,52 @@ def test_what_cannot_be_is_refused(options, said):
 def test_servers_that_cannot_serve_are_refused(options, said):
     with pytest.raises(UsageError, match=said):
         trained(2, 1, **options)
+
+
+@torch.no_grad()
+def test_a_part_loses_no_update_in_any_order_of_rank_and_thread():
+    """Updates are distinct powers of two, so each sum tells which ones it has."""
+    for seed in range(20):
+        params, draw = [torch.zeros(3).double(), torch.zeros(2, 2).double()], random.Random(seed)
+        replica = Replica(params, {}, [0, 1], part_bytes=64)
+        replica.set_anchors()
+        part, own, others, sent, sending = buffer_parts(replica)[1], 0.0, 0.0, 0.0, False
+        for power in range(40):
+            action = draw.choice(["step", "apply", "thread", "thread"])
+            if action == "step":
+                params[1].add_(2.0 ** (power + 1))
+                part.add_update(0.5)
+                own += 2.0**power
+            elif action == "apply":
+                part.apply_incoming()
+            elif sending := not sending:
+                kept = part.start_sending()
+                sent += part.part.span[0].item()
+                assert sent == own and (kept is None or kept.equal(part.part.span))
+            else:
+                part.part.span.fill_(2.0**power)
+                part.end_sending()
+                others += 2.0**power
+            assert action == "thread" or params[1].eq(own + others).all()
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"compressor": "bf16"}, {"synchronizer": mt.ASP(servers=2)}]
+)
+def test_a_model_in_several_parts_gets_every_update_once(options, monkeypatch):
+    monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / 4)
+    monkeypatch.setattr(asp, "part_bytes", lambda params: 8192)
+
+    def program(comm):
+        net = torch.nn.ParameterList(torch.zeros(32, 64) for _ in range(3))
+        plain = torch.optim.SGD(net.parameters(), lr=1.0)
+        opt = mt.DistributedOptimizer(plain, net, comm, **{"synchronizer": "asp", **options})
+        for _ in range(6 * comm.rank):  # rank 0 only serves
+            for number, param in enumerate(net):
+                param.grad = torch.full_like(param, -1.0 - number)
+            opt.step()
+        opt.synchronize()
+        return [param.mean().item() for param in net]
+
+    rounding = 2**-6 if "compressor" in options else 1e-6
+    assert run(3, program) == [pytest.approx([4.5, 9, 13.5], rel=rounding)] * 3
