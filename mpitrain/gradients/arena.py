@@ -18,6 +18,7 @@ It is not concerned with when anything happens: see `schedule` for when and `hoo
 """
 
 import copy
+import mmap
 from math import inf
 from operator import attrgetter
 
@@ -192,7 +193,7 @@ class Arena:
             totals[kind] += count
         totals[self._last] += flags
         self.flats = {kind: torch.zeros(total, device="cpu") if kind == "flags" else
-                      retained(torch.zeros(total, dtype=kind[0], device=kind[1]))
+                      retained(_zeros(total, *kind[:2]))
                       for kind, total in totals.items()}
         self.slots = [Slot(i, params[i], view_like(self.flats[kind], offset, params[i]))
                       for i, kind, offset in zip(order, kinds, self._offsets, strict=True)]
@@ -269,6 +270,18 @@ class Arena:
     def nbytes(self):
         """Bytes of memory the arena holds."""
         return sum(flat.numel() * flat.element_size() for flat in self.flats.values())
+
+
+def _zeros(count, dtype, device):
+    """Return zeros. Many in host memory take it only as they are written.
+
+    So the first gradients move in without a second copy, which counts after a resume: then the
+    optimizer's state exists already.
+    """
+    if device.type != "cpu" or count * dtype.itemsize < BUCKET_BYTES:
+        return torch.zeros(count, dtype=dtype, device=device)
+    pages = mmap.mmap(-1, count * dtype.itemsize, flags=mmap.MAP_PRIVATE)
+    return torch.frombuffer(pages, dtype=dtype)
 
 
 def kinds_of(params, order, codes=None):

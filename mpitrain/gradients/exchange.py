@@ -29,10 +29,11 @@ class Gradients:
     on_begin: called when a pass begins. buffers: start(), finish() go around the wait at its end.
     rows: None, or a function that makes the means of parameters with sparse gradients, of which
     `sparse` are the indices: rows(params), collective. place: this rank and how many there are.
+    trim: returns freed memory to the system, while the first gradients move into the arena.
     """
 
     def __init__(self, params, names, lane, synchronizer, schedule, limit, *, on_begin, buffers,
-                 reorder=None, sparse=(), rows=None, place=(0, 1), **layout):
+                 reorder=None, sparse=(), rows=None, place=(0, 1), trim=lambda: None, **layout):
         self.params = params
         self.names = names
         self.lane = lane
@@ -53,6 +54,7 @@ class Gradients:
         self.early = 0           # parts of the last pass that started before backward had ended
         self._on_begin = on_begin
         self._buffers = buffers
+        self._trim = trim
 
     arena = property(lambda self: self.places.arena)
     slots = property(lambda self: self.places.slots)
@@ -144,6 +146,8 @@ class Gradients:
         for bucket in self.arena.buckets:  # all before any part leaves: the flags tell of all
             if not bucket.started:
                 self._close(bucket)
+                if first:
+                    self._trim()
         remaining = self.places.schedule.end()
         self.early = len(self.arena.parts) - len(remaining)
         self._start(remaining)

@@ -27,6 +27,7 @@ from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
 from mpitrain.optim.strategy import Strategy
+from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
@@ -124,6 +125,7 @@ class Coordinator:
             sparse=sparse_parameters(model, params),
             rows=lambda sparse: exchange_rows(sparse, channel, group.rank, group.size),
             place=(group.rank, group.size),
+            trim=heap.trim,
             **{**updates.layout(schedule, group.size, strategy.on_device), **strategy.layout},
         )
         self.changes = ChangeTracker(gradients, control)
