@@ -1,51 +1,49 @@
-"""Memory: what each schedule takes on 4 ranks, beside plain torch that keeps its gradients."""
+"""The peak memory of a rank with each schedule and method, from `mpitrain bench memory`.
+
+Peaks are in copies of the model, and are compared with plain torch in the same processes.
+"""
 
 import re
+import subprocess
+import sys
 
 import pytest
-from launched import Launch
 
-RANKS = 4
-peaks = {}  # by mode
+SLACK = 0.75  # less than a copy: shared memory, a bucket, and gaps in the heap
 
 
-def peak(mode, environ, folder):
-    """Return (MiB of PSS over all ranks at their peaks, MiB of the whole optimizer state)."""
-    if mode not in peaks:
-        peaks[mode] = measured(mode, environ, folder)
-    return peaks[mode]
-
-
-def measured(mode, environ, folder):
-    """Run 4 ranks; return what they took."""
-    folder = folder / f"{mode}-{len(list(folder.iterdir()))}"
-    folder.mkdir()
-    with Launch(RANKS, "memory.py", (mode,), (), environ, folder) as launched:
-        ended = launched.finish()
-    assert ended.code == 0, ended
-    found = [re.search(r"peak (\d+) state (\d+)", line) for line in ended.output]
-    return next(tuple(map(int, match.groups())) for match in found if match)
+def peaks(ranks, methods, environ, folder, *options):
+    """Return the columns of the table by method."""
+    command = [sys.executable, "-m", "mpitrain", "bench", "memory", "-n", str(ranks), *options]
+    command += ["--methods", ",".join(["alone", *methods])]
+    done = subprocess.run(
+        command, capture_output=True, text=True, env=environ, cwd=folder, timeout=140
+    )
+    assert done.returncode == 0 and "no step after" not in done.stderr, done.stderr
+    assert not list(folder.glob("bench-memory-*"))
+    rows = re.findall(r"^(\S+)((?: +\d+\.\d\d)+)$", done.stdout, re.MULTILINE)
+    return {method: [float(cell) for cell in cells.split()] for method, cells in rows}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "schedule",
-    [
-        "dear",
-        *(
-            pytest.param(name, marks=pytest.mark.rare)
-            for name in ("at_end", "wait_free", "priority")
-        ),
-    ],
-)
-def test_no_schedule_keeps_a_second_copy_of_the_gradients(schedule, environ, tmp_path):
-    plain, state = peak("plain", environ, tmp_path)
-    copy = state / 2  # AdamW has two moments
-    assert peak(schedule, environ, tmp_path)[0] < plain + 0.75 * copy  # runs vary by 0.2 of it
+def test_each_method_takes_only_its_copies_of_the_model(environ, tmp_path):
+    copies = {"dear": 0, "local_sgd(every=2)": 1, "diloco(every=2)": 1.5, "asp": 2}
+    found = peaks(2, copies, environ, tmp_path, "--no-resume", "--layers", "20", "--steps", "4")
+    (alone,) = found["alone"]
+    assert 4 <= alone < 4 + SLACK
+    assert all(found[name][0] < alone + more + SLACK for name, more in copies.items()), found
 
 
 @pytest.mark.rare
-def test_dear_takes_less_than_plain_torch_by_a_quarter_of_the_state(environ, tmp_path):
-    plain, state = peak("plain", environ, tmp_path)
-    mine, _ = peak("dear", environ, tmp_path)
-    assert mine <= plain - state / 4
+def test_no_schedule_keeps_a_second_copy_and_dear_saves_half_a_copy(environ, tmp_path):
+    schedules = "dear", "at_end", "wait_free", "priority"
+    found = peaks(4, schedules, environ, tmp_path, "--no-resume", "--layers", "20")
+    (alone,) = found["alone"]
+    assert all(found[name][0] < alone + SLACK for name in schedules), found
+    assert found["dear"][0] < alone - 0.5, found
+
+
+@pytest.mark.rare
+def test_a_resumed_run_takes_no_more_than_a_new_one(environ, tmp_path):
+    found = peaks(3, ["dense", "diloco(every=2)"], environ, tmp_path, "--steps", "4")
+    assert len(found) == 3 and all(resumed < new + 0.4 for new, _, resumed in found.values()), found

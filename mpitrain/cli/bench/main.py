@@ -19,6 +19,7 @@ BENCHMARKS = {
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
              "communication"),
     "finetune": ("mpitrain.cli.bench.finetune", "time to a held-out loss, against DDP's hooks"),
+    "memory": ("mpitrain.cli.bench.memory", "peak memory of a rank with each method"),
     "codes": ("mpitrain.cli.bench.compressors", "throughput of the compressors, in one process"),
 }
 WITHOUT_RANKS = {"codes"}

@@ -1,0 +1,155 @@
+"""`mpitrain bench memory`: the peak resident memory of a rank, as a multiple of the model."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import re
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+
+import mpitrain
+from mpitrain.cli.bench import peers
+from mpitrain.cli.bench.provenance import provenance
+from mpitrain.cli.common import method_spec
+from mpitrain.cli.common.args import Parser, add_options
+from mpitrain.errors import UsageError
+from mpitrain.gradients.schedule import TABLE as SCHEDULES
+from mpitrain.optim.updates import heap
+
+ALONE, DDP = "alone", "ddp"
+METHODS = "alone,ddp,dense,local_sgd(every=2),diloco(every=2),asp"
+RESET_PEAK = Path("/proc/self/clear_refs")
+DESCRIPTION = """Measure the peak resident memory of a rank without its imports, as a multiple of
+the model: float32 linear layers on the CPU, trained with AdamW. Parameters, gradients and moments
+make 4. The columns are a new run, its save, and a run that resumes from it, on the largest rank."""
+OPTIONS = {
+    "--methods LIST": "alone (no communication), ddp (over gloo), a schedule, or a method such as "
+    "dense or diloco(every=2)+int8; default %(default)s",
+    "--layers N": "default %(default)s",
+    "--width N": "default %(default)s",
+    "--steps N": "of each run, default %(default)s",
+    "--directory PATH": "where to keep a checkpoint meanwhile; all ranks must see it",
+    "--no-resume": "measure only the new run",
+}
+
+
+def check(argv: list[str]) -> argparse.Namespace:
+    parser = Parser(prog="mpitrain bench memory", description=DESCRIPTION)
+    sizes = {"layers": 30, "width": 1000, "steps": 6}
+    add_options(parser, OPTIONS, methods=METHODS, directory=".", no_resume=False, **sizes)
+    args = parser.parse(argv[1:])
+    for name in sizes:
+        if getattr(args, name) < 1:
+            raise UsageError(f"--{name} {getattr(args, name)}: give at least 1")
+    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK) or args.no_resume):
+        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
+    if not RESET_PEAK.exists():
+        raise UsageError(f"there is no {RESET_PEAK}: this benchmark needs Linux")
+    args.methods = {name: _options(name) for name in method_spec.split(args.methods)}
+    return args
+
+
+def _options(method: str) -> dict[str, Any]:
+    if method in (ALONE, DDP):
+        return {}
+    return {"schedule": method} if method in SCHEDULES else method_spec.options(method)
+
+
+def main(argv: list[str]) -> int:
+    """Measure each method in turn; rank 0 reports. All ranks must call it."""
+    args, comm = check(argv), mpitrain.init()
+    measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
+    if DDP in args.methods:
+        peers.gloo_group(comm)
+    small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})
+    measure(ALONE, small, PeakMeter(comm, 1))  # loads the code that is imported late
+    meter = PeakMeter(comm, 4 * args.layers * args.width * (args.width + 1))
+    width = max(map(len, ["peak memory in models", *args.methods]))
+    if comm.rank == 0:
+        print(f"{measured['when']}: {measured['how']}\non {measured['where']}")
+        print(f"the model takes {meter.model_nbytes / 1e6:.0f} MB")
+        print(f"{'peak memory in models':<{width}}      new     save  resumed", flush=True)
+    for method in args.methods:
+        peaks = measure(method, args, meter)
+        if comm.rank == 0:
+            print(f"{method:<{width}}" + "".join(f"{peak:9.2f}" for peak in peaks), flush=True)
+    peers.end(comm)
+    return 0
+
+
+class PeakMeter:
+    """Reads the kernel's high-water mark. What one method leaves behind counts for the next."""
+
+    def __init__(self, comm: Any, model_nbytes: int) -> None:
+        self.comm, self.model_nbytes = comm, model_nbytes
+        self._baseline = self.reset()
+
+    def reset(self) -> int:
+        """Return freed memory to the system, start a new peak, and return the resident bytes."""
+        gc.collect()
+        heap.trim()
+        RESET_PEAK.write_text("5")
+        return _status("VmRSS")
+
+    def read(self) -> float:
+        """Return the highest peak of any rank, and start a new one. Collective."""
+        peak = (_status("VmHWM") - self._baseline) / self.model_nbytes
+        RESET_PEAK.write_text("5")
+        return max(self.comm.all_gather_object(peak))
+
+
+def _status(field: str) -> int:
+    return 1024 * int(re.findall(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[0])
+
+
+def measure(method: str, args: argparse.Namespace, meter: PeakMeter) -> list[float]:
+    """Return the peaks of a new run, of its save, and of a resumed run. Collective."""
+    comm = meter.comm
+    if args.no_resume:
+        return run(method, args, meter, None)
+    made = tempfile.mkdtemp(prefix="bench-memory-", dir=args.directory) if comm.rank == 0 else ""
+    try:
+        with mpitrain.Checkpoints(comm.broadcast_object(made), comm=comm) as checkpoints:
+            peaks = run(method, args, meter, checkpoints) + run(method, args, meter, checkpoints)
+            # Or the launcher would report a resumed run that has saved nothing.
+            checkpoints.save(2 * args.steps, model=torch.nn.Identity())
+            return peaks
+    finally:
+        if made:
+            shutil.rmtree(made, ignore_errors=True)
+
+
+def run(method: str, args: argparse.Namespace, meter: PeakMeter, checkpoints: Any) -> list[float]:
+    """Resume if possible, train, and else save; return the peaks of training and of the save."""
+    meter.reset()
+    torch.manual_seed(0)
+    layers = (torch.nn.Linear(args.width, args.width) for _ in range(args.layers))
+    model: torch.nn.Module = torch.nn.Sequential(*layers)
+    optimizer: Any = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    wrapped = method not in (ALONE, DDP)
+    if wrapped:
+        optimizer = mpitrain.DistributedOptimizer(optimizer, model, **args.methods[method])
+    elif method == DDP:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    resumed = checkpoints is not None and checkpoints.load(model=model, optimizer=optimizer)
+    data = torch.Generator().manual_seed(meter.comm.rank if method != ALONE else 0)
+    for _ in range(args.steps):
+        optimizer.zero_grad()
+        model(torch.randn(2, args.width, generator=data)).square().mean().backward()
+        optimizer.step()
+    if wrapped:
+        optimizer.synchronize()
+    peaks = [meter.read()]
+    if checkpoints is not None and not resumed:
+        checkpoints.save(args.steps, model=model, optimizer=optimizer)
+        peaks.append(meter.read())
+    if wrapped:
+        optimizer.close()
+    return peaks
