@@ -107,7 +107,7 @@ def has_feedback(kind: Kind) -> bool:
 
 
 class ResidualBuffer:
-    """Holds one number per gradient element, initially zero: a residual, or DiLoCo's momentum.
+    """Holds one number per gradient element, initially zero: its residual.
 
     Its flat tensors mirror the gradient buffers of the kinds that `selected(kind)` accepts, so a
     bucket has the same span in both. Values follow their parameters when buckets are reassigned.

@@ -129,6 +129,6 @@ class Gossip:
         if size == 1:
             return EveryStep()
         options = self.every, self.overlap, self.consensus, self.waits
-        graph = self.edges(size, 0), self.links(size, tools.comm.rank), self.period(size)
-        method = GossipMixing(tools, *graph, *options)
+        edges, links = self.edges(size, 0), self.links(size, tools.comm.rank)
+        method = GossipMixing(tools, edges, links, self.period(size), *options)
         return LocalRounds(tools, method, self.start)

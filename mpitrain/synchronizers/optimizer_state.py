@@ -15,6 +15,8 @@ from mpitrain.utils import flatten
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
+IN_PLACE_BYTES = 1 << 20  # from this size on, packing a tensor with others saves little time
+
 
 def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
     """Make the state equal on all ranks, as a checkpoint needs; return the bytes averaged.
@@ -40,12 +42,18 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
 @torch.no_grad()
 def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
     """Average `tensors` over the ranks in place; return their bytes. Collective."""
-    for bucket in flatten.buckets(tensors):
+    packed = []
+    for tensor in tensors:
+        if tensor.nbytes < IN_PLACE_BYTES:
+            packed.append(tensor)
+        else:
+            memory = flatten.memory_of(tensor)
+            memory.copy_(comm.all_reduce(memory.contiguous(), op="mean"))
+    for bucket in flatten.buckets(packed):
         flat = flatten.join(bucket)
         comm.all_reduce(flat, op="mean")
         for tensor, mean in flatten.split(flat, bucket):
             tensor.copy_(mean)
-        del flat, mean  # before the next is allocated
     return sum(tensor.nbytes for tensor in tensors)
 
 

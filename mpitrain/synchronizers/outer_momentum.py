@@ -107,10 +107,12 @@ class OuterMomentum:
 
     @torch.no_grad()
     def _cut(self, index: int, slices: list[slice]) -> Pieces:
-        whole, loaded = self._zeros(index), self._tensors.pop(index, None)
-        if loaded is not None and loaded.shape == whole.shape:
-            whole.copy_(loaded)
-        flat = flat_view(whole)
+        param, loaded = self._params[index], self._tensors.pop(index, None)
+        if loaded is None or loaded.shape != param.shape:
+            counts = (len(range(param.numel())[where]) for where in slices)
+            zeros = (param.new_zeros(count, dtype=wide_dtype(param)) for count in counts)
+            return list(zip(slices, zeros, strict=True))
+        flat = flat_view(self._zeros(index).copy_(loaded))
         return [(where, flat[where].clone() if self._shards else flat) for where in slices]
 
     @torch.no_grad()
