@@ -17,6 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import Closure, LocalMethod
+from mpitrain.synchronizers.optimizer_state import for_each_large
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (
@@ -116,7 +117,8 @@ class ReduceQueue:
 
     def broadcast_model(self) -> None:
         """Take rank 0's model, to remove the rounding differences between ranks. Collective."""
-        broadcast_parameters(dict(enumerate(self._tools.params)), self._tools.comm)
+        small = for_each_large(self._tools.params, self._tools.comm.broadcast)
+        broadcast_parameters(dict(enumerate(small)), self._tools.comm)
         self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
         self.replica.set_anchors()
 

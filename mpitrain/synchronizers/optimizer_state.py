@@ -1,7 +1,7 @@
 """Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -42,19 +42,26 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
 @torch.no_grad()
 def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
     """Average `tensors` over the ranks in place; return their bytes. Collective."""
-    packed = []
-    for tensor in tensors:
-        if tensor.nbytes < IN_PLACE_BYTES:
-            packed.append(tensor)
-        else:
-            memory = flatten.memory_of(tensor)
-            memory.copy_(comm.all_reduce(memory.contiguous(), op="mean"))
+    packed = for_each_large(tensors, partial(comm.all_reduce, op="mean"))
     for bucket in flatten.buckets(packed):
         flat = flatten.join(bucket)
         comm.all_reduce(flat, op="mean")
         for tensor, mean in flatten.split(flat, bucket):
             tensor.copy_(mean)
     return sum(tensor.nbytes for tensor in tensors)
+
+
+@torch.no_grad()
+def for_each_large(
+    tensors: Sequence[torch.Tensor], collective: Callable[[torch.Tensor], object]
+) -> list[torch.Tensor]:
+    """Run an in-place `collective` on each large tensor, and return the others, to be packed."""
+    for tensor in tensors:
+        if tensor.nbytes >= IN_PLACE_BYTES:  # not by strides, in which ranks may differ
+            memory = flatten.memory_of(tensor)
+            collective(values := memory.contiguous())
+            memory.copy_(values)
+    return [tensor for tensor in tensors if tensor.nbytes < IN_PLACE_BYTES]
 
 
 def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-SLACK = 0.75  # less than a copy: shared memory, a bucket, and gaps in the heap
+SLACK = 0.6  # less than a copy: shared memory and the parts in flight
 
 
 def peaks(ranks, methods, environ, folder, *options):
@@ -46,4 +46,4 @@ def test_no_schedule_keeps_a_second_copy_and_dear_saves_half_a_copy(environ, tmp
 @pytest.mark.rare
 def test_a_resumed_run_takes_no_more_than_a_new_one(environ, tmp_path):
     found = peaks(3, ["dense", "diloco(every=2)"], environ, tmp_path, "--steps", "4")
-    assert len(found) == 3 and all(resumed < new + 0.4 for new, _, resumed in found.values()), found
+    assert len(found) == 3 and all(resumed < new + 0.3 for new, _, resumed in found.values()), found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import ctypes
 import gc
 import os
 import re
@@ -25,10 +26,12 @@ from mpitrain.optim.updates import heap
 
 ALONE, DDP = "alone", "ddp"
 METHODS = "alone,ddp,dense,local_sgd(every=2),diloco(every=2),asp"
+M_MMAP_THRESHOLD = -3  # of mallopt(3)
 RESET_PEAK = Path("/proc/self/clear_refs")
 DESCRIPTION = """Measure the peak resident memory of a rank without its imports, as a multiple of
 the model: float32 linear layers on the CPU, trained with AdamW. Parameters, gradients and moments
-make 4. The columns are a new run, its save, and a run that resumes from it, on the largest rank."""
+make 4. The columns are a new run, its save, and a run that resumes from it, on the largest rank.
+Freed tensors return to the system at once, so gaps in the heap are not counted."""
 OPTIONS = {
     "--methods LIST": "alone (no communication), ddp (over gloo), a schedule, or a method such as "
     "dense or diloco(every=2)+int8; default %(default)s",
@@ -66,6 +69,8 @@ def main(argv: list[str]) -> int:
     """Measure each method in turn; rank 0 reports. All ranks must call it."""
     args, comm = check(argv), mpitrain.init()
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
+    if hasattr(libc := ctypes.CDLL(None), "mallopt"):  # or gaps would depend on the earlier runs
+        libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
     if DDP in args.methods:
         peers.gloo_group(comm)
     small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})
