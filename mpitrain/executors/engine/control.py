@@ -46,6 +46,7 @@ class Control:
 
     lane: with all_reduce(flat, op, algorithm, what) -> Work. lanes: whose digests are compared.
     run_dir: the directory whose file `stop` (or `save`) asks for it; '' if there is none.
+    Only rank 0 looks there: the word tells the others.
     place: this rank, and how many there are.
     """
 
@@ -63,7 +64,7 @@ class Control:
         self._lane = lane
         self._lanes = lanes
         self._apart = []       # those of them that are compared when they are settled only
-        self._run_dir = run_dir
+        self._run_dir = run_dir if place[0] == 0 else ""
         self._looked = 0.0
         self._lookups = LookupCache(run_dir)
         self._buffer = numpy.zeros(WORD, numpy.int64)
@@ -193,7 +194,7 @@ class Control:
         if not self.stop and os.path.exists(os.path.join(self._run_dir, "stop")):
             self.stop = True
         with contextlib.suppress(OSError):
-            os.unlink(os.path.join(self._run_dir, "save"))  # one wish, one save: whoever sees it
+            os.unlink(os.path.join(self._run_dir, "save"))  # one request, one save
             self.save = True
 
 
