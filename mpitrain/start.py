@@ -128,8 +128,8 @@ def _linger(run_dir, me, error):
     kind = type(error).__name__
     _announce_end(run_dir, me)
     seconds = SAVE_SECONDS if outcome.asked(run_dir) else LINGER_SECONDS
-    deadline, seen = time.monotonic() + seconds, records.Reader(run_dir)
-    while len(seen.look().ended) < me.size:
+    deadline = time.monotonic() + seconds
+    while records.count_ended(run_dir) < me.size:
         if time.monotonic() > deadline:
             _fail(run_dir, me, kind, f"{error}; the program has ended, and other ranks still run "
                   f"{seconds} s later", "", 1)

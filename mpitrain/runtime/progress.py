@@ -21,6 +21,7 @@ import time
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
+from mpitrain.utils import filesystem
 
 __all__ = ["Progress", "duration", "metric", "record"]
 
@@ -158,7 +159,10 @@ def _append(path):
     """Open `path` for appending lines, its folder made if need be."""
     try:
         os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-        return open(path, "a", buffering=1, encoding="utf-8")
+        # The user's own link or FIFO is meant, and so is /dev/stdout; another user's is not.
+        own = os.path.lexists(path) and os.lstat(path).st_uid in (0, os.geteuid())
+        return open(path, "a", buffering=1, encoding="utf-8",
+                    opener=None if own else filesystem.open_regular)
     except OSError as error:
         raise UsageError(f"cannot write {path!r} ({error.strerror}); "
                          "choose a directory that can be written") from None

@@ -26,6 +26,8 @@ from mpitrain.utils import filesystem
 
 STOP = "stop"
 LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
+LIST_ENTRIES = 1000  # of a larger directory, so many entries are listed in that time
+MAX_RECORD = 1 << 24  # bytes
 _NAME = re.compile(r"(rank|failed|ended)\.(\d+)")
 
 
@@ -53,7 +55,7 @@ class Failure:
 
 def claim(run_dir):
     """Return a file that keeps other launches out until it is closed, None if one is there."""
-    file = open(Path(run_dir, ".launch"), "w")  # noqa: SIM115, the caller's
+    file = open(Path(run_dir, ".launch"), "w", opener=filesystem.open_regular)  # noqa: SIM115
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -87,7 +89,7 @@ def watch(run_dir, size):
         path = Path(run_dir, f"alive.{rank}")
         try:
             os.mkfifo(path)
-            watched[os.open(path, os.O_RDONLY | os.O_NONBLOCK)] = rank
+            watched[os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)] = rank
         except OSError:
             break  # a file system without FIFOs: mpiexec's word must do
     return watched
@@ -101,7 +103,7 @@ def hold(run_dir, rank):
     that is how the launcher sees which rank was first.
     """
     try:
-        fd = os.open(Path(run_dir, f"alive.{rank}"), os.O_WRONLY | os.O_NONBLOCK)
+        fd = os.open(Path(run_dir, f"alive.{rank}"), os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
         held = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 250)]
         os.close(fd)
         # A worker may outlive its rank. A file object would also close as Python shuts down.
@@ -131,13 +133,18 @@ class Reader:
         self._inodes = {}                # name: the inode that was read; a new file has another
         self._changed = None             # when the directory had changed, as it was listed
         self._listed = -LIST_SECONDS     # when that was, by the monotonic clock
+        self._entries = 0                # how many it had then
+        self._lookups = filesystem.LookupCache(run_dir)
 
     def look(self, surely=False):
         """Read what is new; return this Reader. surely: list the directory in any case."""
         now = time.monotonic()
+        if self._entries > LIST_ENTRIES:
+            self._lookups.refresh()  # as a listing does: NFS caches the directory's time
+        due = now - self._listed >= LIST_SECONDS * max(1, self._entries / LIST_ENTRIES)
         try:
             changed = os.stat(self.run_dir).st_mtime_ns
-            if surely or changed != self._changed or now - self._listed >= LIST_SECONDS:
+            if surely or due or changed != self._changed:
                 self._changed, self._listed = changed, now
                 self._read_new()
         except OSError:
@@ -146,12 +153,17 @@ class Reader:
 
     def _read_new(self):
         with os.scandir(self.run_dir) as entries:
+            self._entries = 0
             for entry in entries:
+                self._entries += 1
                 self.finalize_timed_out |= entry.name == outcome.FINALIZE_TIMEOUT
                 match = _NAME.fullmatch(entry.name)
                 if not match or self._inodes.get(entry.name) == entry.inode():
                     continue
-                with contextlib.suppress(OSError, ValueError, TypeError):  # a node was lost: torn
+                if not entry.is_file(follow_symlinks=False):
+                    continue
+                # Torn, if a node was lost.
+                with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
                     self._read(entry, match[1], int(match[2]))
                     self._inodes[entry.name] = entry.inode()
 
@@ -159,8 +171,7 @@ class Reader:
         if kind == "ended":
             self.ended.add(rank)  # its name says all
             return
-        with open(entry.path, encoding="utf-8") as file:
-            record = json.load(file)
+        record = json.loads(filesystem.read_file(entry.path, MAX_RECORD))
         if kind == "rank":
             self.processes[rank] = Process(**record)
         else:
@@ -175,6 +186,15 @@ def processes(run_dir):
 def failures(run_dir):
     """Return {rank: Failure} of the ranks that said so."""
     return Reader(run_dir).look().failures
+
+
+def count_ended(run_dir):
+    """Return how many ranks have ended regularly, without opening a record."""
+    try:
+        matches = map(_NAME.fullmatch, os.listdir(run_dir))
+    except OSError:
+        return 0
+    return sum(match[1] == "ended" for match in matches if match)
 
 
 def clear(run_dir, keep_stop=False):

@@ -89,20 +89,24 @@ def replace_file(path: str | Path, data: bytes, durable: bool = False, mode: int
         raise
 
 
-def read_file(path: str | Path) -> bytes:
-    """Read a small file. On NFS the handle goes stale if another node replaces the file."""
+def read_file(path: str | Path, limit: int | None = None) -> bytes:
+    """Read a small file, or its first `limit` bytes.
+
+    On NFS the handle goes stale if another node replaces the file: it is then opened again.
+    """
     for _ in range(STALE_REOPENS):
         try:
-            return _read_regular(path)
+            return _read_regular(path, limit)
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
-    return _read_regular(path)
+    return _read_regular(path, limit)
 
 
-def _read_regular(path: str | Path) -> bytes:
-    with open(path, "rb", opener=open_regular) as file:
-        return file.read()
+def _read_regular(path: str | Path, limit: int | None) -> bytes:
+    with open(open_regular(path, os.O_RDONLY), "rb") as file:
+        too_long = limit is not None and os.fstat(file.fileno()).st_size > limit
+        return file.read(limit if too_long else -1)
 
 
 def open_regular(path: str | Path, flags: int, mode: int = 0o666) -> int:
@@ -139,6 +143,22 @@ def open_regular(path: str | Path, flags: int, mode: int = 0o666) -> int:
 
 def _refusal(path: str | Path, reason: str) -> PermissionError:
     return PermissionError(errno.EPERM, f"{reason}; remove it, or use another directory", str(path))
+
+
+def make_directory(path: str | Path) -> None:
+    """Create a directory whose name the job chooses, unless it exists. A link is refused."""
+    if not is_directory(path):
+        if os.path.islink(path):
+            raise _refusal(path, "a symbolic link")
+        os.makedirs(path, exist_ok=True)
+
+
+def is_directory(path: str | Path) -> bool:
+    """Return whether `path` is a directory, and not a link to one."""
+    try:
+        return stat.S_ISDIR(os.lstat(path).st_mode)
+    except OSError:
+        return False
 
 
 def is_private_directory(path: str | Path) -> bool:

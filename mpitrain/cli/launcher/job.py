@@ -23,6 +23,7 @@ from mpitrain.cli.launcher.terminal import Terminal
 from mpitrain.runtime import cause, cleanup, launch, records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import WARNINGS
+from mpitrain.utils import filesystem
 
 LIMIT_SECONDS = 15.0  # that a batch script needs before the time limit, to requeue its job
 STOP_SECONDS = 30.0   # between a SIGTERM's request and the end
@@ -294,8 +295,10 @@ class Job:
             outcome.note_signal(self.run_dir, number)
             if number in WARNINGS and not request.exists():
                 outcome.ask(self.run_dir, outcome.REQUEUE, f"warned by {name}")
+            elif request.exists():  # what a batch script has written there stays
+                os.utime(request, follow_symlinks=False)
             else:
-                request.touch()  # what a batch script has written there stays
+                filesystem.replace_file(request, b"")
         except OSError as error:
             self._say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
             return

@@ -12,6 +12,7 @@ from mpitrain.cli.launcher import logs, why
 from mpitrain.errors import UsageError
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import filesystem
 
 LINES = 20  # that `tail` shows
 
@@ -82,13 +83,18 @@ def _tail(options):
         lines = logs.last_lines(path, options.lines)
     except FileNotFoundError:
         raise UsageError(f"rank {options.rank} has printed nothing: there is no {path}") from None
+    except OSError as error:
+        raise UsageError(f"cannot read {path!r}: {error.strerror}") from None
     print("".join(f"{line}\n" for line in lines), end="")
 
 
 def _ask(name, what):
     def ask(options):
-        with open(os.path.join(options.run, name), "w"):
-            pass
+        try:
+            filesystem.replace_file(os.path.join(options.run, name), b"")
+        except OSError as error:
+            raise UsageError(f"cannot write {name!r} in {options.run!r}: {error.strerror}; run "
+                             "this as a user who may write there") from None
         print(f"asked: {what}")
     return ask
 

@@ -6,6 +6,8 @@ The launcher writes them, for it sees every line; the ranks would open a thousan
 import os
 import time
 
+from mpitrain.utils import filesystem
+
 MOST_OPEN = 256  # files: a process may have 1024
 BLOCK = 1 << 16  # bytes that are read at once, from the end
 
@@ -32,8 +34,9 @@ class Logs:
     def _open(self, rank):
         if len(self.files) >= MOST_OPEN:
             self.close()
-        os.makedirs(self.folder, exist_ok=True)
-        file = open(path(self.folder, rank), "a", buffering=1, encoding="utf-8")
+        filesystem.make_directory(self.folder)
+        file = open(path(self.folder, rank), "a", buffering=1, encoding="utf-8",
+                    opener=filesystem.open_regular)
         self.files[rank] = file
         if rank not in self.begun:
             self.begun.add(rank)
@@ -57,7 +60,7 @@ def path(folder, rank):
 
 def last_lines(path, count):
     """Return the last `count` lines of a file, read from its end: a log may have gigabytes."""
-    with open(path, "rb") as file:
+    with open(path, "rb", opener=filesystem.open_regular) as file:
         place, data = file.seek(0, os.SEEK_END), b""
         while place > 0 and data.count(b"\n") <= count:
             length = min(BLOCK, place)

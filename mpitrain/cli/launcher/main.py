@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import errno
 import os
 import shlex
 import shutil
@@ -229,6 +230,8 @@ def _run_dir(wanted, allocation, keep_stop, remote=False):
         with tempfile.NamedTemporaryFile(dir=folder):
             pass
     except OSError as error:
+        if error.errno == errno.EPERM and error.filename:  # such as a link in a file's place
+            raise UsageError(f"{error.filename!r}: {error.strerror}") from None
         raise UsageError(f"--run-dir={names[0]!r}: {error.strerror}; give a directory that can be "
                          "written") from None
     with claim:

@@ -33,6 +33,7 @@ OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 FINALIZE_TIMEOUT = "finalize-timeout"
 SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
+MAX_BYTES = 1 << 20  # that are read of a file
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
 
@@ -192,6 +193,6 @@ def _write(run_dir, name, text):
 def _read(run_dir, name):
     filesystem.LookupCache(run_dir).refresh()  # rank 0 may be on another node than whoever asks
     try:
-        return filesystem.read_file(os.path.join(run_dir, name)).decode()
+        return filesystem.read_file(os.path.join(run_dir, name), MAX_BYTES).decode(errors="replace")
     except OSError:
         return ""
