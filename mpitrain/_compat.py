@@ -336,6 +336,9 @@ RENAMED = {
     "executors.standstill": "EVEN=UNEVEN_HINT Standstill=DeadlockDetector TRAINING=TRAINING_CALLS "
     "error=make_error odd_one=find_culprit standing=find_deadlock state=fingerprint "
     "where=describe_call",
+    "executors.watch.watch": "ASK_EVERY=executors.watchdog.monitor:TAKEOVER "
+    "COPY_EVERY=executors.watchdog.monitor:COPY_EVERY MUTE=executors.watchdog.analysis:MUTE "
+    "ASKED=executors.watchdog.remote_status:MAX_PEERS",
     "executors.watch.questions": "ANSWER=REPLY_TAG ASKED=MAX_PEERS QUESTION=REQUEST_TAG "
     "Questions=RemoteStatus",
     "executors.watch.standstill": "EVEN=UNEVEN_HINT Standstill=DeadlockDetector "

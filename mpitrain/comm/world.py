@@ -5,7 +5,6 @@ import multiprocessing
 import os
 import socket
 import sys
-import uuid
 
 from mpitrain import config
 from mpitrain import trace as traces
@@ -296,22 +295,19 @@ def _engine(MPI, comm, nodes, timeout, environment):
 def _watch(MPI, world, environment):
     """Begin this rank's status page and its watch thread."""
     run_dir = environment.run_dir
-    from mpitrain.executors.watchdog.status import page_directory, token_of
+    from mpitrain.executors.watchdog.layout import agree_on_layout
     from mpitrain.executors.watchdog.watch import Watch
 
-    run = world.broadcast_object(uuid.uuid4().hex[:12])
     # Pages are named by rank, and every sub-communicator has a rank 0: only one can use run_dir.
     if MPI.COMM_WORLD.Get_group().Translate_ranks([0], world.mpi.Get_group()) == [MPI.UNDEFINED]:
         run_dir = ""
-    token = token_of(run_dir) if run_dir else run
+    run, directory, layout = agree_on_layout(world.mpi, run_dir)
     comm = None
-    if world.size > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
+    if len(layout.ranks) > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
         comm = world.mpi.Dup()
         world._engine.owned.append(comm)
-    world._engine.witness = Watch(world._engine, comm, world.rank, world.size,
-                                  page_directory(token), run=run, run_dir=run_dir,
-                                  leader=world.local_rank == 0,
-                                  warn_after=environment.warn_after)
+    world._engine.witness = Watch(world._engine, comm, world.rank, world.size, directory, run=run,
+                                  run_dir=run_dir, layout=layout, warn_after=environment.warn_after)
 
 
 def _cut(world):

@@ -1,10 +1,12 @@
 """What a rank announces without being asked, for which no deadline passes."""
 
+import random
+
 import pytest
 import torch
 
 import mpitrain as mt
-from mpitrain.executors.watchdog.remote_status import RemoteStatus
+from mpitrain.executors.watchdog.remote_status import REQUEST_TAG, RemoteStatus
 
 pytestmark = pytest.mark.mpi
 
@@ -66,11 +68,11 @@ def test_an_optimizer_that_never_steps_excuses_nobody(comm):
 def test_nothing_is_under_way_at_the_end_though_answers_were_late(comm):
     """MPI_Finalize asks for that; an MPI that keeps messages in its memory does not notice."""
     mine = comm.mpi.Dup()
-    questions = RemoteStatus(mine, lambda: {"rank": comm.rank})
-    if comm.rank == 0:
-        questions.ask(patience=0.0)
-        assert not questions.answers
-    questions.settle(30.0)
+    remote = RemoteStatus(mine)
+    for peer in range(comm.size):
+        for _ in range(3):
+            remote.send(peer, REQUEST_TAG, random.Random(peer).randbytes(100_000))
+    remote.settle(30.0)
     comm.barrier()
-    assert not mine.Iprobe() and len(questions.answers) == (comm.size - 1) * (comm.rank == 0)
+    assert not mine.Iprobe() and not remote._sends and not remote._receives
     mine.Free()

@@ -6,14 +6,17 @@ that hangs now. It reads the run directory and this node's memory, and asks no r
 
 import contextlib
 import os
+import shutil
 import time
 from pathlib import Path
 
 from mpitrain.executors.watchdog import status
+from mpitrain.executors.watchdog.copies import SharedFiles
+from mpitrain.executors.watchdog.monitor import MAX_BACKOFF
 from mpitrain.runtime import records
 from mpitrain.utils import filesystem
 
-SILENT = 15.0  # seconds: pages of other nodes are copied every 5 s
+SILENT = 15.0  # seconds, beyond the interval at which a node's pages are copied
 
 
 def last_activity(run_dir, rank):
@@ -27,10 +30,20 @@ def pages(run_dir):
 
     Pages of an earlier run in the same directory, of ranks that this one has not, say nothing.
     """
-    found = status.read_pages(os.path.join(run_dir, "pages"))
-    found.update(status.read_pages(status.page_directory(status.token_of(run_dir))))
+    files, local = SharedFiles(run_dir), _local_directory(run_dir)
+    versions = [*(page for copy in files.read_copies() for page in copy.pages),
+                *status.read_pages(files.folder).values(),
+                *(status.read_pages(local).values() if local else ())]
+    versions = sorted(filter(status.is_page, versions), key=lambda page: page["time"])
+    found = {page["rank"]: page for page in versions}
     newest = max(found.values(), key=lambda page: page["time"], default=None)
     return {rank: page for rank, page in found.items() if page.get("run") == newest.get("run")}
+
+
+def _local_directory(run_dir):
+    """Return the run's page directory on this node, '' unless it is this user's own."""
+    directory = status.page_directory(status.token_of(run_dir))
+    return directory if filesystem.is_private_directory(directory) else ""
 
 
 def silent(found):
@@ -39,26 +52,27 @@ def silent(found):
     found: {rank: page}. That names a lost node where the batch system says nothing of it.
     """
     newest = max((page["time"] for page in found.values()), default=0.0)
-    heard = {}
-    for page in found.values():
-        heard[page["host"]] = max(heard.get(page["host"], 0.0), page["time"])
+    # In a long stall all nodes copy their pages, however rarely they did while training.
+    stalled = any(page.get("idle", 0) > 2 * MAX_BACKOFF and page.get("stalled")
+                  for page in found.values())
+    hosts = {}
+    for rank, page in sorted(found.items()):
+        hosts.setdefault(page["host"], {})[rank] = page
     lines = []
-    for host, last in sorted(heard.items()):
-        if newest - last > SILENT:
-            ranks = sorted(rank for rank, page in found.items() if page["host"] == host)
-            lines.append(f"{host} (rank {', '.join(map(str, ranks))}) fell silent "
+    for host, own in sorted(hosts.items()):
+        last = max(page["time"] for page in own.values())
+        interval = max(page.get("interval", 0) for page in own.values())
+        if newest - last > SILENT + (min(interval, MAX_BACKOFF) if stalled else interval):
+            lines.append(f"{host} (rank {', '.join(map(str, own))}) fell silent "
                          f"{newest - last:.0f} s before the others")
     return "; ".join(lines)
 
 
 def forget(run_dir):
     """Remove the pages and stacks that an earlier run has left in `run_dir`, and on this node."""
-    for folder in (os.path.join(run_dir, "pages"),
-                   status.page_directory(status.token_of(run_dir))):
-        for path in Path(folder).glob("rank-*.page"):
-            path.unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # there is none, or somebody keeps other things there
-            os.rmdir(folder)
+    SharedFiles(run_dir).remove()
+    if local := _local_directory(run_dir):
+        shutil.rmtree(local, ignore_errors=True)
     for path in Path(run_dir).glob("stacks.*"):
         if path.suffix[1:].isdigit():
             path.unlink(missing_ok=True)
@@ -66,17 +80,14 @@ def forget(run_dir):
 
 def keep(run_dir):
     """Move this node's pages of an ended run into its run directory, for `jobs why`."""
-    source = status.page_directory(status.token_of(run_dir))
-    target = os.path.join(run_dir, "pages")
-    if not os.path.isdir(source):
+    local, target = _local_directory(run_dir), SharedFiles(run_dir).folder
+    if not local:
         return
-    os.makedirs(target, exist_ok=True)
-    with contextlib.suppress(OSError):  # a rank that ends only now removes its page itself
-        for name in os.listdir(source):
-            path = os.path.join(source, name)
-            filesystem.replace_file(os.path.join(target, name), Path(path).read_bytes())
-            os.unlink(path)
-        os.rmdir(source)
+    with contextlib.suppress(OSError):  # a full disk must not hide how the job ended
+        for rank, page in status.read_pages(local).items():
+            filesystem.make_directory(target)
+            status.publish_page(status.page_path(target, rank), page)
+    shutil.rmtree(local, ignore_errors=True)
 
 
 def report(run_dir):
@@ -89,6 +100,6 @@ def report(run_dir):
               for rank, page in sorted(pages(run_dir).items())]
     for name in sorted(os.listdir(run_dir)):
         path = os.path.join(run_dir, name)
-        if name.startswith("stacks.") and os.path.getsize(path):
+        if name.startswith("stacks.") and os.path.isfile(path) and os.path.getsize(path):
             lines.append(f"rank {name.partition('.')[2]} held the GIL; its stacks: {path}")
     return lines or ["no rank has left anything here: is it a run directory, and on this node?"]

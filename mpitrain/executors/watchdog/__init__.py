@@ -6,7 +6,6 @@ from typing import Any
 
 def __getattr__(name: str) -> Any:
     """Forward to `watch.py`, which released programs import under this name."""
-    if name.startswith("_"):
+    if not name[0].isupper():  # such as a module that is being imported
         raise AttributeError(name)
-    name = "MAX_PEERS" if name == "ASKED" else name
     return getattr(importlib.import_module(f"{__name__}.watch"), name)

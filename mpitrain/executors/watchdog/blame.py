@@ -1,6 +1,6 @@
 """From status pages to words: who has not arrived, whose process is gone, whose call differs.
 
-Functions of pages (`status`) and of the Work that is waited for; `watch` gathers the pages.
+Functions of pages (`status`) and of the Work that is waited for; `analysis` calls them.
 """
 
 from collections import Counter
@@ -10,6 +10,7 @@ from mpitrain.executors.watchdog.deadlock import describe_call
 from mpitrain.executors.watchdog.status import describe, fate
 
 ENOUGH = 1500  # characters: then the other ranks are not described any more
+MAX_LOST = 16  # ranks without a running process that are described
 
 
 def absent(pages, work, me):
@@ -18,10 +19,11 @@ def absent(pages, work, me):
             and _calls(pages.get(rank), work.lane.name) <= work.place]
 
 
-def timeout(pages, work, me, text, seconds, now):
-    """Return the error for a `work` that has not ended after `seconds`. text: what it was doing."""
-    return different(pages, work, me) or Timeout(
-        f"{text}: not ended after {seconds:g} s{_others(pages, work, me, now)}")
+def timeout(finding, text, seconds):
+    """Return the error for a wait that has not ended after `seconds`. text: what it was doing."""
+    if finding["different"]:
+        return Disagreement(finding["different"])
+    return Timeout(f"{text}: not ended after {seconds:g} s{finding['others']}")
 
 
 def different(pages, work, me):
@@ -69,11 +71,12 @@ def _written(page, work, call):
 
 def lost(pages, work, me, now):
     """Say which ranks of the lane have no running process any more, '' if none is known."""
-    return "".join(f"; {_told(pages[rank], now)}" for rank in work.lane.ranks
-                   if rank != me and rank in pages and fate(pages[rank]))
+    ranks = [rank for rank in work.lane.ranks if rank != me and rank in pages and fate(pages[rank])]
+    return "".join(f"; {_told(pages[rank], now)}" for rank in ranks[:MAX_LOST]) + (
+        "; ..." * (len(ranks) > MAX_LOST))
 
 
-def _others(pages, work, me, now):
+def others(pages, work, me, now):
     """Say who has not arrived, and what those ranks are doing; what all are, if all have."""
     missing, text = absent(pages, work, me), ""
     if missing:

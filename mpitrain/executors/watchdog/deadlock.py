@@ -5,35 +5,91 @@ on each channel. A rank waits for the ranks that have not made that call, or mad
 It is deadlocked if they all are. The error is raised on the rank that is out of step.
 """
 
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from mpitrain.errors import Disagreement
-from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.watchdog.place import END
 
 Pages = Mapping[int, Mapping[str, Any]]
-WaitsFor = dict[int, list[int]]  # rank: the ranks that it waits for
-GRACE = 10.0  # seconds
+GRACE = 10.0  # seconds that the culprit has to end the job, before the other ranks raise
 UNEVEN_HINT = "divide the data with mpitrain.Sampler, or train within `with optimizer.join():`"
 TRAINING_CALLS = ("loss.", "autograd.", "optimizer.")
 
 
-def find_deadlock(pages: Pages, size: int) -> WaitsFor:
-    """Return the deadlocked ranks; none if a page is missing, since that rank may still come."""
+class _Channel:
+    """The ranks that wait on one channel, grouped by call: a group waits for the same ranks."""
+
+    def __init__(self) -> None:
+        self.logs: dict[int, Mapping[str, Any]] = {}  # of all its ranks
+        self.waiting: dict[str, dict[str | None, list[int]]] = defaultdict(dict)  # by number, call
+        self._numbers: list[int] = []  # of `waiting`, ascending
+
+    def add(self, rank: int, number: int) -> None:
+        call = self.logs[rank]["last"].get(str(number))
+        self.waiting[str(number)].setdefault(call, []).append(rank)
+
+    def release_unblocked(self) -> list[int]:
+        """Remove and return the ranks whose call all ranks have made, and made alike."""
+        self._numbers = sorted(map(int, self.waiting))
+        made = min(log["calls"] for log in self.logs.values())
+        calls: dict[str, set[str]] = defaultdict(set)
+        for log in self.logs.values() if self.waiting else ():
+            for number in self.waiting.keys() & log["last"].keys():
+                calls[number].add(log["last"][number])
+        released = []
+        for number, groups in self.waiting.items():
+            for call in list(groups) if int(number) < made else ():
+                if call is None or len(calls[number]) < 2:
+                    released += groups.pop(call)
+        return released
+
+    def release_waiting_for(self, rank: int) -> list[int]:
+        """Remove and return the ranks that wait for `rank`."""
+        log, released = self.logs[rank], []
+        while self._numbers and self._numbers[-1] >= log["calls"]:
+            for group in self.waiting.pop(str(self._numbers.pop())).values():
+                released += group
+        for number in self.waiting.keys() & log["last"].keys() if self.waiting else ():
+            groups = self.waiting[number]
+            for call in groups.keys() - {None, log["last"][number]}:
+                released += groups.pop(call)
+        return released
+
+
+def find_deadlock(pages: Pages, size: int) -> set[int]:
+    """Return the deadlocked ranks; none if a page is missing, since that rank may still come.
+
+    Starting from the ranks that wait for nobody, it releases those that wait for a released rank.
+    Each rank is released at most once, so the time is linear.
+    """
     if len(pages) < size:
-        return {}
-    waits = {rank: peers for rank in sorted(pages) if (peers := _awaited_ranks(pages, rank))}
-    while live := [rank for rank, peers in waits.items() if not waits.keys() >= set(peers)]:
-        for rank in live:
-            del waits[rank]
-    return waits
+        return set()
+    channels = {page["awaits"][0]: _Channel() for page in pages.values() if page.get("awaits")}
+    stuck = set()
+    for rank, page in pages.items():
+        for log in page["lanes"]:
+            if log["name"] in channels:
+                channels[log["name"]].logs[rank] = log
+        if page.get("awaits") and rank in channels[page["awaits"][0]].logs:
+            channels[page["awaits"][0]].add(rank, page["awaits"][1])
+            stuck.add(rank)
+    channels = {name: channel for name, channel in channels.items() if channel.waiting}
+    for channel in channels.values():
+        stuck.difference_update(channel.release_unblocked())
+    live = [rank for rank in pages if rank not in stuck]
+    while live and stuck:
+        rank = live.pop()
+        for log in pages[rank]["lanes"]:
+            if log["name"] in channels:
+                released = channels[log["name"]].release_waiting_for(rank)
+                stuck.difference_update(released)
+                live += released
+    return stuck
 
 
 def _awaited_ranks(pages: Pages, me: int) -> list[int]:
-    if not pages[me].get("awaits"):
-        return []
     name, number = pages[me]["awaits"]
     logs = {rank: log for rank in pages for log in pages[rank]["lanes"] if log["name"] == name}
     calls = {rank: log["last"].get(str(number)) for rank, log in logs.items()}
@@ -46,13 +102,13 @@ def _awaited_ranks(pages: Pages, me: int) -> list[int]:
     ]
 
 
-def fingerprint(pages: Pages, stuck: WaitsFor) -> list[object]:
+def fingerprint(pages: Pages, stuck: Collection[int]) -> list[object]:
     """Return a value that changes when one of the ranks makes progress."""
     counts = {rank: [log["calls"] for log in pages[rank]["lanes"]] for rank in stuck}
     return [(rank, pages[rank]["awaits"], counts[rank]) for rank in sorted(stuck)]
 
 
-def find_culprit(pages: Pages, stuck: WaitsFor) -> int:
+def find_culprit(pages: Pages, stuck: Collection[int]) -> int:
     """Return the rank that has exited, or else one in the rarest call, preferably not training."""
     waits = {rank: (pages[rank]["call"], *pages[rank]["awaits"]) for rank in stuck}
     counts = Counter(waits.values())
@@ -64,8 +120,9 @@ def find_culprit(pages: Pages, stuck: WaitsFor) -> int:
     return min(stuck, key=order)
 
 
-def make_error(pages: Pages, stuck: WaitsFor, me: int) -> Disagreement:
-    other = next((rank for rank in stuck[me] if pages[rank]["call"] != END), stuck[me][0])
+def make_error(pages: Pages, me: int) -> Disagreement:
+    awaited = _awaited_ranks(pages, me)
+    other = next((rank for rank in awaited if pages[rank]["call"] != END), awaited[0])
     ended, trains = pages[me]["call"] == END, pages[other]["call"].startswith(TRAINING_CALLS)
     steps = pages[me].get("step")
     mine = f"this rank waits in {describe_call(pages[me])}"
@@ -86,32 +143,24 @@ def describe_call(page: Mapping[str, Any]) -> str:
 
 
 class DeadlockDetector:
-    """Reports a deadlock once every rank in it has rewritten its page without making progress.
+    """Reports a deadlock once every rank in it has rewritten its page without making progress."""
 
-    The culprit reports at once; the others only if it has not exited GRACE seconds later.
-    """
-
-    def __init__(self, rank: int, size: int) -> None:
-        self._rank, self._size = rank, size
-        self._awaited: tuple[str, int] | None = None
-        self._polls, self._since = 0, 0.0
+    def __init__(self, size: int) -> None:
+        self._size = size
         self._fingerprint: list[object] = []
         self._page_times: dict[int, float] = {}
 
-    def count_polls(self, work: Work | None) -> int:
-        """Return how often this was called before during the current wait for `work`."""
-        awaited = (work.lane.name, work.place) if work else None
-        self._polls = self._polls + 1 if work and awaited == self._awaited else 0
-        self._awaited = awaited
-        return self._polls
-
-    def check(self, pages: Pages, now: float) -> Disagreement | None:
+    def check(self, pages: Pages) -> dict[str, Any] | None:
+        """Return the "culprit", its "message", and the calls that never end, as "waits"."""
         stuck = find_deadlock(pages, self._size)
-        current = fingerprint(pages, stuck) if self._rank in stuck else []
+        current = fingerprint(pages, stuck)
         if not current or current != self._fingerprint:
-            self._fingerprint, self._since = current, now
-            self._page_times = {rank: page["time"] for rank, page in pages.items()}
+            self._fingerprint = current
+            self._page_times = {rank: pages[rank]["time"] for rank in stuck}
             return None
-        rewritten = all(pages[rank]["time"] > self._page_times[rank] for rank in stuck)
-        due = find_culprit(pages, stuck) == self._rank or now - self._since > GRACE
-        return make_error(pages, stuck, self._rank) if rewritten and due else None
+        if any(pages[rank]["time"] <= self._page_times[rank] for rank in stuck):
+            return None
+        culprit = find_culprit(pages, stuck)
+        waits = sorted({tuple(pages[rank]["awaits"]) for rank in stuck})
+        message = str(make_error(pages, culprit))
+        return {"culprit": culprit, "message": message, "waits": list(map(list, waits))}

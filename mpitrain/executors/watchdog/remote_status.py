@@ -1,74 +1,87 @@
-"""Fetches the status pages of ranks on other nodes through MPI."""
+"""The watchdog's MPI messages between nodes."""
 
-import json
+import contextlib
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+import zlib
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-MAX_PEERS = 64  # asking more ranks would flood the straggler with requests
-REQUEST_TAG, REPLY_TAG = 1, 2
+MAX_PEERS = 64  # ranks that a node asks for an analysis, if those before do not reply
+REQUEST_TAG, REPLY_TAG = 1, 2  # a node's pages; the report
+STANDBY_TAG, WAKE_TAG = 3, 4  # pages that need no reply; a request to stop exists
+PROBES = 16  # a probe may advance the library by one packet, and report no message yet
 
 
 class RemoteStatus:
-    """Requests and serves pages on the watchdog's own communicator, from one thread at a time."""
+    """Sends and receives on the watchdog's own communicator, from one thread at a time.
 
-    def __init__(self, comm: "MPI.Comm", own_page: Callable[[], dict[str, Any]]) -> None:
-        self.answers: dict[int, dict[str, Any]] = {}  # by rank, for the latest request
-        self._comm, self._own_page = comm, own_page
-        self._request_id = self._missing_replies = 0
-        self._sends: list[tuple[MPI.Request, bytes]] = []  # keeps buffers alive
+    No call blocks, because the peer may be stopped or lost. At most one message per peer and tag
+    is in flight; of those that wait behind it, the latest is kept.
+    """
 
-    def ask(self, patience: float) -> None:
-        """Request the other ranks' pages, and collect replies for up to `patience` seconds."""
-        rank, size = self._comm.Get_rank(), self._comm.Get_size()
-        peers = [(rank + offset) % size for offset in range(1, size)][:MAX_PEERS]
-        self.answers, self._request_id = {}, self._request_id + 1
-        request = self._request_id.to_bytes(8, "big")
-        self._sends += [(self._comm.Isend(request, peer, REQUEST_TAG), request) for peer in peers]
-        self._missing_replies += len(peers)
-        deadline = time.monotonic() + patience
-        while len(self.answers) < len(peers) and time.monotonic() < deadline:
-            self.answer()
-            if not self._receive_reply():
-                time.sleep(0.01)
+    def __init__(self, comm: "MPI.Comm") -> None:
+        self._comm = comm
+        self._queued: dict[tuple[int, int], bytes] = {}  # by peer and tag
+        self._sends: dict[tuple[int, int], tuple[MPI.Request, bytes]] = {}
+        self._receives: list[tuple[MPI.Request, int, int, bytearray]] = []
+        self._failed: list[MPI.Request] = []  # they keep their buffers alive
 
-    def answer(self) -> None:
-        """Reply to the pending requests without blocking."""
-        self._sends = [(send, buffer) for send, buffer in self._sends if not send.Test()]
-        while message := self._receive(REQUEST_TAG):
-            peer, request = message
-            page = {**self._own_page(), "question": int.from_bytes(request, "big")}
-            reply = json.dumps(page).encode()
-            self._sends.append((self._comm.Isend(reply, peer, REPLY_TAG), reply))
+    def send(self, peer: int, tag: int, data: bytes) -> None:
+        self._queued[peer, tag] = zlib.compress(data, 1)
+        if (peer, tag) not in self._sends:
+            self._start(peer, tag)
 
-    def _receive_reply(self) -> bool:
-        if message := self._receive(REPLY_TAG):
-            self._missing_replies -= 1
-            page = json.loads(message[1])
-            if page.pop("question") == self._request_id:  # replies to earlier requests are dropped
-                self.answers[message[0]] = page
-        return bool(message)
-
-    def _receive(self, tag: int) -> tuple[int, bytearray] | None:
+    def poll(self) -> list[tuple[int, int, bytes]]:
+        """Advance all transfers; return the peer, tag and data of the messages that arrived."""
         from mpi4py import MPI
 
-        status = MPI.Status()
-        if not self._comm.Iprobe(MPI.ANY_SOURCE, tag, status):
-            return None
-        data = bytearray(status.Get_count(MPI.BYTE))
-        self._comm.Recv(data, status.source, tag)
-        return status.source, data
+        status, misses = MPI.Status(), 0
+        while misses < PROBES:
+            if not self._comm.Iprobe(MPI.ANY_SOURCE, MPI.ANY_TAG, status):
+                misses += 1
+                continue
+            data = bytearray(status.Get_count(MPI.BYTE))
+            request = self._comm.Irecv(data, status.source, status.tag)
+            self._receives.append((request, status.source, status.tag, data))
+        for key in [key for key, (request, _) in self._sends.items() if self._ended(request)]:
+            del self._sends[key]
+            if key in self._queued:
+                self._start(*key)
+        arrived, receives, self._receives = [], self._receives, []
+        for request, peer, tag, data in receives:
+            if not self._ended(request):
+                self._receives.append((request, peer, tag, data))
+                continue
+            with contextlib.suppress(zlib.error):  # the transfer has failed
+                arrived.append((peer, tag, zlib.decompress(data)))
+        return arrived
 
     def settle(self, seconds: float) -> None:
-        """Serve requests until all ranks have their replies, as MPI_Finalize needs. Collective."""
+        """Complete all ranks' transfers, as MPI_Finalize needs. Collective."""
+        self._queued.clear()
         barrier, deadline = None, time.monotonic() + seconds
         while time.monotonic() < deadline:
-            self.answer()
-            if not self._receive_reply() and not self._missing_replies and barrier is None:
+            self.poll()
+            if barrier is None and not self._sends:  # being synchronous, they have been matched
                 barrier = self._comm.Ibarrier()
-            if barrier is not None and barrier.Test():
+            if barrier is not None and barrier.Test() and not self._receives:
                 return
             time.sleep(0.0001)
+
+    def _start(self, peer: int, tag: int) -> None:
+        from mpi4py import MPI
+
+        data = self._queued.pop((peer, tag))
+        with contextlib.suppress(MPI.Exception):  # the peer is lost, which the report will say
+            self._sends[peer, tag] = self._comm.Issend(data, peer, tag), data
+
+    def _ended(self, request: "MPI.Request") -> bool:
+        from mpi4py import MPI
+
+        try:
+            return request.Test()
+        except MPI.Exception:
+            self._failed.append(request)
+            return True

@@ -2,13 +2,13 @@
 
 A page is a small mapped file in node-local memory. The rank writes it once a second; anybody on the
 node reads it, also after the rank was killed or stopped, for the memory is the node's and not the
-process's. One rank of a node copies the node's pages into the run directory.
+process's. One rank of a node copies the node's pages for the other nodes: see `monitor`.
 
     offset   bytes   what
     0        8       version: odd while the page is being written, little-endian
     8        8       length of the text
     16       ...     JSON: run, rank, host, processes, pid, time, step, doing, at, busy, waits,
-                     lanes
+                     awaits, call, idle, stalled, asked, lanes; in a copy also fate, interval
 
 A reader takes the text if the version is even and the same before and after. It is not a log: it
 holds the present only. `watch` fills it; the launcher and `mpitrain jobs why` read it.
@@ -16,28 +16,18 @@ holds the present only. `watch` fills it; the launcher and `mpitrain jobs why` r
 
 import contextlib
 import errno
+import functools
 import json
 import mmap
 import os
 import struct
-import tempfile
-import zlib
 
 from mpitrain.utils import filesystem
+from mpitrain.utils.node_state import make_private, page_directory, token_of  # noqa: F401
 
 SIZE = 16384  # bytes of a page: ten lanes, and the last calls of each
 HEAD = struct.Struct("<QQ")
-
-
-def token_of(run_dir):
-    """Return the token of the run in `run_dir`: whoever knows the directory finds the pages."""
-    return f"{zlib.crc32(os.path.realpath(run_dir).encode()):08x}"
-
-
-def page_directory(token):
-    """Return where the pages of the run `token` lie on this node."""
-    root = "/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir()
-    return os.path.join(root, f"mpitrain-{os.getuid()}-{token}")
+OVERDUE = 3.0  # seconds after which a page should have been written again
 
 
 def page_path(directory, rank):
@@ -49,10 +39,10 @@ class Page:
     """The page of this rank: owns the mapping and, until `close`, the file."""
 
     def __init__(self, path):
-        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+        make_private(os.path.dirname(path))
         self.path = path
         self._version = 0
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = filesystem.open_regular(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.posix_fallocate(fd, 0, SIZE)  # a full /dev/shm is an error here, not a SIGBUS later
             self._map = mmap.mmap(fd, SIZE)
@@ -93,7 +83,7 @@ def read_page(path):
     """Return a page's content, or None if there is none, or none whole after a few looks."""
     for _ in range(5):
         try:
-            with open(path, "rb", buffering=0) as file:
+            with open(filesystem.open_regular(path, os.O_RDONLY), "rb", buffering=0) as file:
                 data = file.read(SIZE)
                 file.seek(0)
                 after = file.read(HEAD.size)
@@ -107,7 +97,7 @@ def read_page(path):
         if version % 2 == 0 and length and data.startswith(after):
             try:
                 return json.loads(data[HEAD.size:HEAD.size + length])
-            except ValueError:
+            except (ValueError, RecursionError):
                 continue  # caught between two writes
     return None
 
@@ -119,15 +109,17 @@ def read_pages(directory, run=None):
     """
     pages, names = {}, ()
     with contextlib.suppress(OSError):  # there is none, or its last rank has just removed it
-        names = sorted(os.listdir(directory))
+        names = sorted(os.listdir(directory)) if filesystem.is_directory(directory) else ()
     for name in names:
         if name.startswith("rank-") and name.endswith(".page"):
             content = read_page(os.path.join(directory, name))
-            if content is not None and run in (None, content.get("run")):
+            numbered = isinstance(content, dict) and isinstance(content.get("rank"), int)
+            if numbered and run in (None, content.get("run")):
                 pages[content["rank"]] = content
     return pages
 
 
+@functools.cache
 def process_space():
     """Return a name of the ranks that know processes by the same numbers; '' if nobody can say.
 
@@ -142,6 +134,8 @@ def process_space():
 
 def fate(page):
     """Say what became of a page's process: gone, stopped, or '' if it runs or is not to be seen."""
+    if "fate" in page:  # a copy: its own node has looked
+        return page["fate"]
     if not page.get("processes") or page["processes"] != process_space():
         return ""
     try:
@@ -150,6 +144,17 @@ def fate(page):
     except OSError:
         return "gone"
     return {"Z": "gone", "X": "gone", "T": "stopped", "t": "stopped"}.get(state, "")
+
+
+def is_page(content):
+    """Say whether `content`, read from a shared directory, has the fields that `describe` needs."""
+    kinds = {"rank": int, "host": str, "pid": int, "time": (int, float), "doing": str}
+    return all(isinstance(content.get(name), kind) for name, kind in kinds.items())
+
+
+def is_overdue(page, now):
+    """Say whether a newer page, or a newer copy of it, should exist by `now`."""
+    return now - page["time"] > OVERDUE + page.get("interval", 0)
 
 
 def describe(page, now):
@@ -161,6 +166,8 @@ def describe(page, now):
     parts.append(page["doing"])
     if page.get("at"):
         parts.append(f"at {page['at']}")
-    if age > 3:
+    if is_overdue(page, now):
         parts.append(f"not heard of for {age:.0f} s")
+    elif age > OVERDUE:
+        parts.append(f"as of {age:.0f} s ago")
     return ", ".join(parts)

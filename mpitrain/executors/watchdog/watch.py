@@ -1,14 +1,13 @@
 """The watch: a thread that says what this rank is doing, and finds out what the others are.
 
-Once a second it writes this rank's status page, answers the questions of other ranks on a
-communicator of its own, and warns of a wait that has grown long. If it cannot, because C code holds
+Once a second it writes this rank's status page, takes its part in the analysis of a stall (see
+`monitor`), and warns of a wait that has grown long. If it cannot, because C code holds
 Python's lock, faulthandler's timer writes the rank's stacks into the run directory. When a wait
 reaches its deadline the engine asks it for an explanation: which ranks have not arrived, what they
 are doing instead, whether their calls differ from ours (`blame` puts that into words).
 
-The pages of this node are read from its memory, so a killed or stopped rank is described by its
-last page. Ranks of other nodes are asked through MPI where the thread level allows it, else their
-pages are read from the run directory, where one rank of each node copies them.
+The explanation comes from the job's report. A small job on one node reads the pages directly, and
+so does a rank that gets no report.
 """
 
 import contextlib
@@ -23,39 +22,40 @@ import time
 from mpitrain import trace
 from mpitrain.errors import Disagreement, PeerFailed
 from mpitrain.executors.watchdog import blame
-from mpitrain.executors.watchdog.deadlock import DeadlockDetector, describe_call
+from mpitrain.executors.watchdog.analysis import UNORDERED, Analyser, find_wait
+from mpitrain.executors.watchdog.deadlock import GRACE, describe_call
+from mpitrain.executors.watchdog.layout import Layout
+from mpitrain.executors.watchdog.monitor import MAX_BACKOFF, TAKEOVER, Monitor
 from mpitrain.executors.watchdog.place import Place
-from mpitrain.executors.watchdog.remote_status import MAX_PEERS, RemoteStatus
-from mpitrain.executors.watchdog.status import (
-    Page,
-    fate,
-    page_path,
-    process_space,
-    publish_page,
-    read_pages,
-)
-from mpitrain.utils import gpu_threads
+from mpitrain.executors.watchdog.remote_status import RemoteStatus
+from mpitrain.executors.watchdog.status import Page, fate, page_path, process_space, read_pages
+from mpitrain.utils import filesystem, gpu_threads
 
 PERIOD = 1.0         # seconds between two looks
-COPY_EVERY = 5.0     # seconds between two copies into the run directory
 STUCK_AFTER = 4.0    # seconds without Python's lock: all stacks go into the run directory
 EXCUSED = 3600.0     # seconds for which an announcement counts
-MUTE = 120.0         # seconds in which an announced rank's page stood still: it is not believed
-PATIENCE = 2.0       # seconds that an answer may take
+PATIENCE = 4.0 * TAKEOVER  # seconds that a report may take, if a leader and a node must be replaced
 FRESH = 5.0          # seconds that this node's pages may take to be newer than a failure
-ASK_EVERY = 4        # looks at a wait between two questions whether it will ever end
+FEW = 8              # ranks: in a job of so many, each warns, and on one node reads all pages
+MAX_LISTED = 16      # waits on a page
+
+
+def _as_listed(work):
+    """Return the lane, place, call and number of ranks of `work`, as a page lists a wait."""
+    lane = work.lane
+    return lane.name, work.place if lane.alike else UNORDERED, work.call, len(lane.ranks)
 
 
 class Watch:
-    """Watches one Communicator's engine. Local, but every rank must run one to be asked.
+    """Watches one Communicator's engine. Local, but every rank must run one to be heard of.
 
     comm: an mpi4py communicator of its own, or None where MPI allows one thread only.
     run: a name of this run, the same on all ranks. directory: where this node's pages lie.
-    run_dir: the run directory, '' if there is none. leader: whether this rank copies the node's
-    pages. warn_after: seconds of one wait until it is told.
+    run_dir: the run directory, '' if there is none. layout: a Layout; default: one node.
+    warn_after: seconds of one wait until it is told.
     """
 
-    def __init__(self, engine, comm, rank, size, directory, *, run="", run_dir="", leader=False,
+    def __init__(self, engine, comm, rank, size, directory, *, run="", run_dir="", layout=None,
                  warn_after=60.0):
         self.engine = engine
         self.rank = rank
@@ -63,26 +63,33 @@ class Watch:
         self.step, self._before, self._since = None, 0, 0  # done: in all, before this start, since
         self.patient_until = 0.0  # see `be_patient`
         self._announced = []   # (what, since when) that does not count against anybody's deadline
-        self._questions = None if comm is None else RemoteStatus(comm, self.content)
+        self._remote = None if comm is None else RemoteStatus(comm)
+        self.monitor = Monitor(rank, layout or Layout(0, [range(size)]), directory, run, run_dir,
+                               self._remote)
+        self._reads_pages = self.monitor.nodes == 1 and size <= FEW
+        self._analyser = Analyser(size)
         self._run = run
         self._directory = directory
-        self._run_dir = run_dir
-        self._leader = leader
         self._warn_after = warn_after
-        self._copied = 0.0
         self._host, self._processes = socket.gethostname(), process_space()
         self._page = Page(page_path(directory, rank))
+        self._writing = threading.Lock()
         self._place = Place()
-        self._standstill = DeadlockDetector(rank, size)
+        self._progress, self._progressed = None, time.monotonic()  # what changed last, and when
+        self._usual_pause = 0.0  # the longest recent time without progress
+        self._stalled = False
+        self._awaited = self._blocked_in = None  # the wait at the last look; at the last two
+        self._asked = {}       # Work: when a report on it was asked for
+        self._deadlocked = math.inf  # since when this rank is known to be
         self._looked = {}      # (lane, place) of a long wait: when to look at it again
-        self._heard = {}       # rank: (time of its page, since when that has stood still)
         self._wanted = threading.Event()
-        self._asked = threading.Event()
+        self._wakes = False    # see `wake_nodes`
         self._closing = False
         self._stacks = None
         if run_dir:
             with contextlib.suppress(OSError):  # no stacks then: the job need not end for that
-                self._stacks = open(os.path.join(run_dir, f"stacks.{rank}"), "w")
+                self._stacks = open(os.path.join(run_dir, f"stacks.{rank}"), "w",
+                                    opener=filesystem.open_regular)
         self._write()
         self._thread = threading.Thread(target=self._watch, name="mpitrain watch", daemon=True)
         self._thread.start()
@@ -107,6 +114,16 @@ class Watch:
         """Excuse every rank that lives, for as long as an announcement counts: at the end."""
         self.patient_until = time.monotonic() + EXCUSED
 
+    @property
+    def can_wake(self):
+        """Whether `wake_nodes` reaches other nodes."""
+        return self._remote is not None and not self._closing
+
+    def wake_nodes(self):
+        """Set `monitor.woken` on one rank of every other node, soon. From any thread."""
+        self._wakes = True
+        self._wanted.set()
+
     # -- what the engine asks ------------------------------------------------------------------
 
     def explain(self, work, seconds):
@@ -114,10 +131,10 @@ class Watch:
 
         None, because a rank that has not arrived announced that it is busy.
         """
-        pages = self.testimony()
-        if self._excused(pages, work):
+        finding = self._await_finding(work)
+        if self._excused(finding):
             return None
-        return blame.timeout(pages, work, self.rank, self._here(work), seconds, time.time())
+        return blame.timeout(finding, self._here(work), seconds)
 
     def _here(self, work):
         """Say where the program waits for `work`, in its own words."""
@@ -131,74 +148,110 @@ class Watch:
         """
         failed = time.time()
         time.sleep(1.5 * PERIOD)  # until the others' pages show what they are in
-        while time.time() < failed + FRESH and any(
+        while self._reads_pages and time.time() < failed + FRESH and any(
                 page["time"] < failed and not fate(page)
                 for page in read_pages(self._directory, self._run).values()):
             time.sleep(0.1)  # a busy machine lets a watch come late
-        pages = self.testimony()
+        finding = self._await_finding(work)
+        if finding["different"]:
+            return Disagreement(finding["different"])
         if "truncated" in str(error).lower():  # as every MPI calls it
-            return blame.different(pages, work, self.rank) or Disagreement(
+            return Disagreement(
                 f"{self._here(work)}: the message is longer than the tensor that receives it; give "
                 "that the shape and dtype of what is sent")
-        return blame.different(pages, work, self.rank) or PeerFailed(
-            f"{self._here(work)}: {error}{blame.lost(pages, work, self.rank, time.time())}")
+        return PeerFailed(f"{self._here(work)}: {error}{finding['lost']}")
 
-    def testimony(self):
-        """Return {rank: page} of every rank that can be heard of, asking those of other nodes."""
-        pages = self._read()
-        if self._questions is not None and len(pages) < self.size:
-            self._asked.clear()
-            self._wanted.set()
-            self._asked.wait(PATIENCE + 2 * PERIOD)
-            pages.update(self._questions.answers)
-        return pages
+    def _await_finding(self, work):
+        while (finding := self._poll_finding(work)) is None:
+            time.sleep(0.05)
+        return finding
 
-    def _read(self):
-        """Return {rank: page} of this run's ranks, as far as their pages lie here."""
-        pages = read_pages(os.path.join(self._run_dir, "pages"), self._run) if self._run_dir else {}
-        return {**pages, **read_pages(self._directory, self._run)}
+    def _poll_finding(self, work):
+        """Return the finding for `work`: see `analysis`. None: it is asked for; call again."""
+        report, now = self.monitor.report, time.time()
+        finding = report and find_wait(report, work.lane.name, work.place)
+        if not self._reads_pages and not (
+                finding and self._excused(finding) and now - report["time"] < 2 * MAX_BACKOFF):
+            asked = self._asked.get(work) or self._ask(work)
+            # After a pause of this length, a node that has sent no copy will send none.
+            settled = self._idle() > self._longest_pause() + 2 * TAKEOVER
+            current = finding and report["time"] >= asked and (report["complete"] or settled)
+            if not current and now - asked < PATIENCE:
+                return None
+        self._asked.pop(work, None)
+        if finding and not self._reads_pages and now - report["time"] < 3 * MAX_BACKOFF:
+            return finding
+        return self._analyser.explain(read_pages(self._directory, self._run), work, self.rank)
 
-    def _excused(self, pages, work):
+    def _ask(self, work):
+        """Ask for a new report through the page; return when."""
+        asked = self._asked[work] = time.time()
+        self._write_page()
+        self._wanted.set()
+        return asked
+
+    def _excused(self, finding):
         """Say whether a rank that has not arrived is busy, as it announced or may be, and lives."""
-        patient = time.monotonic() < self.patient_until
-        return any(self._goes_on(rank, pages[rank])
-                   for rank in blame.absent(pages, work, self.rank)
-                   if rank in pages and (pages[rank]["busy"] or patient)
-                   and not pages[rank]["waits"])
-
-    def _goes_on(self, rank, page):
-        """Say whether the process of `page` lives, and its watch writes."""
-        now = time.monotonic()
-        written, since = self._heard.get(rank, (None, now))
-        if written != page["time"]:  # another clock than ours, perhaps: only that it moves counts
-            since = now
-        self._heard[rank] = page["time"], since
-        return not fate(page) and now - since < MUTE
+        return finding["busy"] or (finding["alive"] and time.monotonic() < self.patient_until)
 
     # -- the thread ------------------------------------------------------------------------------
 
     def _watch(self):
-        while not self._closing:
+        while True:
             self._wanted.wait(PERIOD)
+            self._wanted.clear()
+            if self._closing:
+                return
             gpu_threads.bind()  # its MPI calls also advance transfers of device memory
             try:
+                self._note_progress()
                 self._write()
                 trace.flush()
-                self._copy()
-                if self._questions is not None:
-                    self._questions.answer()
-                if self._wanted.is_set() and not self._closing:
-                    self._wanted.clear()
-                    self._questions.ask(PATIENCE)
-                    self._asked.set()
+                if self._wakes:
+                    self._wakes = False
+                    self.monitor.wake_nodes()
+                self.monitor.tick(self._stalled or bool(self._asked))
                 self._judge()
                 self._warn()
                 self._end_if_outside_for_ever()
             except Exception as error:
                 print(f"mpitrain watch on rank {self.rank}: {error!r}", file=sys.stderr)
-                self._wanted.clear()
                 if not self._closing:
                     self._wanted.wait(10 * PERIOD)  # say it, but not a thousand times
+
+    def _note_progress(self):
+        """Decide whether this rank is stalled: its pause is twice as long as the usual ones.
+
+        Otherwise every node would write to the run directory in every step that takes seconds.
+        """
+        work = self.engine.seat.awaited
+        awaited = work and _as_listed(work)
+        self._blocked_in = awaited if awaited == self._awaited else None
+        self._awaited = awaited
+        progress = self._announced[-1:] or awaited or (
+            self.step, [lane.place for lane in list(self.engine.lanes)])
+        if progress == self._progress:
+            self._stalled = self._idle() >= min(2 * self._usual_pause, self._longest_pause())
+            return
+        self._usual_pause = max(min(self._idle(), MAX_BACKOFF), 0.95 * self._usual_pause)
+        self._progress, self._progressed, self._stalled = progress, time.monotonic(), False
+
+    def _idle(self):
+        return time.monotonic() - self._progressed
+
+    def _longest_pause(self):
+        """Return the seconds after which a pause is a stall, however usual: few on few nodes."""
+        return min(self.monitor.nodes - 1, MAX_BACKOFF, self.engine.timeout / 4)
+
+    def _stalled_calls(self):
+        """Return the calls that the report should explain."""
+        calls = [_as_listed(work) for work in list(self._asked)]
+        if self._stalled and self._blocked_in:
+            calls.append(self._blocked_in)
+        if self._stalled and not self._announced:  # else they may change every second
+            calls += [_as_listed(operation.work) for lane in list(self.engine.lanes)
+                      for operation in list(lane.active)[:1]]
+        return list(dict.fromkeys(calls))[:MAX_LISTED]
 
     def content(self):
         """Return this rank's page. It takes no lock, so it is right even where the engine hangs."""
@@ -212,6 +265,8 @@ class Watch:
                 "busy": busy, "waits": engine.seat.wanted,
                 "awaits": awaited and [awaited.lane.name, awaited.place],
                 "doing": f"in {call}" if call else busy or "in no call", "call": call, "at": at,
+                "idle": self._idle(), "stalled": self._stalled_calls(),
+                "asked": max(list(self._asked.values()), default=0.0),
                 "lanes": [{"name": lane.name, "calls": lane.place,
                            "last": {str(place): call for place, call in lane.books.last().items()}}
                           for lane in list(engine.lanes)]}
@@ -221,51 +276,47 @@ class Watch:
             # If this thread cannot run, Python's lock is held by C code: then a timer of C prints
             # every thread's stack, and this line is what puts it off otherwise.
             faulthandler.dump_traceback_later(STUCK_AFTER, file=self._stacks)
-        with contextlib.suppress(RuntimeError):  # a list changed while it was read: next time
-            self._page.write(self.content())
+        self._write_page()
 
-    def _copy(self):
-        now = time.monotonic()
-        if not (self._leader and self._run_dir) or now - self._copied < COPY_EVERY:
-            return
-        self._copied = now
-        target = os.path.join(self._run_dir, "pages")
-        with contextlib.suppress(OSError):  # a full or vanished run directory ends no training
-            os.makedirs(target, exist_ok=True)
-            for rank, content in read_pages(self._directory, self._run).items():
-                publish_page(page_path(target, rank), content)
+    def _write_page(self):
+        # RuntimeError: a list changed while it was read; next time
+        with self._writing, contextlib.suppress(RuntimeError):
+            self._page.write(self.content())
 
     def _judge(self):
         """Let the program's wait end if it never will by itself: see `deadlock`."""
-        looks = self._standstill.count_polls(self.engine.seat.awaited)
-        if looks and self.engine.verdict is None:
-            pages = self._read()
-            if self._questions is not None and len(pages) < self.size <= MAX_PEERS:  # or it floods
-                if looks % ASK_EVERY == 0:
-                    self._questions.ask(PATIENCE)
-                pages = {**self._questions.answers, **pages}
-            self.engine.verdict = self._standstill.check(pages, time.monotonic())
+        deadlock, work = (self.monitor.report or {}).get("deadlock"), self.engine.seat.awaited
+        if not (deadlock and work and [work.lane.name, work.place] in deadlock["waits"]):
+            self._deadlocked = math.inf
+            return
+        now, culprit = time.monotonic(), deadlock["culprit"]
+        self._deadlocked = min(self._deadlocked, now)
+        if culprit == self.rank or now - self._deadlocked > GRACE:
+            owner = f"rank {culprit} of {self.size}: " * (culprit != self.rank)
+            self.engine.verdict = self.engine.verdict or Disagreement(owner + deadlock["message"])
 
     def _warn(self):
         """Say once on stderr, of a wait that has grown long, what its deadline would say."""
         now = time.monotonic()
+        for work in [work for work in list(self._asked) if work.ended]:
+            self._asked.pop(work, None)
         for lane in list(self.engine.lanes):
             for operation in list(lane.active):
                 work, wait = operation.work, (lane.name, operation.work.place)
                 if operation.begun and now - operation.begun > self._warn_after \
                         and now >= self._looked.get(wait, 0.0):
-                    pages = self._read()
-                    if self._questions is not None and len(pages) < self.size:
-                        self._questions.ask(PATIENCE)
-                        pages.update(self._questions.answers)
+                    finding = self._poll_finding(work)
+                    if finding is None:
+                        continue
                     self._looked[wait] = now + self._warn_after
-                    if self._excused(pages, work):
+                    if self._excused(finding):
                         continue
                     self._looked[wait] = math.inf
-                    cause = blame.timeout(pages, work, self.rank, self._here(work),
-                                          round(now - operation.begun, 1), time.time())
-                    self._say(f"{cause} (a warning: the call times out after "
-                              f"{self.engine.timeout:g} s)")
+                    cause = blame.timeout(finding, self._here(work),
+                                          round(now - operation.begun, 1))
+                    if self.size <= FEW or finding["rank"] == self.rank:
+                        self._say(f"{cause} (a warning: the call times out after "
+                                  f"{self.engine.timeout:g} s)")
 
     def _end_if_outside_for_ever(self):
         """End the process if it is in a call of MPI that cannot be left, beyond the deadline."""
@@ -283,8 +334,9 @@ class Watch:
         self._closing = True
         self._wanted.set()
         self._thread.join()
-        if well and self._questions is not None:
-            self._questions.settle(self.engine.timeout)
+        if well and self._remote is not None:
+            self._remote.settle(self.engine.timeout)
+        self.monitor.close()
         self._page.close()
         self._place.close()
         if self._stacks is not None:

@@ -16,6 +16,7 @@ from typing import Any
 from mpitrain.errors import PeerFailed
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.requests import TICK, RequestReader
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # sent by a batch system before the time limit
 DEFER_SECONDS = 1.0  # how long a signal waits for the main thread to return from a collective
@@ -49,7 +50,7 @@ def watch_engine(engine: Any) -> None:
 
 
 def period(size: int) -> float:
-    """Return the seconds between a rank's checks of the run directory, which all ranks share."""
+    """Return the seconds between checks of the run directory, which `size` ranks share."""
     return min(2.0, max(0.25, size / 1000))
 
 
@@ -68,7 +69,9 @@ class Forwarder:
     def __init__(self, run_dir: str, size: int) -> None:
         self.sent = False  # whether the program has got a signal
         self._run_dir = run_dir
-        self._period = period(size)
+        self._size = size
+        self._reader = RequestReader(run_dir, launch.identity().rank, period(size))
+        self._reading = threading.Lock()
         self._done: set[tuple[int | None, int]] = set()  # the arguments of `_deliver`, once sent
         self._waited = 0.0  # consecutive seconds in collectives after a rank has stopped
         self._closed = threading.Event()
@@ -78,45 +81,55 @@ class Forwarder:
 
     def close(self) -> None:
         self._closed.set()
+        # A file server that hangs must not keep the program from ending.
+        if self._run_dir and self._reading.acquire(timeout=DEFER_SECONDS):
+            self._reader.remove()
+            self._reading.release()
 
     def _watch(self) -> None:
-        while not self._closed.wait(self._period) and not polling.active:
-            request = outcome.asked(self._run_dir)
+        while not self._closed.wait(TICK) and not polling.active:
+            with self._reading:
+                request = None if self._closed.is_set() else self._reader.read(self._watchdog())
             if request is None:
                 continue
-            received = outcome.signals(self._run_dir)
             implied = signal.SIGUSR1 if request.verdict == outcome.REQUEUE else signal.SIGTERM
+            received = request.signals
             for index, number in enumerate(received) if received else [(None, implied)]:
                 if (index, number) not in self._done:
-                    self._deliver(index, number)
-            self._release_waits()
+                    self._deliver(index, number, max(request.due, time.time()))
+            self._release_waits(request.left)
+        self._reader.release()
 
-    def _release_waits(self) -> None:
+    def _watchdog(self) -> Any:
+        """Return a watchdog that can wake all nodes of the job, or None."""
+        watches = [engine.witness for engine in list(_engines) if engine.witness is not None]
+        return next((one for one in watches if one.can_wake and one.size == self._size), None)
+
+    def _release_waits(self, left: str) -> None:
         """Fail collectives that wait for a rank that has stopped, as gloo's closed sockets do.
 
         Until then no handler can run in a rank whose backward waits in DDP's C++ code.
         """
         busy = [engine for engine in list(_engines) if engine.seat.busy()]
-        left = outcome.noted(self._run_dir, outcome.LEFT) if busy else ""
-        self._waited = self._waited + self._period if left else 0.0
+        self._waited = self._waited + TICK if busy and left else 0.0
         if self._waited > RELEASE_SECONDS:
             for engine in busy:
                 engine.verdict = engine.verdict or PeerFailed(left)
 
-    def _deliver(self, index: int | None, number: int) -> None:
+    def _deliver(self, index: int | None, number: int, due: float) -> None:
         """Send one request. Without a handler it stays pending: the program may install one.
 
         `index` counts the signals that the launcher has received; None is a request by file.
         """
         if _choose_signal(number) is not None:
             outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
-            if self._send(number, self._due()):
+            if self._send(number, due):
                 self._done.add((index, number))
         elif (
             index is not None
             and number not in WARNINGS
             and signal.getsignal(number) == signal.SIG_DFL
-            and not self._closed.wait(max(self._due() - time.time(), 0.0))
+            and not self._closed.wait(max(due - time.time(), 0.0))
             and not (polling.possible or polling.active)
         ):
             # The launcher ends the job, unless another rank has recorded that it has a handler.
@@ -161,15 +174,3 @@ class Forwarder:
         while not signals and not self._closed.wait(max(due - time.time(), 0.001)):
             attempt()
         return any(signals)
-
-    def _due(self) -> float:
-        """Return the time by which all ranks have seen the request.
-
-        Handlers call collectives (Lightning's do), so all ranks must get the signal at one moment.
-        """
-        try:
-            written = os.stat(os.path.join(self._run_dir, "stop")).st_mtime
-        except OSError:
-            return time.time()
-        now = time.time()  # the file server's clock may be ahead or behind
-        return max(min(written, now) + 2 * self._period, now)

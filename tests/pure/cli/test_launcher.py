@@ -87,6 +87,13 @@ def test_a_host_that_fell_silent_before_the_others_is_named(times, told):
     assert why.silent(pages) == told
 
 
+def test_a_host_whose_next_copy_is_not_due_has_fallen_silent_only_in_a_long_stall():
+    pages = {rank: {"host": f"n{rank}", "time": 300.0 * rank, "interval": 600} for rank in (0, 1)}
+    assert why.silent(pages) == ""
+    pages[1].update(idle=200.0, stalled=[["verbs", 3, "barrier", 2]])
+    assert why.silent(pages) == "n0 (rank 0) fell silent 300 s before the others"
+
+
 def test_debians_second_mpi_is_found_beside_the_preferred_one(tmp_path, monkeypatch):
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     for name, says in (("mpiexec", "mpiexec (OpenRTE) 4.1.4"), ("mpiexec.hydra", "HYDRA")):

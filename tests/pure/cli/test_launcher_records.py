@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from mpitrain.cli.launcher import job, logs, main
+from mpitrain.cli.launcher import job, jobs, logs, main
 from mpitrain.cli.launcher.command import Command
+from mpitrain.errors import UsageError
 from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
 
 RANKS = 50
 _counting = []  # [(folder, {event: how often})], the innermost last; a hook cannot be removed
@@ -169,3 +171,21 @@ def test_of_run_directories_the_first_is_taken_that_no_launch_uses(tmp_path, cap
         claim.close()
         assert beside == tmp_path / "2"
     records.claim(tmp_path).close()
+
+
+@pytest.mark.parametrize("kind", ["link", "fifo"])
+def test_links_and_fifos_in_a_run_directory_are_not_used(tmp_path, kind):
+    run, notes = tmp_path / "run", tmp_path / "notes"
+    (run / "logs").mkdir(parents=True)
+    notes.write_text("mine")
+    for name in (".launch", "stop", "save", "signals", "failed.0", "logs/rank-0000.log"):
+        os.mkfifo(run / name) if kind == "fifo" else (run / name).symlink_to(notes)
+    with pytest.raises(PermissionError, match="not a regular file"):
+        records.claim(run)
+    with pytest.raises(UsageError, match="not a regular file"):
+        jobs.main(["tail", str(run)])
+    logs.Logs(run, "title").line(0, "text")
+    outcome.note_signal(run, 15)
+    assert not records.failures(run) and outcome.signals(run) == [15]
+    assert jobs.main(["stop", str(run)]) == jobs.main(["save-now", str(run)]) == 0
+    assert notes.read_text() == "mine" and (run / "stop").is_file() and (run / "save").is_file()

@@ -88,3 +88,10 @@ def test_the_rank_that_has_made_other_calls_is_named_on_all(size, said):
             control.finish()
 
     threaded.run(size, program)
+
+
+def test_only_rank_0_looks_for_a_request(tmp_path):
+    (tmp_path / "stop").touch()
+    (tmp_path / "save").touch()
+    words = [Control(Echo(), [], str(tmp_path), (rank, 3)).finish() for rank in (2, 1, 0)]
+    assert [(word.stop, word.save) for word in words] == [(False, False)] * 2 + [(True, True)]

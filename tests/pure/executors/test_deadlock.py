@@ -1,13 +1,10 @@
 """Ranks that wait for each other for ever are found, and no others; the odd one out is told."""
 
+import random
+
 import pytest
 
-from mpitrain.executors.watchdog.deadlock import (
-    GRACE,
-    DeadlockDetector,
-    find_culprit,
-    find_deadlock,
-)
+from mpitrain.executors.watchdog.deadlock import DeadlockDetector, find_culprit, find_deadlock
 from mpitrain.executors.watchdog.place import END
 
 
@@ -76,45 +73,64 @@ COMPUTES = page(buckets=8, verbs=4, end=0)
     ],
 )
 def test_who_may_go_on_does_not_stand_still(pages):
-    assert find_deadlock(ranks(*pages), len(pages)) == {}
+    assert find_deadlock(ranks(*pages), len(pages)) == set()
 
 
 def test_a_rank_that_cannot_be_heard_of_may_go_on():
-    assert find_deadlock(ranks(training(), ended()), 3) == {}
+    assert find_deadlock(ranks(training(), ended()), 3) == set()
 
 
 def test_a_group_does_not_wait_for_those_that_are_none_of_it():
     one, other = (page(name, "comm.barrier()", **{name: 3, "verbs": 1}) for name in ("a", "b"))
-    assert find_deadlock(ranks(one, one, other, other), 4) == {}
+    assert find_deadlock(ranks(one, one, other, other), 4) == set()
 
 
-def test_a_standstill_is_told_once_every_page_was_written_anew():
-    mine, old = DeadlockDetector(1, 2), ranks(training(), ended())
-    assert mine.check(old, now=0) is None
-    assert mine.check(old, now=1) is None
-    assert mine.check(ranks(training(time=1), ended()), now=2) is None
-    told = str(mine.check(ranks(training(time=1), ended(time=1)), now=3))
-    assert told == (
-        "this rank has ended its program after 38 steps, and rank 0 still trains, in "
+def test_a_deadlock_is_reported_once_every_page_was_written_anew():
+    detector, old = DeadlockDetector(2), ranks(training(), ended())
+    assert detector.check(old) is None
+    assert detector.check(old) is None
+    assert detector.check(ranks(training(time=1), ended())) is None
+    assert detector.check(ranks(training(time=1), ended(time=1))) == {
+        "culprit": 1,
+        "message": "this rank has ended its program after 38 steps, and rank 0 still trains, in "
         "loss.backward() at train.py:7 in main; every rank must make the same number "
         "of steps: divide the data with mpitrain.Sampler, or train within `with "
-        "optimizer.join():`"
-    )
+        "optimizer.join():`",
+        "waits": [["buckets", 8], ["end", 0]],
+    }
 
 
 def test_whoever_moves_meanwhile_did_not_stand_still():
-    mine = DeadlockDetector(1, 2)
-    assert mine.check(ranks(training(9), ended()), now=0) is None
-    assert mine.check(ranks(training(10, time=1), ended(time=1)), now=1) is None
+    detector = DeadlockDetector(2)
+    assert detector.check(ranks(training(9), ended())) is None
+    assert detector.check(ranks(training(10, time=1), ended(time=1))) is None
 
 
-def test_the_others_are_told_only_if_the_odd_one_does_not_end():
-    mine = DeadlockDetector(0, 2)
-    for now in (0, 1, GRACE):
-        assert mine.check(ranks(training(time=now), in_barrier(time=now)), now) is None
-    told = str(mine.check(ranks(training(time=99), in_barrier(time=99)), GRACE + 1))
-    assert told.startswith(
-        "this rank waits in loss.backward() at train.py:7 in main, and rank 1 "
-        "waits in comm.barrier() at train.py:7 in main; every rank must make "
-        "the same calls in the same order, none below `if comm.rank == 0:`; "
-    )
+def by_definition(pages):
+    """The deadlocked ranks, from the explicit wait-for graph."""
+    waits = {}
+    for me, own in pages.items():
+        name, number = own["awaits"] or (None, 0)
+        logs = {r: log for r in pages for log in pages[r]["lanes"] if log["name"] == name}
+        calls = {rank: log["last"].get(str(number)) for rank, log in logs.items()}
+        waits[me] = {
+            rank
+            for rank, log in logs.items()
+            if log["calls"] <= number or (calls[rank] and calls[me] and calls[rank] != calls[me])
+        }
+    while free := [rank for rank, peers in waits.items() if not peers or peers - waits.keys()]:
+        del waits[free[0]]
+    return set(waits)
+
+
+def test_the_linear_search_agrees_with_the_wait_for_graph():
+    draw, partial = random.Random(0), 0
+    for _ in range(2000):
+        pages = {}
+        for rank in range(draw.randint(2, 7)):
+            lanes = {name: draw.randint(1, 3) for name in draw.sample("abc", draw.randint(1, 3))}
+            pages[rank] = page(draw.choice([None, *lanes, *lanes]), draw.choice("xxxy"), **lanes)
+        expected = by_definition(pages)
+        assert find_deadlock(pages, len(pages)) == expected, pages
+        partial += 0 < len(expected) < len(pages)
+    assert partial > 50

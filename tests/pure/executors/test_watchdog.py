@@ -15,7 +15,7 @@ from patience import PATIENCE
 from mpitrain.cli.launcher import why
 from mpitrain.errors import Disagreement, PeerFailed, Timeout
 from mpitrain.executors.engine.lane import Lane, Work
-from mpitrain.executors.watchdog import blame, place, watch
+from mpitrain.executors.watchdog import analysis, blame, place, watch
 from mpitrain.executors.watchdog.status import Page, page_path, process_space, read_page
 from mpitrain.runtime import records
 from mpitrain.utils.user_code import PACKAGE
@@ -97,9 +97,9 @@ def test_nor_is_one_whose_page_stands_still(waiting, peer, monkeypatch):
     monkeypatch.setattr(watch.time, "monotonic", lambda: now[0])
     still = page(1, peer.pid, busy="saving", processes="another host")
     assert waiting(still, page(2, os.getpid(), calls=1)) is None
-    now[0] += watch.MUTE + 1
+    now[0] += analysis.MUTE + 1
     assert waiting({**still, "time": still["time"] + 1}) is None, "it moves"
-    now[0] += watch.MUTE + 1
+    now[0] += analysis.MUTE + 1
     assert isinstance(waiting(), Timeout)
 
 

@@ -18,6 +18,7 @@ import torch
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints
+from mpitrain.cli.launcher import why
 from mpitrain.comm import table
 from mpitrain.data import Sampler
 from mpitrain.runtime.preemption import outcome
@@ -57,6 +58,12 @@ def test_a_run_directory_tells_how_the_run_ended():
         json.loads(line)["kind"] for line in (RELEASED / "metrics.jsonl").read_text().splitlines()
     ]
     assert kinds.count("step") == 6
+
+
+@pytest.mark.parametrize("name, ranks", [("run", 2), ("run-of-three-nodes", 5)])
+def test_a_run_directory_tells_what_each_rank_did_last(name, ranks):
+    lines = why.report(str(RELEASED / name))
+    assert [line.partition(" on ")[0] for line in lines] == [f"rank {n}" for n in range(ranks)]
 
 
 @pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353"])

@@ -4,9 +4,10 @@ import signal
 import threading
 import time
 from collections import deque
+from types import SimpleNamespace
 
 from mpitrain.executors.engine.seat import Seat
-from mpitrain.runtime.preemption import signals
+from mpitrain.runtime.preemption import outcome, requests, signals
 
 
 class IdleEngine:
@@ -43,3 +44,33 @@ def test_the_first_collective_after_the_agreed_time_runs_the_handler(monkeypatch
         resumed.set()
         thread.join()
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_the_job_polls_for_a_request_as_often_on_any_number_of_nodes(monkeypatch, tmp_path):
+    now, polls, asked = [0.0], [], outcome.asked
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(outcome, "asked", lambda run_dir: polls.append(1) or asked(run_dir))
+    for nodes in (2, 5):
+        run_dir, ranks = tmp_path / str(nodes), []
+        run_dir.mkdir()
+
+        def wake_nodes(ranks=ranks):
+            for _, watch in ranks[3::3]:
+                watch.monitor.woken = True
+
+        for rank in range(3 * nodes):
+            shm = str(run_dir / f"node-{rank // 3}")
+            monkeypatch.setattr(requests.node_state, "page_directory", lambda _, shm=shm: shm)
+            monitor = SimpleNamespace(node=rank // 3, nodes=nodes, woken=False)
+            reader = requests.RequestReader(str(run_dir), rank, requests.TICK)
+            ranks.append((reader, SimpleNamespace(monitor=monitor, wake_nodes=wake_nodes)))
+
+        def tick(ranks=ranks):
+            now[0] += requests.TICK
+            return [reader.read(watch) for reader, watch in ranks]
+
+        polls.clear()
+        assert not any(any(tick()) for _ in range(16))
+        assert len(polls) == 4 * (4 + 1)  # in each of 4 s: the first node, and one of the others
+        outcome.ask(run_dir, outcome.REQUEUE, "warned")
+        assert {request.verdict for request in tick()} == {outcome.REQUEUE}

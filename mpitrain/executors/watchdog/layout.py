@@ -1,0 +1,63 @@
+"""Finds out at `init` which ranks share a page directory, and whether all see the run directory."""
+
+import os
+import socket
+import sys
+import uuid
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from mpitrain.executors.watchdog import status
+from mpitrain.executors.watchdog.copies import REQUEST, SharedFiles
+from mpitrain.utils import filesystem
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+class Layout(NamedTuple):
+    """Where the ranks are. A node is the ranks that share a page directory."""
+
+    node: int  # this rank's
+    ranks: Sequence[Sequence[int]]  # of each node
+    shared: bool = False  # whether all nodes see the run directory
+
+
+def agree_on_layout(comm: "MPI.Comm", run_dir: str) -> tuple[str, str, Layout]:
+    """Return a name for this run, this node's page directory, and the Layout. Collective."""
+    rank = comm.Get_rank()
+    run, spare = comm.bcast((uuid.uuid4().hex[:12], uuid.uuid4().hex[:12]))
+    directory = status.page_directory(status.token_of(run_dir) if run_dir else run)
+    refused = ""
+    try:
+        status.make_private(directory)
+    except PermissionError:  # its name is predictable, unlike the spare one
+        refused, directory = directory, status.page_directory(spare)
+        status.make_private(directory)
+    found = os.stat(directory)
+    mine = socket.gethostname(), found.st_dev, found.st_ino, status.process_space()
+    nodes: dict[object, list[int]] = {}
+    for peer, key in enumerate(comm.allgather(mine)):
+        nodes.setdefault(key, []).append(peer)
+    first = rank == nodes[mine][0]
+    if refused and first:
+        print(
+            f"mpitrain: rank {rank}: {refused!r} is not a private directory of this user; the "
+            f"status pages are in {directory!r}",
+            file=sys.stderr,
+        )
+    shared = len(nodes) > 1 and _is_shared(comm, run_dir, run, first)
+    return run, directory, Layout(list(nodes).index(mine), list(nodes.values()), shared)
+
+
+def _is_shared(comm: "MPI.Comm", run_dir: str, run: str, checks: bool) -> bool:
+    """Return whether the ranks that check can read a file of rank 0 in `run_dir`. Collective."""
+    files = SharedFiles(run_dir)
+    if run_dir and comm.Get_rank() == 0:
+        files.write(REQUEST, {"run": run})
+    comm.Barrier()
+    seen = bool(run_dir)
+    if seen and checks:
+        filesystem.revalidate(files.folder)
+        seen = files.read(REQUEST, run) is not None
+    return not comm.allreduce(int(not seen))
