@@ -62,16 +62,17 @@ class Analyser:
         runs and does not wait itself; "busy", whether such a rank has made an announcement.
         """
         now, reader = time.time(), None if describe_me else me
+        missing, lost = blame.absent(pages, work, me), blame.lost(pages, work, reader, now)
         alive = [
             pages[rank]
-            for rank in blame.absent(pages, work, me)
+            for rank in missing
             if rank in pages and not pages[rank]["waits"] and self._is_alive(pages[rank])
         ]
         return {
             "rank": me,
             "different": str(blame.different(pages, work, me) or ""),
-            "others": blame.others(pages, work, reader, now),
-            "lost": blame.lost(pages, work, reader, now),
+            "others": blame.others(pages, work, reader, now, missing, lost),
+            "lost": lost,
             "alive": bool(alive),
             "busy": any(page["busy"] for page in alive),
         }
@@ -84,8 +85,8 @@ class Analyser:
             for lane in page["lanes"]:
                 members[lane["name"]].append(rank)
             for name, number, call, size in page.get("stalled", ()):
-                if not fate(page) and not is_overdue(page, now):
-                    waits[name].setdefault(number, (rank, call, size))
+                if number not in waits[name] and not fate(page) and not is_overdue(page, now):
+                    waits[name][number] = rank, call, size
         silent = [r for r in range(self._size) if r not in pages or is_overdue(pages[r], now)]
         findings: dict[str, dict[str, Finding]] = defaultdict(dict)
         for name, numbers in waits.items():

@@ -28,11 +28,11 @@ def timeout(finding, text, seconds):
 
 def different(pages, work, me):
     """Return a Disagreement naming last the rank whose call in this place is the odd one."""
-    calls = {me: work.call}
+    calls, place = {me: work.call}, str(work.place)
     for rank, page in pages.items() if work.lane.alike else ():
         for entry in page.get("lanes", ()):
-            call = entry["last"].get(str(work.place))
-            if entry["name"] == work.lane.name and call and rank != me:
+            call = entry["name"] == work.lane.name and entry["last"].get(place)
+            if call and rank != me:
                 calls[rank] = call
     if len(set(calls.values())) < 2:
         return None
@@ -76,12 +76,14 @@ def lost(pages, work, me, now):
         "; ..." * (len(ranks) > MAX_LOST))
 
 
-def others(pages, work, me, now):
-    """Say who has not arrived, and what those ranks are doing; what all are, if all have."""
-    missing, text = absent(pages, work, me), ""
+def others(pages, work, me, now, missing, gone):
+    """Say who has not arrived, and what those ranks are doing; what all are, if all have.
+
+    missing, gone: the results of `absent` and `lost`.
+    """
+    text = gone
     if missing:
-        text = f"; not arrived: rank{'s' * (len(missing) > 1)} {_listed(missing)}"
-    text += lost(pages, work, me, now)
+        text = f"; not arrived: rank{'s' * (len(missing) > 1)} {_listed(missing)}{gone}"
     for rank in missing or [rank for rank in work.lane.ranks if rank != me]:
         if rank in pages and fate(pages[rank]):
             continue  # that was told first
@@ -97,8 +99,10 @@ def _told(page, now):
 
 
 def _calls(page, lane):
-    return next((entry["calls"] for entry in (page or {}).get("lanes", ())
-                 if entry["name"] == lane), 0)
+    for entry in (page or {}).get("lanes", ()):
+        if entry["name"] == lane:
+            return entry["calls"]
+    return 0
 
 
 def _listed(ranks, most=16):

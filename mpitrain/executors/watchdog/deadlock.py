@@ -66,8 +66,8 @@ def find_deadlock(pages: Pages, size: int) -> set[int]:
     """
     if len(pages) < size:
         return set()
-    channels = {page["awaits"][0]: _Channel() for page in pages.values() if page.get("awaits")}
-    stuck = set()
+    names = {page["awaits"][0] for page in pages.values() if page.get("awaits")}
+    channels, stuck = {name: _Channel() for name in names}, set()
     for rank, page in pages.items():
         for log in page["lanes"]:
             if log["name"] in channels:
@@ -104,8 +104,10 @@ def _awaited_ranks(pages: Pages, me: int) -> list[int]:
 
 def fingerprint(pages: Pages, stuck: Collection[int]) -> list[object]:
     """Return a value that changes when one of the ranks makes progress."""
-    counts = {rank: [log["calls"] for log in pages[rank]["lanes"]] for rank in stuck}
-    return [(rank, pages[rank]["awaits"], counts[rank]) for rank in sorted(stuck)]
+    value: list[object] = []  # flat, because a list per rank would start the garbage collector
+    for rank in sorted(stuck):
+        value += [rank, *pages[rank]["awaits"], *(log["calls"] for log in pages[rank]["lanes"])]
+    return value
 
 
 def find_culprit(pages: Pages, stuck: Collection[int]) -> int:
