@@ -17,6 +17,7 @@ their own.
 It is not concerned with when anything happens: see `schedule` for when and `hooks` for who acts.
 """
 
+import contextlib
 import copy
 import mmap
 from math import inf
@@ -246,7 +247,7 @@ class Arena:
     def move(self, kind):
         """Go on in new memory for what is of one kind, and forget what lay in the old."""
         old = place_of(self.flats[kind])
-        new = self.flats[kind] = retained(torch.zeros_like(self.flats[kind]))
+        new = self.flats[kind] = retained(_zeros(self.flats[kind].numel(), *kind[:2]))
 
         def moved(view):
             return (torch.as_strided(new, view.size(), view.stride(), view.storage_offset())
@@ -276,11 +277,13 @@ def _zeros(count, dtype, device):
     """Return zeros. Many in host memory take it only as they are written.
 
     So the first gradients move in without a second copy, which counts after a resume: then the
-    optimizer's state exists already.
+    optimizer's state exists already. Huge pages shorten every pass over them.
     """
     if device.type != "cpu" or count * dtype.itemsize < BUCKET_BYTES:
         return torch.zeros(count, dtype=dtype, device=device)
     pages = mmap.mmap(-1, count * dtype.itemsize, flags=mmap.MAP_PRIVATE)
+    with contextlib.suppress(AttributeError, OSError):  # a system without transparent huge pages
+        pages.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(pages, dtype=dtype)
 
 

@@ -2,11 +2,12 @@
 
 import random
 from math import inf
+from pathlib import Path
 
 import pytest
 import torch
 
-from mpitrain.gradients.arena import ALIGN, Arena, cut
+from mpitrain.gradients.arena import ALIGN, BUCKET_BYTES, Arena, cut
 from mpitrain.gradients.schedule import TABLE, AtEnd, InOrder, Interval, priority_order, timeline
 
 
@@ -29,6 +30,27 @@ def test_every_parameter_is_in_exactly_one_bucket_and_none_is_over_its_limit():
 
 def test_buckets_are_numbered_in_the_order_in_which_they_become_full():
     assert cut("abba", [1, 1, 1, 1], inf, inf) == [(1, 2), (0, 3)]
+
+
+def mapping_flags(address):
+    """Return the kernel's flags of the mapping that contains `address`."""
+    for key, *values in map(str.split, Path("/proc/self/smaps").read_text().splitlines()):
+        if not key.endswith(":"):
+            first, last = (int(bound, 16) for bound in key.split("-"))
+        elif key == "VmFlags:" and first <= address < last:
+            return values
+    raise LookupError(address)
+
+
+@pytest.mark.skipif(
+    not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="no transparent huge pages"
+)
+def test_a_large_buffer_asks_for_huge_pages_also_after_it_has_moved():
+    arena = Arena([torch.empty(BUCKET_BYTES, dtype=torch.uint8)], [0])
+    assert "hg" in mapping_flags(arena.slots[0].view.data_ptr())
+    arena.move(arena.kinds[0])
+    assert "hg" in mapping_flags(arena.slots[0].view.data_ptr())
+    assert not arena.slots[0].view.any()
 
 
 def test_slices_start_on_64_bytes_and_do_not_overlap():
