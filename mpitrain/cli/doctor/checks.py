@@ -2,6 +2,8 @@
 fail. A check returns (verdict, what was found, remedy).
 """
 
+from itertools import combinations
+
 from mpitrain.cli.doctor.finding import Finding
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem, rdma, shared_memory
@@ -37,9 +39,10 @@ def check_masks(ranks):
             return ("FAIL", f"rank {a.rank} on {a.host} has {a.threads} threads on {len(a.mask)} "
                     f"cores ({_cores(a.mask)})", "export SRUN_CPUS_PER_TASK, or bind with "
                     "mpiexec --bind-to none; or lower OMP_NUM_THREADS")
-        for b in ranks:
-            both = set(a.mask) & set(b.mask)
-            if a.rank < b.rank and a.host == b.host and both and set(a.mask) != set(b.mask):
+    for local in _by_host(ranks).values():
+        distinct = {frozenset(r.mask): r for r in reversed(local)}  # the first rank of each mask
+        for a, b in combinations(sorted(distinct.values(), key=lambda r: r.rank), 2):
+            if both := set(a.mask) & set(b.mask):
                 return ("WARN", f"ranks {a.rank} and {b.rank} on {a.host} share the cores "
                         f"{_cores(sorted(both))} of {_cores(a.mask)} and {_cores(b.mask)}",
                         "bind the ranks to cores of their own, or none of them")
@@ -47,8 +50,7 @@ def check_masks(ranks):
 
 
 def check_cores(ranks):
-    for host in sorted({r.host for r in ranks}):
-        local = [r for r in ranks if r.host == host]
+    for host, local in sorted(_by_host(ranks).items()):
         cores = len({core for r in local for core in r.mask})
         threads = sum(r.threads for r in local)
         if threads > cores:
@@ -143,10 +145,7 @@ def check_space(ranks):
 
 
 def check_shared_memory(ranks):
-    hosts = {}
-    for r in ranks:
-        hosts.setdefault(r.host, []).append(r)
-    for host, local in hosts.items():
+    for host, local in _by_host(ranks).items():
         if len(local) > shared_memory.MOST:
             return ("WARN", f"{host} has {len(local)} ranks; shared memory supports "
                     f"{shared_memory.MOST}", "start fewer ranks with more threads each")
@@ -240,6 +239,13 @@ CHECKS = {
 def examine(ranks):
     """Return the Finding of every check, in the table's order."""
     return [Finding(name, *check(ranks)) for name, check in CHECKS.items()]
+
+
+def _by_host(ranks):
+    hosts = {}
+    for r in ranks:
+        hosts.setdefault(r.host, []).append(r)
+    return hosts
 
 
 def _odd(values):

@@ -156,6 +156,23 @@ def test_a_check_finds_its_other_faults(check, ranks, found):
     assert finding.verdict != "PASS" and found in finding.found
 
 
+def test_the_checks_read_each_mask_a_few_times_however_many_ranks_there_are():
+    reads = []
+
+    class Mask(tuple):
+        def __iter__(self):
+            reads.append(1)
+            return super().__iter__()
+
+    ranks = [
+        facts.Facts(rank=rank, host=f"node{rank // 257}", mask=Mask(range(300)))
+        for rank in range(2 * 257)
+    ]
+    findings = {finding.check: finding for finding in checks.examine(ranks)}
+    assert findings["masks"].verdict == "PASS" and len(reads) <= 4 * len(ranks)
+    assert "node0 has 257 ranks; shared memory supports 256" in findings["shared memory"].found
+
+
 def test_more_ranks_than_cores_are_not_told_to_take_fewer_threads():
     ranks = [dataclasses.replace(rank, mask=(0,), threads=1) for rank in sound()]
     assert verdicts(ranks)["cores"].remedy == "start at most 1 ranks on that host"
