@@ -12,6 +12,7 @@ from pathlib import Path
 from mpitrain.executors.runners.dtypes import OPS
 
 ABI = 1  # MT_CUDA_ABI of native/folds.cu
+MAX_SOURCES = 256  # MOST of native/folds.cu
 BUILT = Path(__file__).resolve().parents[2] / "_native" / "libmpitrain_cuda.so"
 
 
@@ -21,7 +22,7 @@ def fold(op, dtype, target, sources, divisor=None):
     All are equally long flat tensors of one device; queued on its current stream.
     """
     library, _ = load()
-    if library is None or not target.is_cuda:
+    if library is None or not target.is_cuda or len(sources) > MAX_SOURCES:
         _by_torch(op, dtype, target, sources, divisor)
         return
     import torch
