@@ -13,13 +13,13 @@ def test_many_ranks_compute_right_and_name_a_late_and_a_failed_rank(environ, tmp
     go_on = tmp_path / "go-on"
     environ["MPITRAIN_WARN_AFTER"] = "5"
     with Launch(RANKS, "many_ranks.py", [go_on], (), environ, tmp_path) as launched:
-        launched.wait_for("float64 x 77", errors=True)
+        launched.wait_for("in await_late_rank", errors=True)
         go_on.touch()
         ended = launched.finish()
 
     output, errors = "\n".join(ended.output), "\n".join(ended.errors)
     assert f"{RANKS} ranks, by node" in output and "collectives are right" in output, ended
-    (stall,) = (line for line in ended.errors if "float64 x 77" in line)
+    (stall,) = (line for line in ended.errors if "in await_late_rank" in line)
     late = RANKS - 2
     assert re.search(rf"not arrived: rank {late}; rank {late} on .*many_ranks.py", stall), ended
     calls, seconds = re.search(r"(\d+) calls to .* of (\S+) s", output).groups()

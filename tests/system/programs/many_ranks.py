@@ -21,6 +21,10 @@ def say(text):
         print(text, flush=True)
 
 
+def await_late_rank():
+    comm.all_reduce(np.zeros(1))
+
+
 say(f"{size} ranks, by {comm.chosen('all_reduce', 1 << 20)}")
 for count in (1, 1500, 50_021):  # one step, one chunk, several chunks
     base = np.arange(count)
@@ -49,7 +53,7 @@ if sys.argv[1:]:
     if rank == size - 2:
         while not os.path.exists(sys.argv[1]):
             time.sleep(0.2)
-    comm.all_reduce(np.zeros(77))
+    await_late_rank()
     seconds, total = time.monotonic() - began, comm.all_reduce(np.array([len(calls)]))[0]
     say(f"{total} calls to the run directory in a stall of {seconds:.1f} s")
     comm.barrier()
