@@ -11,7 +11,8 @@ from math import inf
 from mpitrain.collectives.machine import DEFAULT
 
 FEW = 8       # nodes whose messages to all others at once do not flood a network
-NEARLY = 1.05  # times the least cost
+NEARLY = 1.05  # times the least cost: up to 4 MiB on 2 nodes, and 64 KiB on 4
+NEARLY_DIRECT = 1.015  # the same for `direct`, which sends more messages: from 1.4 MB on 4 nodes
 
 
 @lru_cache(maxsize=4096)
@@ -41,9 +42,10 @@ def choose(collective, size, nbytes, nodes=None, machine=DEFAULT, reproducible=F
     costs = {name: row.cost(size, nbytes, machine, nodes, slots) for name, row in fit.items()}
     least = min(costs.values())
     if 1 < size == len(set(nodes or ())) <= FEW:
-        for name in ("direct", "recursive_doubling") if size > 2 else ("recursive_doubling",):
-            if costs.get(name, inf) <= NEARLY * least:
-                return name
+        if size > 2 and costs.get("direct", inf) <= NEARLY_DIRECT * least:
+            return "direct"
+        if costs.get("recursive_doubling", inf) <= NEARLY * least:
+            return "recursive_doubling"
     # a hair more than the least: forms that are equal on paper differ in their last bits
     return next(name for name in costs if costs[name] <= least * (1 + 1e-9))
 

@@ -226,9 +226,9 @@ def test_choose_lets_few_nodes_speak_all_at_once_where_it_costs_little_more():
     def chosen(count, nbytes, **options):
         return choose("all_reduce", count, nbytes, nodes=tuple(range(count)), **options)
 
-    assert {chosen(count, 4 << 20) for count in range(3, FEW + 1)} == {"direct"}
+    assert {chosen(count, 8 << 20) for count in range(3, FEW + 1)} == {"direct"}
     assert "direct" not in {chosen(count, 4 << 20) for count in (2, FEW + 1, 64)}
-    assert "direct" not in {chosen(4, 4096), chosen(4, 4 << 20, reproducible=True)}
+    assert "direct" not in {chosen(4, 1 << 20), chosen(4, 4 << 20, reproducible=True)}
     assert choose("all_reduce", 4, 4 << 20, nodes=blocks(2, 2)) != "direct"
     assert chosen(2, 4 << 20) == chosen(4, 64 << 10) == "recursive_doubling"
     assert chosen(2, 16 << 20) == "ring"
