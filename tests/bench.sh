@@ -33,7 +33,7 @@ NODES=(.venv/bin/python tests/cluster/steps.py --delay 50 --timeout 400)
 for venv in .venv .venv-openmpi; do
     FAST=("$venv/bin/python" tests/cluster/steps.py --delay 50 --rate 10gbit --program bench.py)
     for layout in "1 1" "2 2" "1 1 1 1"; do
-        run "${FAST[@]}" --layout $layout -- all_reduce --sizes 64K..64M --peers mpi,gloo --pairs 10
+        run "${FAST[@]}" --layout $layout -- all_reduce --sizes 64K..64M --peers mpi,gloo --pairs 8
     done
     run "${FAST[@]}" --layout 1 1 1 1 -- all_to_all --sizes 8M --peers mpi,gloo --pairs 20
 done

@@ -48,8 +48,8 @@ def check(comm, contender):
 
 def _calls(comm, runner):
     """Return how many calls make one sample: the same number on every rank."""
-    runner.seconds(1)
-    if getattr(runner, "alone", False):
+    first = comm.all_reduce(numpy.array([runner.seconds(1)]), "min")[0]
+    if getattr(runner, "alone", False) or first > 5 * NETWORK_SAMPLE:
         return 1
     tries = numpy.array([runner.seconds(2) for _ in range(3)])
     comm.all_reduce(tries, "max")
