@@ -173,7 +173,7 @@ def piece_on(beta):
     """Return the bytes after which messages are cut where a byte takes `beta` s between nodes.
 
     MPICH over TCP answers a long message's request to be sent between two others, so that a piece
-    should take milliseconds only; but at 10 Gbit/s pieces below PIECE take twice as long in all.
+    should take milliseconds only; at 10 Gbit/s, pieces below PIECE gain nothing.
     With Open MPI no difference was seen. Nor do these help: to send before receiving, one bucket
     under way and not two, settings of UCX (UCX_TCP_PUT_ENABLE, UCX_RNDV_SCHEME, socket buffers).
     """
