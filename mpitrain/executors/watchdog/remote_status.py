@@ -13,6 +13,8 @@ REQUEST_TAG, REPLY_TAG = 1, 2  # a node's pages; the report
 STANDBY_TAG, WAKE_TAG = 3, 4  # pages that need no reply; a request to stop exists
 PROBES = 16  # a probe may advance the library by one packet, and report no message yet
 
+_abandoned: list[object] = []  # requests, with the buffers that MPI may still use
+
 
 class RemoteStatus:
     """Sends and receives on the watchdog's own communicator, from one thread at a time.
@@ -26,7 +28,6 @@ class RemoteStatus:
         self._queued: dict[tuple[int, int], bytes] = {}  # by peer and tag
         self._sends: dict[tuple[int, int], tuple[MPI.Request, bytes]] = {}
         self._receives: list[tuple[MPI.Request, int, int, bytearray]] = []
-        self._failed: list[MPI.Request] = []  # they keep their buffers alive
 
     def send(self, peer: int, tag: int, data: bytes) -> None:
         self._queued[peer, tag] = zlib.compress(data, 1)
@@ -59,7 +60,7 @@ class RemoteStatus:
         return arrived
 
     def settle(self, seconds: float) -> None:
-        """Complete all ranks' transfers, as MPI_Finalize needs. Collective."""
+        """Complete all ranks' transfers, as MPI_Finalize needs, or give up. Collective."""
         self._queued.clear()
         barrier, deadline = None, time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -69,6 +70,7 @@ class RemoteStatus:
             if barrier is not None and barrier.Test() and not self._receives:
                 return
             time.sleep(0.0001)
+        _abandoned.append(self)
 
     def _start(self, peer: int, tag: int) -> None:
         from mpi4py import MPI
@@ -83,5 +85,5 @@ class RemoteStatus:
         try:
             return request.Test()
         except MPI.Exception:
-            self._failed.append(request)
+            _abandoned.append(request)
             return True

@@ -35,6 +35,7 @@ PERIOD = 1.0         # seconds between two looks
 STUCK_AFTER = 4.0    # seconds without Python's lock: all stacks go into the run directory
 EXCUSED = 3600.0     # seconds for which an announcement counts
 PATIENCE = 4.0 * TAKEOVER  # seconds that a report may take, if a leader and a node must be replaced
+REPORT_VALID = 4 * MAX_BACKOFF  # seconds: copy, analysis and reading each back off
 FRESH = 5.0          # seconds that this node's pages may take to be newer than a failure
 FEW = 8              # ranks: in a job of so many, each warns, and on one node reads all pages
 MAX_LISTED = 16      # waits on a page
@@ -170,8 +171,9 @@ class Watch:
         """Return the finding for `work`: see `analysis`. None: it is asked for; call again."""
         report, now = self.monitor.report, time.time()
         finding = report and find_wait(report, work.lane.name, work.place)
-        if not self._reads_pages and not (
-                finding and self._excused(finding) and now - report["time"] < 2 * MAX_BACKOFF):
+        if self._reads_pages or (finding and now - report["time"] > REPORT_VALID):
+            finding = None
+        if not self._reads_pages and not (finding and self._excused(finding)):
             asked = self._asked.get(work) or self._ask(work)
             # After a pause of this length, a node that has sent no copy will send none.
             settled = self._idle() > self._longest_pause() + 2 * TAKEOVER
@@ -179,9 +181,8 @@ class Watch:
             if not current and now - asked < PATIENCE:
                 return None
         self._asked.pop(work, None)
-        if finding and not self._reads_pages and now - report["time"] < 3 * MAX_BACKOFF:
-            return finding
-        return self._analyser.explain(read_pages(self._directory, self._run), work, self.rank)
+        return finding or self._analyser.explain(read_pages(self._directory, self._run), work,
+                                                 self.rank)
 
     def _ask(self, work):
         """Ask for a new report through the page; return when."""
@@ -334,8 +335,8 @@ class Watch:
         self._closing = True
         self._wanted.set()
         self._thread.join()
-        if well and self._remote is not None:
-            self._remote.settle(self.engine.timeout)
+        if self._remote is not None:
+            self._remote.settle(self.engine.timeout if well else 0.0)
         self.monitor.close()
         self._page.close()
         self._place.close()

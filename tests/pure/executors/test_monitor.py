@@ -184,6 +184,14 @@ def test_a_deadlock_across_nodes_is_reported_within_seconds(make_job):
     assert {one.report["deadlock"]["culprit"] for one in job.monitors} == {7}
 
 
+def test_with_neither_files_nor_messages_each_node_analyses_its_own_pages(tmp_path, monkeypatch):
+    job = Job(tmp_path, monkeypatch, 3, "neither")
+    job.states[3] = {"busy": "validation"}
+    job.run(2)
+    findings = [analysis.find_wait(job.monitors[rank].report, "buckets", 8) for rank in (0, 2)]
+    assert [finding["busy"] for finding in findings] == [False, True]
+
+
 def count_steps(function):
     """Return how many lines of Python `function` runs, and its result."""
     steps = 0
