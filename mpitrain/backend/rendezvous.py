@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from mpitrain.errors import UsageError
+from mpitrain.runtime import mpi_lifecycle
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -115,6 +116,7 @@ class LazyStore(dist.Store):
     """A TCPStore that rank 0 starts when any rank first uses it. All ranks must construct it.
 
     Rank 0 may not be among its users, so a thread there answers requests for the port over MPI.
+    The thread and its communicator outlive `mpitrain.shutdown()`, as gloo groups do.
     """
 
     timeout: timedelta  # of the base class; torch's type stubs lack it
@@ -123,16 +125,15 @@ class LazyStore(dist.Store):
         super().__init__()
         self._rank = comm.rank
         self._server = _find_server(comm.rank, comm.all_gather_object)
-        self._mpi = comm._duplicate("store")
+        self._mpi = comm._caller.duplicate(comm._setup, "store")
         self._store: dist.TCPStore | None = None
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._thread = threading.Thread(target=self._answer, name="mpitrain-store", daemon=True)
-        comm._engine.owned.insert(0, self)  # freed before its communicator
+        mpi_lifecycle.thread_stoppers.append(self._close)
         if comm.rank == 0:
             self._thread.start()
 
-    def Free(self) -> None:
-        """Stop answering. The engine calls it once all ranks have ended their programs."""
+    def _close(self) -> None:
         self._closed.set()
         if self._rank == 0:
             self._thread.join()
@@ -147,7 +148,7 @@ class LazyStore(dist.Store):
 
     def _request(self) -> dist.TCPStore:
         if self._closed.is_set():
-            raise UsageError("the store is first used after mpitrain.shutdown(); call that last")
+            raise UsageError("the store is first used after MPI.Finalize(); call that last")
         seconds = self.timeout.total_seconds()
         deadline = time.monotonic() + seconds
         request = self._mpi.isend(None, 0)
@@ -163,8 +164,7 @@ class LazyStore(dist.Store):
         from mpi4py import MPI
 
         status = MPI.Status()
-        # After a failure, a program can finalize MPI although the engine has freed nothing.
-        while not self._closed.wait(IDLE_SECONDS) and not MPI.Is_finalized():
+        while not self._closed.wait(IDLE_SECONDS):
             for _ in range(PROBES):
                 while request := self._mpi.improbe(status=status):
                     request.recv()

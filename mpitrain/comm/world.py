@@ -72,6 +72,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
         _world.device  # noqa: B018, chosen now if it was not before
     _register_exit()
     signals.watch_engine(engine)
+    mpi_lifecycle.before_finalize(MPI, mpi_lifecycle.stop_threads)  # if mpi4py has started MPI
     mpi_lifecycle.before_finalize(MPI, _before_finalize)
     _cut(_world)
     _check_transport(_world)

@@ -185,6 +185,7 @@ def finalize(exit_code=0):
 
     if _finalizes and MPI.Is_initialized() and not MPI.Is_finalized():
         mpi_lifecycle.finalize(MPI, exit_code != 0, give_up)
+    mpi_lifecycle.stop_threads()  # mpi4py may end MPI next
 
 
 def finalize_at_exit(exit_code):

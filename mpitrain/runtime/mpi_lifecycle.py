@@ -29,6 +29,7 @@ DRAIN_SECONDS = 5.0
 Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, monotonic time, action
 aborting = threading.Event()  # set when mpi4py will call MPI_Abort at exit
 _failed = array("i")  # the buffer of `_await_all`: it must outlive an unfinished request
+thread_stoppers: list[Callable[[], None]] = []  # of threads that use MPI until its very end
 
 
 def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = None) -> None:
@@ -48,7 +49,14 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
     with _after(warn_after, lambda: warn(rank, explain(warn_after))):
         with _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
             _call(MPI, "MPI_Init_thread", None, None, required, ctypes.byref(provided))
+    before_finalize(MPI, stop_threads)
     before_finalize(MPI, lambda: _await_all(MPI, False))
+
+
+def stop_threads() -> None:
+    """Stop the threads that still use MPI. Local; once all ranks have ended their programs."""
+    while thread_stoppers:
+        thread_stoppers.pop()()
 
 
 @cache

@@ -145,3 +145,29 @@ def test_import_torch_never_fails(run, first, value, registered):
 def test_the_store_has_no_port_until_it_is_used_and_then_one_address(run):
     ended = run([*LAUNCH, "3"], (PROGRAMS / "ports.py").read_text())
     assert "the store listens on 127.0.0.1" in ended.stdout
+
+
+@pytest.mark.rare
+@pytest.mark.parametrize(
+    "first, last",
+    [
+        ("", "mt.shutdown()"),
+        ("", "mt.shutdown(); rank or MPI.Finalize()"),
+        ("import mpi4py.MPI", ""),
+    ],
+)
+def test_the_store_is_first_used_after_rank_0_has_ended_its_program(run, first, last):
+    text = f"""{first}
+import datetime, torch, torch.distributed as dist, mpitrain as mt
+comm = mt.init()
+from mpi4py import MPI
+rank, nodes, comm.node_count = comm.rank, comm.node_count, 2
+dist.init_process_group(timeout=datetime.timedelta(seconds=30))
+comm.node_count = nodes
+{last}
+if rank:
+    x = torch.ones(1)
+    dist.all_reduce(x, group=dist.new_group([1, 2], backend="gloo"))
+    print("sum", x.item())
+"""
+    assert run([*LAUNCH, "3"], text).stdout.count("sum 2.0") == 2
