@@ -58,7 +58,7 @@ def _own_files(listing: Path, launch: str) -> dict[str, int]:
     """Return the files in `listing`, if a rank of this launch wrote it on this host."""
     with open(listing, "rb", opener=filesystem.open_regular) as file:
         status = os.fstat(file.fileno())
-        if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) or not filesystem.is_own(listing, status):
             return {}
         entry, host = json.load(file), os.uname().nodename
     return entry["files"] if (entry["launch"], entry["host"]) == (launch, host) else {}
@@ -70,5 +70,5 @@ def _remove(path: Path, inode: int) -> None:
             shutil.rmtree(path, ignore_errors=True)
         return
     with contextlib.suppress(FileNotFoundError):  # another rank has listed it too
-        if path.lstat().st_ino == inode:
+        if path.parent == Path(SHARED) and path.lstat().st_ino == inode:
             path.unlink()

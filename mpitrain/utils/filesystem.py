@@ -12,6 +12,7 @@ import contextlib
 import errno
 import os
 import stat
+import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -130,7 +131,8 @@ def open_regular(path: str | Path, flags: int, mode: int = 0o666) -> int:
             raise _refusal(path, "not a regular file")
         if status.st_uid != os.geteuid():
             parent = os.stat(Path(path).parent)
-            if parent.st_mode & stat.S_ISVTX and parent.st_uid != status.st_uid:
+            public = parent.st_mode & stat.S_ISVTX and parent.st_uid != status.st_uid
+            if public and not is_own(path, status):
                 raise _refusal(path, f"owned by another user (uid {status.st_uid})")
         os.set_blocking(descriptor, True)
         if flags & os.O_TRUNC and status.st_size:
@@ -139,6 +141,18 @@ def open_regular(path: str | Path, flags: int, mode: int = 0o666) -> int:
         os.close(descriptor)
         raise
     return descriptor
+
+
+def is_own(path: str | Path, status: os.stat_result) -> bool:
+    """Return whether the file at `path`, which has this `status`, belongs to this user.
+
+    NFS may store another id than the user's (root_squash, id mapping); a new file shows which.
+    """
+    if status.st_uid == os.geteuid():
+        return True
+    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=Path(path).parent) as new:
+        return status.st_uid == os.fstat(new.fileno()).st_uid
+    return False
 
 
 def _refusal(path: str | Path, reason: str) -> PermissionError:
@@ -168,4 +182,4 @@ def is_private_directory(path: str | Path) -> bool:
     except OSError:
         return False
     writable = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not writable
+    return stat.S_ISDIR(status.st_mode) and not writable and is_own(path, status)

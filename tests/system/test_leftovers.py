@@ -67,7 +67,9 @@ def test_a_rank_with_workers_is_known_as_killed_though_it_is_gone_at_once(monkey
         ("ended", set()),
         ("launch", set()),
         ("mode", set()),
-        ("owner", set()),
+        ("mapped id", {"pymp-own", "shared"}),
+        ("not shared memory", {"pymp-own"}),
+        pytest.param("owner", set(), marks=pytest.mark.skipif(os.geteuid(), reason="needs root")),
     ],
 )
 def test_only_what_a_rank_of_this_launch_has_listed_is_removed(
@@ -87,7 +89,11 @@ def test_only_what_a_rank_of_this_launch_has_listed_is_removed(
     listing.write_text(json.dumps(json.loads(listing.read_text()) | {"files": files}))
     if change == "mode":
         listing.chmod(0o664)
+    if change != "not shared memory":
+        monkeypatch.setattr(cleanup, "SHARED", str(tmp_path))
     if change == "owner":
+        os.chown(listing, 4321, -1)
+    if change == "mapped id":  # as on NFS with root_squash
         monkeypatch.setattr(os, "geteuid", lambda: listing.stat().st_uid + 1)
     cleanup.remove(tmp_path, "this", ended={0} if change == "ended" else ())
     assert names - set(os.listdir(tmp_path)) == removed

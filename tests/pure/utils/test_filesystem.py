@@ -57,6 +57,15 @@ def test_a_foreign_file_is_refused_only_in_a_sticky_directory(tmp_path):
     assert (tmp_path / "log").read_text() == "theirs"
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+def test_own_files_are_accepted_where_nfs_stores_another_id(tmp_path, monkeypatch):
+    os.chown(tmp_path, 4321, -1)
+    tmp_path.chmod(0o1777)
+    monkeypatch.setattr(os, "geteuid", lambda: 1234)
+    open(tmp_path / "log", "w", opener=filesystem.open_regular).close()
+    assert filesystem.read_file(tmp_path / "log") == b"" and os.listdir(tmp_path) == ["log"]
+
+
 def test_publishing_a_status_page_does_not_change_what_a_reader_has_open(tmp_path):
     status.publish_page(tmp_path / "page", {"step": 1})
     with open(tmp_path / "page", "rb") as reader:
