@@ -9,7 +9,6 @@ import codecs
 import os
 import re
 import select
-import stat
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -52,18 +51,16 @@ def _read_bytes(path: str, max_bytes: int) -> bytes:
     data, ready = bytearray(), select.poll()
     with open(path, "rb", 0, opener=lambda *args: os.open(path, args[1] | os.O_NONBLOCK)) as file:
         ready.register(file, select.POLLIN)
-        while (chunk := file.read(1 << 16)) != b"":
-            if chunk is None and not ready.poll(1000 * PIPE_SECONDS):
-                raise UsageError(f"{path!r} has sent nothing for {PIPE_SECONDS} s; give a file")
+        while ready.poll(1000 * PIPE_SECONDS):  # first: a FIFO reads as empty until it has a writer
+            if (chunk := file.read(1 << 16)) == b"":
+                return bytes(data)
             data += chunk or b""
             if len(data) > max_bytes:
                 raise UsageError(
                     f"{path!r} is longer than the limit of {max_bytes >> 20} MiB; check that it "
                     "is the right file, or shorten it"
                 )
-        if not data and stat.S_ISFIFO(os.fstat(file.fileno()).st_mode):
-            raise UsageError(f"{path!r} is a pipe to which nothing was written; give a file")
-    return bytes(data)
+    raise UsageError(f"{path!r} has sent nothing for {PIPE_SECONDS} s; give a file")
 
 
 def parse(loads: Callable[[str], Any], text: str) -> Any:

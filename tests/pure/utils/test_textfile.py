@@ -17,6 +17,7 @@ from mpitrain.collectives import TABLE
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.comm import table
 from mpitrain.errors import UsageError
+from mpitrain.utils import textfile
 
 SAVED = {  # how an editor saves a text
     "byte-order mark": lambda text: codecs.BOM_UTF8 + text.encode(),
@@ -78,7 +79,10 @@ def test_what_is_no_text_is_said_to_be_none(tmp_path, what):
 
 
 @pytest.mark.parametrize("what", READERS)
-def test_a_pipe_is_read_but_not_one_without_a_writer_nor_an_endless_file(tmp_path, what):
+def test_a_pipe_is_read_but_not_one_without_a_writer_nor_an_endless_file(
+    tmp_path, monkeypatch, what
+):
+    monkeypatch.setattr(textfile, "PIPE_SECONDS", 0)
     text, read = READERS[what]
     (tmp_path / "clean.txt").write_text(text, encoding="utf-8")
     source, sink = os.pipe()
@@ -88,11 +92,18 @@ def test_a_pipe_is_read_but_not_one_without_a_writer_nor_an_endless_file(tmp_pat
     assert read(tmp_path / "pipe.txt") == read(tmp_path / "clean.txt")
     os.close(source)
     os.mkfifo(tmp_path / "fifo.txt")
-    with pytest.raises(UsageError, match="is a pipe to which nothing was written"):
+    with pytest.raises(UsageError, match="has sent nothing for 0 s"):
         read(tmp_path / "fifo.txt")
     (tmp_path / "zeros.txt").symlink_to("/dev/zero")
     with pytest.raises(UsageError, match=r"longer than the limit of \d+ MiB"):
         read(tmp_path / "zeros.txt")
+
+
+def test_a_command_may_print_no_nodes_to_exclude():
+    source, sink = os.pipe()
+    os.close(sink)
+    assert exclude.read(f"/dev/fd/{source}") == []
+    os.close(source)
 
 
 SUBMIT, STEP = "submit --site local --print", "simulate step --ranks 4 --profile"
