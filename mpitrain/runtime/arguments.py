@@ -28,4 +28,4 @@ def restore(words: Sequence[str]) -> list[str]:
     """Undo `protect`."""
     if not words or words[0] != FLAG:
         return list(words)
-    return [os.fsdecode(unquote_to_bytes(word[1:])) for word in words[1:]]
+    return [os.fsdecode(unquote_to_bytes(os.fsencode(word[1:]))) for word in words[1:]]

@@ -3,6 +3,7 @@
 Faults: see test_slurm.
 """
 
+import json
 import re
 import sys
 from pathlib import Path
@@ -122,6 +123,17 @@ def test_a_bench_job_times_the_collectives_and_leaves_a_table_to_use(slurm, tmp_
         r"^to use the table: export MPITRAIN_TABLE=(.*)$", job.text(), re.MULTILINE
     )
     assert Path(place) == job.out / "table.json" and table.read(place) is not None
+
+
+@pytest.mark.rare
+def test_srun_takes_no_argument_for_its_own(slurm, tmp_path):
+    words = [":", "", "--mca", "a b\r\n", "%41", "--", "-n", "é"]
+    (tmp_path / "note.py").write_text(
+        "import json, os, sys\nopen(os.environ['RANK'], 'w').write(json.dumps(sys.argv[1:]))\n"
+    )
+    job = slurm.submit(tmp_path, 0, program=["note.py", *words])
+    job.wait("COMPLETED")
+    assert [json.loads((tmp_path / rank).read_text()) for rank in "01"] == [words, words]
 
 
 def is_within(lines, log):

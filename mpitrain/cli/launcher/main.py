@@ -110,6 +110,8 @@ def _arguments_start(argv, parser):
     while index < len(argv) and argv[index].startswith("-"):
         if argv[index] in ("-m", "--"):
             return index + 2
+        if argv[index].startswith("-m"):  # -mmodule
+            break
         index += 2 if argv[index] in with_value else 1
     return index + 1
 

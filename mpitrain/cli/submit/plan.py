@@ -115,9 +115,6 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
                          "other; put {task} in it")
     directives = [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives]
     _check_text(run, site, site_name, directives)
-    if kind == "apptainer" and ":" in run.program:
-        raise UsageError("program has the argument ':', at which srun starts another program; "
-                         "join it to its option, as '--separator=:'")
     env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
     per_node = run.ranks_per_node or site.ranks_per_node
     spares = run.spares if kind == "train" and site.scheduler == "slurm" else 0
@@ -131,6 +128,7 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "env": {**site.env, **env}, "python": quote(run.python, run.expand),
         "own_run_dir": run.run_dir and quote(run.run_dir, True),
         "program": words(run.program, run.expand), "preflight": run.preflight,
+        "has_colon": ":" in run.program,
         "most_restarts": run.most_restarts, "warn_seconds": run.warn_seconds,
     }
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"])

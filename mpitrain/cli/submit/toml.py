@@ -25,7 +25,7 @@ class _Float(float):
     """Prints as it was typed, so that the argument 3.10 does not become 3.1."""
 
     def __init__(self, text: str) -> None:
-        self._text = text
+        self._text = text.replace("_", "")  # C reads 1_000.5 as 1
 
     def __str__(self) -> str:
         return self._text

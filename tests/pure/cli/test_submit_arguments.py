@@ -94,6 +94,28 @@ def test_a_script_passes_them_on_at_every_start(environ, capsys, seed, options, 
     assert Path("nodes").read_text() == "a\n"
 
 
+def test_srun_passes_them_into_a_container(environ, capsys):
+    words = ["train.py", *random_words(8, 100)]
+    text = f'name = "a"\nprogram = {json.dumps(words, ensure_ascii=False)}'
+    Path("run.toml").write_text(text.replace("\x7f", "\\u007f"), encoding="utf-8")
+    Path("srun").write_text("#!/bin/bash\nprintf '%s\\0' \"$@\" > given\n")
+    Path("srun").chmod(0o755)
+    assert (
+        main(["submit", "run.toml", "--site", "generic-ethernet", "--kind", "apptainer", "--print"])
+        == 0
+    )
+    Path("script").write_text(capsys.readouterr().out, encoding="utf-8")
+    environ["SLURM_JOB_NAME"] = "a"
+    subprocess.run(["bash", "script"], env=environ, timeout=60, capture_output=True, check=False)
+    given = list(map(os.fsdecode, Path("given").read_bytes().split(b"\0")[:-1]))
+    assert ":" not in given
+    assert arguments.restore(given[given.index("mpitrain.start") + 1 :]) == words
+
+
+def test_a_module_may_be_joined_to_its_option():
+    assert launcher._options(["-n", "1", "-mmodule", "a", "-n"]).module == ["module", "a", "-n"]
+
+
 def test_bytes_that_are_not_utf8_are_quoted_for_bash():
     words = random_words(5, 100, [*PIECES, "\udc80", "\udcff"])
     printed = subprocess.check_output(
