@@ -262,9 +262,13 @@ class Communicator:
                             measured=self._measured, seat=self._seat,
                             placement=tuple(self._caller.nodes[rank] for _, rank in members))
 
-    def lane(self, name):
-        """Return a GroupLane, with an order of its own: a new one, or one retired. Collective."""
-        lane = self._spare.take(name, self.all_gather_object) or self._new_lane(name, window=2)
+    def lane(self, name, bulk=False):
+        """Return a GroupLane, with an order of its own: a new one, or one retired. Collective.
+
+        bulk: give it the largest shared slots, for long messages that must be fast while the ranks
+        compute. The ranks meet once per slot, which then often needs a thread to be woken.
+        """
+        lane = self._spare.take(name, self.all_gather_object) or self._new_lane(name, 2, bulk)
         return GroupLane(self, lane, name)
 
     def retire(self, lane, finish):
@@ -277,7 +281,7 @@ class Communicator:
             self._spare.put(lane)
         self._engine.seat.outside(end)
 
-    def _new_lane(self, name, window=1):
+    def _new_lane(self, name, window=1, bulk=False):
         same = sum(lane.name.startswith(f"{self._name} {name}") for lane in self._lanes)
         name = f"{self._name} {name}" + (f" {same + 1}" if same else "")
         lane = Lane(self._engine, self._duplicate(name), name, window, self._ranks)
@@ -288,14 +292,14 @@ class Communicator:
                              self._ranks)
             self._engine.lanes.append(lane.twin)
         self._verbs = self._verbs or lane
-        self._open_slots(lane)
+        self._open_slots(lane, node.BUDGET if bulk else self._engine.chunk)
         return lane
 
-    def _open_slots(self, lane):
+    def _open_slots(self, lane, chunk):
         """Give `lane` shared slots, if ranks share a node and can. Collective."""
         if self._engine.slots is not None and self.node_count < self.size:
             lane.slots = node.open_sets(self._engine.slots, self.all_gather_object, self.rank,
-                                        self.nodes, lane.window, self._engine.chunk)
+                                        self.nodes, lane.window, chunk)
 
     def _duplicate(self, name):
         """Return an MPI communicator for the lane `name`. Collective."""

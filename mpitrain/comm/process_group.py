@@ -116,7 +116,7 @@ class ProcessGroupComm:
         groups = {other: dist.new_group(part, backend=backend) for other, part in members.items()}
         return None if color is None else comm_of(groups[color])
 
-    def lane(self, name: str) -> Channel:
+    def lane(self, name: str, bulk: bool = False) -> Channel:
         return self._channel
 
     def retire(self, lane: object, finish: Callable[[], None]) -> None:

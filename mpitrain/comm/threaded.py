@@ -110,7 +110,7 @@ class Comm:
     def chosen(self, collective: str, nbytes: int) -> str:
         return "threads"
 
-    def lane(self, name: str) -> Channel:
+    def lane(self, name: str, bulk: bool = False) -> Channel:
         self._channel_count += 1
         return Channel(self, f"{name} {self._channel_count}")
 

@@ -137,7 +137,7 @@ def open_hierarchy(
     comm: Comm,
     node_comm: Comm,
     compressors: Iterable[Compressor],
-    open_channel: Callable[[str, Comm], Channel],
+    open_channel: Callable[..., Channel],
 ) -> Hierarchy:
     """Open the channels for `compressors`. `node_comm` has the ranks of this node. Collective."""
     shards = min(Counter(comm.nodes).values())
@@ -148,8 +148,8 @@ def open_hierarchy(
     phases = range(max_phases(compressors, comm.node_count))
     return Hierarchy(
         *(cross.rank if cross else 0, comm.node_count, comm.local_rank, comm.local_size, shards),
-        scatter_channel=open_channel("node reduce-scatter", node_comm),
-        gather_channel=open_channel("node all-gather", node_comm),
+        scatter_channel=open_channel("node reduce-scatter", node_comm, bulk=True),
+        gather_channel=open_channel("node all-gather", node_comm, bulk=True),
         cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
     )
 

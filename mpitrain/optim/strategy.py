@@ -145,9 +145,9 @@ class Strategy:
             handle = param.register_post_accumulate_grad_hook(lambda _: pipeline.advance())
             self._cleanup.callback(handle.remove)
 
-    def _open_channel(self, name: str, comm: Comm | None = None) -> Any:
+    def _open_channel(self, name: str, comm: Comm | None = None, **options: Any) -> Any:
         comm = comm or self._comm
-        channel = comm.lane(name)
+        channel = comm.lane(name, **options)
         self._comm.control.apart(channel.lane)
         self._cleanup.callback(comm.retire, channel, lambda: None)
         return channel
