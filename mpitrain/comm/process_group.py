@@ -174,8 +174,9 @@ class Channel:
             own, sizes = self._chunks(flat)
             return self._all_to_all(flat, own.repeat(size), sizes, [own.nbytes] * size)
         x = self._stage(flat)
-        rows = _bytes(x).view(self._comm.size, -1).unbind()
-        work = dist.all_gather(list(rows), rows[self._comm.rank], self._comm.group, async_op=True)
+        own = _bytes(x).view(self._comm.size, -1)[self._comm.rank]
+        gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+        work = gather(_bytes(x), own, self._comm.group, async_op=True)
         return Work(self, work, x, flat)
 
     def all_to_all(self, flat: Tensor, what: str | None = None) -> Work:

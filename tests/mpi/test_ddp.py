@@ -192,10 +192,11 @@ def test_collectives_have_one_order_and_overlap_backward(gloo, monkeypatch):
     events = []
 
     def record(name, call, *args, **options):
-        events.append((name, args[name == "all_gather"].numel()))
+        events.append((name, args[0].numel()))
         return call(*args, **options)
 
-    for name in ("all_reduce", "all_gather", "all_to_all_single"):
+    gather = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+    for name in ("all_reduce", gather, "all_to_all_single"):
         monkeypatch.setattr(dist, name, partial(record, name, getattr(dist, name)))
     model, optimizer = make(gloo)
     mt.register_compression(model, "int8")
@@ -208,7 +209,7 @@ def test_collectives_have_one_order_and_overlap_backward(gloo, monkeypatch):
     train(model, optimizer, range(2, 3))
     assert all(theirs == events for theirs in comm_of().all_gather_object(events))
     during_backward = {name for name, _ in events[: events.index(("first layer", 0))]}
-    assert during_backward == {"all_to_all_single", "all_gather"}
+    assert during_backward == {"all_to_all_single", gather}
 
 
 def scaled_training(model, optimizer, scaler, steps, overflow):
