@@ -173,12 +173,12 @@ class CompressedTransport:
         talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
         """Return the exchange of `values`. `talk` replaces the compressor's own, and is flat."""
-        bucket = compressor, values, spans, segments, context
         if talk is None and self._hierarchy is not None and node_split(compressor):
+            bucket = compressor, values, spans, segments, context
             return self._hierarchy.exchange(*bucket, self._feedback)
         talk = talk or compressor.talk
         if spans is None:
-            return talk(*bucket)
+            return talk(compressor, values, None, segments, context)
         return self._feedback.run(talk, compressor, values, spans, segments, context)
 
 
