@@ -23,6 +23,7 @@ from mpitrain.utils.protocols import Comm
 
 PART_BYTES = 25 << 20  # the most that is sent at once
 NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
+CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
 
@@ -104,9 +105,10 @@ class Replica:
         """Write parameters - anchors to `flats`. If in place, `apply_delta` must follow."""
         if self._in_place:  # of parameters that share memory, only the first gets a delta
             for param, view in zip(self.params, self._views, strict=True):
-                delta = param - view
-                param.copy_(view)
-                view.copy_(delta)
+                for values, anchor in zip(_in_cache(param), _in_cache(view), strict=True):
+                    delta = values - anchor
+                    values.copy_(anchor)
+                    anchor.copy_(delta)
         else:
             self.read_params()
             _foreach(torch._foreach_sub_, self._views, self._anchor_views)
@@ -152,6 +154,13 @@ def wide_dtype(param: torch.Tensor) -> torch.dtype:
 def _widened(param: torch.Tensor) -> torch.Tensor:
     dtype = wide_dtype(param)
     return param if dtype == param.dtype else torch.empty_like(param, dtype=dtype)
+
+
+def _in_cache(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Split a large CPU tensor by rows."""
+    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
+        return (tensor,)
+    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
 
 
 def flat_offsets(

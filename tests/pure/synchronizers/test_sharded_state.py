@@ -18,6 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:the program saves the model of o
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     monkeypatch.setattr(shards, "PART_BYTES", 320)
+    monkeypatch.setattr("mpitrain.synchronizers.replica.CACHE_CHUNK", 50)
 
 
 def network():
