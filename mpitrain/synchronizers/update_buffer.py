@@ -59,8 +59,8 @@ class BufferPart:
 
     def start_sending(self) -> Tensor | None:
         """Leave this rank's updates in `part.span`, and return a copy unless there are none."""
-        if self._incoming is self._span:
-            self._incoming = torch.clone(self._span)
+        if self._incoming is not None and self._incoming is self._span:
+            self._incoming = self._incoming.clone()
         own = None if self._outgoing is None else self._span.clone()
         if own is None:
             self._span.zero_()
