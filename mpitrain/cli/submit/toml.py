@@ -22,10 +22,11 @@ _LONG_KEY = re.compile(rf"(?:\.[ \t]*{_KEY}[ \t]*){{64}}")  # takes the parser q
 
 
 class _Float(float):
-    """Prints as it was typed, so that the argument 3.10 does not become 3.1."""
+    """Prints its decimals as typed, so that the argument 3.10 does not become 3.1."""
 
     def __init__(self, text: str) -> None:
-        self._text = text.replace("_", "")  # C reads 1_000.5 as 1
+        # C reads 1_000.5 as 1, and PyYAML reads 5e-4 as a string.
+        self._text = repr(self) if "e" in text.lower() else text.replace("_", "")
 
     def __str__(self) -> str:
         return self._text

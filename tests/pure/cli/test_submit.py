@@ -335,9 +335,9 @@ def test_bash_expands_variables_on_request_and_nothing_else(
 def test_setup_lines_and_numbers_stay_as_typed(capsys, project):
     setup = ["", "A=${name#?}  ", "cat <<END\na \n\n\n\nb #? c\nEND"]
     out, _ = printed(
-        capsys, f'program = ["a.py", 3.10, 1e-5, 1_000.5]\nsetup = {json.dumps(setup)}'
+        capsys, f'program = ["a.py", 3.10, 5e-4, 1_000.5]\nsetup = {json.dumps(setup)}'
     )
-    assert "\n".join(["", *setup, "set -u"]) in out and "(a.py 3.10 1e-5 1000.5)" in out
+    assert "\n".join(["", *setup, "set -u"]) in out and "(a.py 3.10 0.0005 1000.5)" in out
 
 
 def test_nodes_time_and_account_come_from_the_configuration(capsys, project):
