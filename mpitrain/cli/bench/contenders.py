@@ -12,9 +12,7 @@ from mpitrain.cli.bench import pattern
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.algorithm import ROOTED
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine import all_to_all
 
 BOUND = "bound"                # auto, bound to its buffer beforehand
 REPRODUCIBLE = "reproducible"  # auto, in fixed order: what mt.init(reproducible=True) does
@@ -123,6 +121,8 @@ def ours(task, name):
     if name == REPRODUCIBLE:
         comm, name = in_fixed_order(comm), "auto"
     if collective == "all_to_all":
+        from mpitrain.executors.engine import all_to_all  # imports mpi4py.MPI: not before init
+
         direct = all_to_all.beats_library(comm.nodes, task.nbytes // comm.size)
         if name not in ("auto", "direct" if direct else "library"):
             raise UsageError("all_to_all has one algorithm on these ranks, auto; --peers mpi is "
@@ -150,5 +150,7 @@ def ours(task, name):
 @cache
 def in_fixed_order(comm):
     """Return a Communicator of the same ranks that sums over the fixed tree. Collective."""
+    from mpitrain.comm.communicator import Communicator
+
     return Communicator(comm.mpi, comm._engine, comm.nodes, timeout=comm.timeout,
                         reproducible=True, name=REPRODUCIBLE, measured=comm._measured)

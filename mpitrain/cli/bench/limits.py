@@ -15,7 +15,6 @@ import numpy
 
 from mpitrain import config
 from mpitrain.checkpoint import bulk
-from mpitrain.executors.runners import native
 
 CROSSING = 256 << 10  # bytes: in cache, and what the slots exchange at a time
 WIRE = 1 << 20        # bytes: enough for the rate of 10 Gbit/s, and 8 ms at 1 Gbit/s
@@ -103,6 +102,8 @@ class Cross:
 
     def __init__(self, comm):
         from mpi4py import MPI
+
+        from mpitrain.executors.runners import native
 
         self.nbytes = CROSSING
         self._comm = comm

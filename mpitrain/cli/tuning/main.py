@@ -66,9 +66,10 @@ def run(argv):
     chosen = check(argv)
     config.prefer("TABLE", "none")
     import mpitrain
-    from mpitrain.cli.tuning import machine, search
 
     comm = mpitrain.init()
+    from mpitrain.cli.tuning import machine, search  # after init: importing MPI would start it
+
     if comm.size < 2:
         raise UsageError("tuning takes at least 2 ranks: give -n 2")
 

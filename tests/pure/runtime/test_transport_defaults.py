@@ -1,5 +1,7 @@
 """Which TCP settings a rank gives MPI, and how ranks that differ are found."""
 
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -85,3 +87,10 @@ def test_ranks_without_a_default_are_named_unless_they_use_no_tcp():
         check(ours, ours, {})
     with pytest.raises(UsageError, match="eager_limit is 263168 on rank 1 but 4096 on rank 0"):
         check(UCX | {"OMPI_MCA_btl_tcp_eager_limit": "4096"}, ours)
+
+
+def test_the_benchmark_leaves_starting_mpi_to_init():
+    """Otherwise it would measure without the defaults under a plain mpiexec."""
+    code = "import sys, mpitrain.cli.bench.collective; print('mpi4py.MPI' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert done.stdout == "False\n", done.stderr
