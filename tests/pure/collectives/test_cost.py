@@ -301,7 +301,7 @@ BAD = [
     ({"best": {"all_reduce": [[4, 5, 10, "ring"]]}}, "nodes=5: 4 ranks are on 1 to 4 nodes"),
     ({"best": {"all_reduce": [[4, 1, -1, "ring"]]}}, "bytes_upto=-1"),
     ({"best": {"all_reduce": [[4, 1, "ring"]]}}, r"best.all_reduce\[0\]=\[4, 1, 'ring'\]"),
-    ({"best": {"all_sum": []}}, "best.all_sum: choose one of all_reduce"),
+    ({"best": {"all_sum": []}}, "best has 'all_sum': choose one of all_reduce"),
     ({"best": []}, r"best=\[\]"),
     ({"measured": {"when": "", "where": "a", "how": "b"}}, "measured.when=''"),
     ({"measured": {}}, "measured={}: an object of when, where, how"),
