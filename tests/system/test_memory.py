@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from launched import Launch
 
 SLACK = 0.6  # less than a copy: shared memory and the parts in flight
 
@@ -35,12 +36,26 @@ def test_each_method_takes_only_its_copies_of_the_model(environ, tmp_path):
 
 
 @pytest.mark.rare
-def test_no_schedule_keeps_a_second_copy_and_dear_saves_half_a_copy(environ, tmp_path):
+def test_no_schedule_keeps_a_second_copy_of_the_gradients(environ, tmp_path):
     schedules = "dear", "at_end", "wait_free", "priority"
     found = peaks(4, schedules, environ, tmp_path, "--no-resume", "--layers", "20")
     (alone,) = found["alone"]
     assert all(found[name][0] < alone + SLACK for name in schedules), found
-    assert found["dear"][0] < alone - 0.5, found
+
+
+@pytest.mark.rare
+def test_dear_takes_less_than_plain_torch_by_a_quarter_of_the_state(environ, tmp_path):
+    """Here shared memory counts once, and not on each rank as in the benchmark."""
+
+    def total(mode):
+        (tmp_path / mode).mkdir()
+        with Launch(4, "memory.py", (mode,), (), environ, tmp_path / mode) as launched:
+            ended = launched.finish()
+        assert ended.code == 0, ended
+        return map(int, re.search(r"peak (\d+) state (\d+)", "\n".join(ended.output)).groups())
+
+    (plain, state), (dear, _) = total("plain"), total("dear")
+    assert dear <= plain - state / 4
 
 
 @pytest.mark.rare
