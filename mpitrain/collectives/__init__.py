@@ -78,7 +78,7 @@ TABLE = _table(
     Algorithm("direct", "broadcast", direct.broadcast, one_chunk, direct.broadcast_cost,
               reproducible=True),
     Algorithm("tree", "broadcast", tree.broadcast, one_chunk, tree.broadcast_cost,
-              reproducible=True),
+              reproducible=True, by_node=True),
 
     Algorithm("ring", "reduce", ring.reduce, ring.pieces, ring.reduce_cost, by_node=True),
     Algorithm("direct", "reduce", direct.reduce, one_chunk, direct.reduce_cost),

@@ -44,8 +44,8 @@ class Algorithm:
     refusal(size, nodes)        why these ranks cannot run it, or None
     price_slots                 the price where the parts within nodes go through shared slots, or
                                 None: the program is carried out by messages only
-    by_node                     the program sees the ranks sorted by node, so that a ring enters
-                                each node and each switch once
+    by_node                     the program sees the ranks sorted by node, so that neighbours in
+                                a ring or tree share a node or a switch
     """
 
     name: str
