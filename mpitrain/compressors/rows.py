@@ -143,4 +143,5 @@ def mix_seeds(own: int, seed: Any) -> Any:
 
 def _takes_rows(codec: Codec) -> bool:
     """A subclass that overrides `encode` or `sum` expects these to be called."""
-    return type(codec).encode is RowCodec.encode and type(codec).sum is RowCodec.sum
+    kind = type(codec)
+    return issubclass(kind, RowCodec) and (kind.encode, kind.sum) == (RowCodec.encode, RowCodec.sum)

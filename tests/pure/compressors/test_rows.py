@@ -123,3 +123,14 @@ def test_a_subclass_that_overrides_encode_is_called_for_every_chunk():
     bounds = chunk_bounds(1100, 3, 256)
     rows.encode_chunks(Counting(), normal(1100), messages, None, RankContext(0, 3), bounds)
     assert counts == [512, 512, 76]
+
+
+def test_a_codec_may_delegate_to_another():
+    class Wrapper:
+        def __getattr__(self, name):
+            return getattr(Int8(), name)
+
+    values = normal(3, 1100)
+    expected = values.clone()
+    assert meaned(Wrapper(), values) == meaned(Int8(), expected)
+    assert torch.equal(values, expected)
