@@ -369,7 +369,7 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
     """Say whether the ranks of a node should average exactly before they compress."""
     return (
         1 < comm.node_count < comm.size
-        and options["schedule"] != "dear"  # it reduces to one chunk for each rank
+        and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
         and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
         and not getattr(comm, "single_queue", False)  # we would have to create process groups
         and waits_for_all_ranks(options["synchronizer"])

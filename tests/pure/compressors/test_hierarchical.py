@@ -117,6 +117,24 @@ def test_a_flat_exchange_has_the_bits_of_one_node(nodes, options):
     assert torch.equal(final(nodes, 2, **options), final((0,) * len(nodes), 2, **options))
 
 
+def test_one_rank_alone_may_read_its_parameters_under_priority():
+    def program(comm):
+        net = network()
+        options = {"compressor": "top_k", "schedule": "priority", "bucket_bytes": 1}
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, **options)
+        for step in range(3):
+            opt.zero_grad()
+            loss_of(net, batch(comm.rank, step)).backward()
+            opt.step()
+            early = values(net) if comm.rank == 0 else None
+            comm.barrier()
+        opt.synchronize()
+        return early, values(net)
+
+    (early, _), *others = on(EVEN, program, lazy=True)
+    assert all(torch.equal(early, late) for _, late in others)
+
+
 def test_a_reproducible_run_does_not_depend_on_the_nodes():
     def program(comm):
         comm.reproducible = True
