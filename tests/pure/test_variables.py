@@ -114,7 +114,7 @@ def test_the_thread_level_of_the_page_is_what_mpi_is_asked_for(monkeypatch):
     calls = []
     mpi4py = types.ModuleType("mpi4py")
     mpi4py.rc = types.SimpleNamespace(errors="default")
-    mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False)
+    mpi4py.MPI = types.SimpleNamespace(Is_initialized=lambda: False, get_vendor=lambda: ("", ()))
     monkeypatch.setattr(
         launch.mpi_lifecycle, "initialize", lambda _, level, *__: calls.append(level)
     )
