@@ -59,7 +59,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None):
     mine.Set_errhandler(MPI.ERRORS_RETURN)
     nodes, placement = _nodes(MPI, mine)
     if len(set(nodes)) > 1:
-        launch.check_transport_defaults(mine)
+        launch.check_transport_defaults(MPI, mine)
         launch.meet_at(mine.bcast(socket.gethostname()))
     engine = _engine(MPI, mine, nodes, timeout, environment)
     engine.neighbours = neighbours.of(MPI, mine)

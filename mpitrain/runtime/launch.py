@@ -153,12 +153,19 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
 
 def set_transport_defaults(me, environ=os.environ):
     """Set our TCP settings before MPI_Init. Local, but all ranks of the job must call it."""
-    transport_defaults.apply(environ, me.size, me.local_size)
+    if not _is_heterogeneous(environ):  # else the components may be told different sizes
+        transport_defaults.apply(environ, me.size, me.local_size)
 
 
-def check_transport_defaults(comm):
+def _is_heterogeneous(variables):
+    """Say whether this is a Slurm job of several components."""
+    return any(variables.get(name, "") not in ("", "0", "1")
+               for name in ("SLURM_HET_SIZE", "SLURM_PACK_SIZE"))
+
+
+def check_transport_defaults(MPI, comm):
     """Raise UsageError if only some ranks of the mpi4py `comm` have them. Collective."""
-    transport_defaults.check(comm, os.environ)
+    transport_defaults.check(comm, os.environ, MPI.get_vendor()[0])
 
 
 def finalizes():
@@ -214,9 +221,7 @@ def check_world(MPI, variables=os.environ):
     That is how the mpiexec or srun of another MPI shows: every process believes to be alone. Jobs
     of several programs, and spawned ones, are let through: their world is not one launcher's count.
     """
-    several = any(variables.get(name, "") not in ("", "0", "1")
-                  for name in ("SLURM_HET_SIZE", "SLURM_PACK_SIZE"))
-    if several or MPI.Comm.Get_parent() != MPI.COMM_NULL:
+    if _is_heterogeneous(variables) or MPI.Comm.Get_parent() != MPI.COMM_NULL:
         return
     told = identity(variables)
     name, expected = told.source, told.size

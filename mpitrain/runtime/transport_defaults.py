@@ -42,14 +42,15 @@ def apply(variables: MutableMapping[str, str], size: int, local_size: int) -> No
         variables.update(OPEN_MPI)
 
 
-def check(comm: Any, variables: Mapping[str, str]) -> None:
+def check(comm: Any, variables: Mapping[str, str], vendor: str) -> None:
     """Raise UsageError if only some ranks of the mpi4py `comm` have a default. Collective."""
     if comm.size > MAX_RANKS:
         return
-    defaults = UCX | OPEN_MPI
-    names = defaults if _ucx_uses_tcp(_settings(variables)) else OPEN_MPI
+    names = [*OPEN_MPI] if vendor == "Open MPI" else []
+    if _ucx_uses_tcp(_settings(variables)):
+        names += UCX
     ranks = comm.allgather({name: variables.get(name) for name in names})
-    for name, default in defaults.items():
+    for name, default in (UCX | OPEN_MPI).items():
         values = {rank: found[name] for rank, found in enumerate(ranks) if name in found}
         first = next((rank for rank in values if values[rank] == default), None)
         other = next((rank for rank in values if values[rank] != default), None)
@@ -57,8 +58,8 @@ def check(comm: Any, variables: Mapping[str, str]) -> None:
             raise UsageError(
                 f"{name} is {default} on rank {first} but {values[other] or 'not set'} on rank "
                 f"{other}, so long messages could overflow MPI's buffers; give all ranks the same "
-                "environment and let them start MPI in the same way, or set "
-                "MPITRAIN_TRANSPORT_DEFAULTS=0 on all of them"
+                "environment and configuration files and let them start MPI in the same way, or "
+                "set MPITRAIN_TRANSPORT_DEFAULTS=0 on all of them"
             )
 
 

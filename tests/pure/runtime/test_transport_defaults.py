@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import transport_defaults
+from mpitrain.runtime import launch, transport_defaults
 from mpitrain.runtime.transport_defaults import MAX_RANKS, OPEN_MPI, UCX
 
 
@@ -71,12 +71,12 @@ def test_a_wrong_switch_is_refused_by_name():
         added({"MPITRAIN_TRANSPORT_DEFAULTS": "off"})
 
 
-def check(*ranks):
+def check(*ranks, vendor="Open MPI"):
     """Call `check` for each rank's variables; the last call sees all ranks."""
     gathered = []
     comm = SimpleNamespace(size=len(ranks), allgather=lambda one: gathered.append(one) or gathered)
     for variables in ranks:
-        transport_defaults.check(comm, variables)
+        transport_defaults.check(comm, variables, vendor)
     return len(gathered)
 
 
@@ -87,6 +87,25 @@ def test_ranks_without_a_default_are_named_unless_they_use_no_tcp():
         check(ours, ours, {})
     with pytest.raises(UsageError, match="eager_limit is 263168 on rank 1 but 4096 on rank 0"):
         check(UCX | {"OMPI_MCA_btl_tcp_eager_limit": "4096"}, ours)
+
+
+def test_the_variables_of_open_mpi_may_differ_with_another_library():
+    assert check(UCX | OPEN_MPI, UCX, vendor="MPICH") == 2
+    with pytest.raises(UsageError, match="RX_SEG_SIZE is 256K on rank 0"):
+        check(UCX | OPEN_MPI, OPEN_MPI, vendor="MPICH")
+
+
+def test_the_components_of_a_heterogeneous_job_decide_alike():
+    for tasks, per_node in (("2", "2"), ("4", "2(x2)")):
+        given = {
+            "SLURM_HET_SIZE": "2",
+            "SLURM_PROCID": "0",
+            "SLURM_STEP_NUM_TASKS": tasks,
+            "SLURM_STEP_TASKS_PER_NODE": per_node,
+        }
+        variables = dict(given)
+        launch.set_transport_defaults(launch.identity(given), variables)
+        assert variables == given
 
 
 def test_the_benchmark_leaves_starting_mpi_to_init():
