@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from mpitrain.gradients.arena import Part
+from mpitrain.gradients.arena import Part, Slot
 from mpitrain.synchronizers.replica import PART_BYTES, Replica
 
 PARTS, MIN_PART_BYTES = 16, 4 << 20  # temporaries take a few sixteenths of a model above 64 MiB
@@ -29,8 +29,8 @@ def part_bytes(params: Sequence[Tensor]) -> int:
 class BufferPart:
     """A `part` of `Replica.flats`, with its parameters and anchors. Callers hold a common lock."""
 
-    def __init__(self, part: Part, anchors: dict[int, Tensor]) -> None:
-        self.part, self._span, self._slots = part, part.span, part.bucket.slots
+    def __init__(self, part: Part, slots: list[Slot], anchors: dict[int, Tensor]) -> None:
+        self.part, self._span, self._slots = part, part.span, slots
         self.params = [slot.param for slot in self._slots]
         self._anchors = [anchors[slot.index] for slot in self._slots]
         self._outgoing: Tensor | None = None  # the sum of this rank's unsent updates
@@ -85,5 +85,14 @@ class BufferPart:
 
 
 def buffer_parts(replica: Replica) -> list[BufferPart]:
-    anchors = replica.anchors_by_index()
-    return [BufferPart(part, anchors) for part in replica.arena.parts if part.bucket.slots]
+    """Return the parts. Of parameters that share their memory, only one takes part."""
+    by_memory = {
+        (slot.param.device, slot.param.data_ptr(), slot.param.nbytes): slot.index
+        for slot in replica.arena.slots
+    }
+    distinct, anchors = set(by_memory.values()), replica.anchors_by_index()
+    return [
+        BufferPart(part, slots, anchors)
+        for part in replica.arena.parts
+        if (slots := [slot for slot in part.bucket.slots if slot.index in distinct])
+    ]

@@ -211,3 +211,22 @@ def test_a_model_in_several_parts_gets_every_update_once(options, monkeypatch):
 
     rounding = 2**-6 if "compressor" in options else 1e-6
     assert run(3, program) == [pytest.approx([4.5, 9, 13.5], rel=rounding)] * 3
+
+
+def test_parameters_that_share_memory_get_an_update_once(monkeypatch):
+    monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / 4)
+    monkeypatch.setattr(asp, "part_bytes", lambda params: 8192)
+
+    def program(comm):
+        net = torch.nn.ParameterList(torch.zeros(32, 64) for _ in range(3))
+        net[2].data = net[0].data
+        plain = torch.optim.SGD(net.parameters(), lr=1.0)
+        opt = mt.DistributedOptimizer(plain, net, comm, synchronizer="asp")
+        for _ in range(4):
+            for param in net:
+                param.grad = torch.full_like(param, -1.0)
+            opt.step()
+        opt.synchronize()
+        return [param.mean().item() for param in net]
+
+    assert run(3, program) == [pytest.approx([6, 3, 6])] * 3
