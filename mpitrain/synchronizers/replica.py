@@ -51,6 +51,7 @@ class Replica:
         self.anchors: Flats = {}
         self._views = [slot.view for slot in self.arena.slots]
         self._anchor_views: list[torch.Tensor] = []
+        self._swapped = False  # the parameters hold the anchors; an error may leave them so
         for slot, param in zip(self.arena.slots, self.params, strict=True):
             slot.param = param  # frees the template
 
@@ -72,7 +73,8 @@ class Replica:
         ]
 
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
-        return dict(zip(self.indices, self._anchor_views, strict=True))
+        anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
+        return dict(zip(self.indices, anchors, strict=True))
 
     def set_anchors(self) -> None:
         """Copy the parameters, which are equal on all ranks, to the anchors."""
@@ -82,6 +84,7 @@ class Replica:
             self.anchors = self.flats if self._in_place else self.zeros()
             self._anchor_views = self.views_of(self.anchors)
         _foreach(torch._foreach_copy_, self._anchor_views, self.params)
+        self._swapped = False
 
     @torch.no_grad()
     def load_anchors(self, anchors: Mapping[int, torch.Tensor]) -> None:
@@ -104,6 +107,9 @@ class Replica:
     def compute_delta(self) -> None:
         """Write parameters - anchors to `flats`. If in place, `apply_delta` must follow."""
         if self._in_place:  # of parameters that share memory, only the first gets a delta
+            if self._swapped:
+                self.set_anchors()
+            self._swapped = True
             for param, view in zip(self.params, self._views, strict=True):
                 for values, anchor in zip(_in_cache(param), _in_cache(view), strict=True):
                     delta = values - anchor
