@@ -272,9 +272,9 @@ class DDPState:
         self._open().drain()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's residuals, shard of the outer momentum and position in the round.
+        """Return this rank's residuals, outer momentum and position in the round. Local.
 
-        It is local. As in torch, tensors may be references. Save one state dict per rank.
+        As in torch, tensors may be references. Save one state dict per rank.
         """
         return self._strategy.state_dict()
 

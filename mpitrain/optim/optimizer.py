@@ -421,8 +421,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return this rank's state dict, without communicating.
 
         It is torch's. With a compressor or synchronizer, the key "mpitrain" adds this rank's
-        residuals, its shard of the outer momentum (all of it after `synchronize`) and the position
-        in the round. Warns if updates are in flight.
+        residuals, the outer momentum and the position in the round. Warns if updates are in flight.
 
         Raises:
             UsageError: The state is sharded; use `full_state_dict`.

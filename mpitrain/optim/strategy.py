@@ -331,10 +331,12 @@ class Strategy:
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
         if owner not in (None, [rank, size]) and rank < 2:
+            sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
+            lost = "local steps and outer momentum" if sharded else "residuals and local steps"
             warn(
                 f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
-                "so the other ranks' residuals, local steps and shards of the outer momentum are "
-                "lost: save one on each rank, or call full_state_dict() on all ranks and save that"
+                f"so the {lost} of the other ranks are lost: save one on each rank, or call "
+                "full_state_dict() on all ranks and save that"
             )
 
     def _uses(self, kind: str, note: str, index: int) -> bool:

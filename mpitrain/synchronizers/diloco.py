@@ -37,9 +37,9 @@ class DiLoCo:
         delay: Steps that training continues while a fragment is in flight.
         mixing: With `delay`, the fraction of its own parameters that each rank keeps.
         between: "nodes" averages gradients within each node in every step; see `LocalSGD`.
-        shard_state: Each rank holds 1/ranks of the outer momentum, until `synchronize()` or a save
-            gathers it. False keeps it whole, so that one rank's `state_dict()` always has it. With
-            a compressor or `delay` it is always whole.
+        shard_state: Each rank holds only 1/ranks of the outer momentum, also in its `state_dict()`,
+            until `synchronize()` or a save gathers it. It has no effect with a compressor or
+            `delay`.
 
     Raises:
         UsageError: If an option is invalid.
@@ -57,7 +57,7 @@ class DiLoCo:
     delay: int = 0
     mixing: float = 0.0
     between: str = "ranks"
-    shard_state: bool = True
+    shard_state: bool = False
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0, fragments=1, delay=0)

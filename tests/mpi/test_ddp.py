@@ -322,6 +322,7 @@ def test_join_and_static_graph_work_with_a_compressor(group):
     [
         (mt.LocalSGD(3, start=2), None, {"start": 2}),
         (mt.DiLoCo(3), None, {"lr": 0.7, "momentum": 0.9}),
+        (mt.DiLoCo(3, shard_state=True), None, {"lr": 0.7, "momentum": 0.9}),
         (mt.DiLoCo(3), SHARE, {"lr": 0.7, "momentum": 0.9}),
     ],
 )

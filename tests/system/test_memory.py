@@ -28,7 +28,7 @@ def peaks(ranks, methods, environ, folder, *options):
 
 @pytest.mark.long
 def test_each_method_takes_only_its_copies_of_the_model(environ, tmp_path):
-    copies = {"dear": 0, "local_sgd(every=2)": 1, "diloco(every=2)": 1.5, "asp": 2}
+    copies = {"dear": 0, "local_sgd(every=2)": 1, "diloco(every=2,shard_state=True)": 1.5, "asp": 2}
     found = peaks(2, copies, environ, tmp_path, "--no-resume", "--layers", "20", "--steps", "4")
     (alone,) = found["alone"]
     assert 4 <= alone < 4 + SLACK

@@ -32,6 +32,7 @@ def gradient(param, rank, step):
 
 
 def wrap(net, comm, **options):
+    options = {"shard_state": True, **options}
     plain = torch.optim.SGD(net.parameters(), lr=1.0)
     return mt.DistributedOptimizer(plain, net, comm, synchronizer=mt.DiLoCo(every=2, **options))
 
@@ -106,11 +107,11 @@ def test_the_state_dicts_of_the_ranks_hold_one_shard_each_and_resume_together(op
         assert_close(result, reference([3] * 4)[0])
 
 
-@pytest.mark.parametrize("how", ["synchronized", "not sharded", "sharded"])
+@pytest.mark.parametrize("how", ["synchronized", "default", "sharded"])
 def test_rank_0_alone_saves_the_whole_momentum_or_the_load_warns(how, recwarn):
     def program(comm):
         net = network()
-        opt = wrap(net, comm, shard_state=how != "not sharded")
+        opt = wrap(net, comm, shard_state=mt.DiLoCo().shard_state if how == "default" else True)
         train(net, opt, range(4))
         if how == "synchronized":
             opt.synchronize()
@@ -120,7 +121,7 @@ def test_rank_0_alone_saves_the_whole_momentum_or_the_load_warns(how, recwarn):
 
     first, *others = run(3, program)
     assert all(torch.equal(first, other) for other in others)
-    warned = any("shards of the outer momentum are lost" in str(w.message) for w in recwarn)
+    warned = any("momentum of the other ranks are lost" in str(w.message) for w in recwarn)
     whole = torch.allclose(first, reference([3] * 3)[0], rtol=0, atol=2e-5)
     assert warned == (not whole) == (how == "sharded")
 
@@ -162,6 +163,28 @@ def test_parameters_that_share_memory_take_the_outer_step_once():
     assert run(3, program) == [pytest.approx([0.7 * 1.9 * 4] * 4)] * 3
 
 
+def test_an_error_in_an_exchange_leaves_the_model_and_anchors_of_the_last_round():
+    def fail(replica):
+        raise TimeoutError
+
+    def program(comm):
+        net = network()
+        opt = wrap(net, comm)
+        train(net, opt, range(2))
+        opt._parts.strategy.rounds._method._outer.wait = fail
+        with pytest.raises(TimeoutError):
+            train(net, opt, range(2, 4))
+        del opt._parts.strategy.rounds._method._outer.wait
+        anchors = copy.deepcopy(opt.state_dict()["mpitrain"]["method"]["rounds"]["way"]["anchors"])
+        assert_close((values(net), values(torch.nn.ParameterList(anchors.values()))), (last, last))
+        opt.synchronize()  # an outer step without deltas
+        return values(net)
+
+    last, momentum = reference([3])
+    expected = last + 0.7 * 0.9**2 * values(torch.nn.ParameterList(momentum))
+    assert_close(run(3, program), [expected] * 3)
+
+
 def test_shard_state_is_true_or_false():
     with pytest.raises(UsageError, match="shard_state='no'.*give True or False"):
         mt.DiLoCo(shard_state="no")
@@ -179,11 +202,12 @@ TENSORS = torch.Tensor, torch.nn.Parameter
     "options, copies",
     [
         ({"synchronizer": mt.LocalSGD(every=2)}, 1),
-        ({"synchronizer": mt.DiLoCo(every=2)}, 1 + 1 / 3),
+        ({"synchronizer": mt.DiLoCo(every=2)}, 2),
+        ({"synchronizer": mt.DiLoCo(every=2, shard_state=True)}, 1 + 1 / 3),
         ({"synchronizer": mt.DiLoCo(every=2), "compressor": "top_k"}, 4),
         ({"synchronizer": mt.DiLoCo(every=2, delay=1)}, 3),
     ],
-    ids=["local_sgd", "diloco", "residuals", "delay"],
+    ids=["local_sgd", "diloco", "sharded", "residuals", "delay"],
 )
 def test_a_rank_keeps_the_same_copies_after_a_resume(options, copies, monkeypatch):
     monkeypatch.setattr(shards, "PART_BYTES", 1 << 15)
