@@ -49,7 +49,7 @@ class RequestReader:
         self._lease.renew(request)  # first, as the file server may be slow
         rarely = watch is not None and watch.monitor.node and request is None
         now = time.monotonic()
-        if woken or now - self._polled >= (watch.monitor.nodes - 1 if rarely else self._period):
+        if woken or (self._has_turn(watch, now) if rarely else now - self._polled >= self._period):
             if woken:
                 watch.monitor.woken = False
             self._polled, before = now, request
@@ -68,6 +68,11 @@ class RequestReader:
         self.release()
         with contextlib.suppress(OSError):
             os.rmdir(self._directory)
+
+    def _has_turn(self, watch: Any, now: float) -> bool:
+        """Return whether this node's turn has come since its last poll: each node has a second."""
+        node, others = watch.monitor.node, watch.monitor.nodes - 1
+        return bool((now - node) // others > (self._polled - node) // others)
 
     def _poll(self, before: Request | None, delay: float) -> Request | None:
         asked = outcome.asked(self._run_dir)

@@ -70,7 +70,9 @@ def test_the_job_polls_for_a_request_as_often_on_any_number_of_nodes(monkeypatch
             return [reader.read(watch) for reader, watch in ranks]
 
         polls.clear()
-        assert not any(any(tick()) for _ in range(16))
-        assert len(polls) == 4 * (4 + 1)  # in each of 4 s: the first node, and one of the others
+        for _ in range(4):
+            before = len(polls)
+            assert not any(any(tick()) for _ in range(4))
+            assert len(polls) - before == 4 + 1  # in a second: the first node, and one other
         outcome.ask(run_dir, outcome.REQUEUE, "warned")
         assert {request.verdict for request in tick()} == {outcome.REQUEUE}
