@@ -48,8 +48,15 @@ class Analyser:
             for page in copy.pages
         }
         pages = {rank: found[rank] for rank in range(self._size) if rank in found}
+        # Only a page's own node can tell whether it is current: the clocks of nodes may differ.
+        current = [
+            page
+            for copy in copies
+            for page in copy.pages
+            if copy.stalled and not fate(page) and not is_overdue(page, copy.time)
+        ]
         return {
-            "waits": self._explain_all(pages),
+            "waits": self._explain_all(pages, current),
             "deadlock": self._detector.check(pages),
             "complete": sum(copy.stalled for copy in copies) == self._nodes,
         }
@@ -77,16 +84,18 @@ class Analyser:
             "busy": any(page["busy"] for page in alive),
         }
 
-    def _explain_all(self, pages: Pages) -> dict[str, dict[str, Finding]]:
+    def _explain_all(
+        self, pages: Pages, current: Sequence[Mapping[str, Any]]
+    ) -> dict[str, dict[str, Finding]]:
         members: dict[str, list[int]] = defaultdict(list)
         waits: dict[str, dict[int, tuple[int, str, int]]] = defaultdict(dict)
         now = time.time()
         for rank, page in pages.items():
             for lane in page["lanes"]:
                 members[lane["name"]].append(rank)
+        for page in sorted(current, key=lambda page: (is_overdue(page, now), page["rank"])):
             for name, number, call, size in page.get("stalled", ()):
-                if number not in waits[name] and not fate(page) and not is_overdue(page, now):
-                    waits[name][number] = rank, call, size
+                waits[name].setdefault(number, (page["rank"], call, size))
         silent = [r for r in range(self._size) if r not in pages or is_overdue(pages[r], now)]
         findings: dict[str, dict[str, Finding]] = defaultdict(dict)
         for name, numbers in waits.items():

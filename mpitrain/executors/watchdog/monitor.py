@@ -11,8 +11,8 @@ twice as many every TAKEOVER seconds, and yield again to a report from a lower n
 Copies and reports go through the run directory if all nodes see it, else through MPI if that
 allows threads. With neither, each node analyses its own pages.
 
-While the job trains, nodes take turns to write their copy for `mpitrain jobs`, one every
-COPY_EVERY / 2 seconds, and nothing is read.
+While they train, nodes take turns to send their copy, one every COPY_EVERY / 2 seconds, and nothing
+is read. It is for `mpitrain jobs`, and shows nodes that wait for this one that it is alive.
 """
 
 import json
@@ -118,8 +118,8 @@ class Monitor:
         elif self._rank == self._layout.ranks[self.node][0] and now >= self._next_copy:
             turn = 1.0 if self._next_copy else (self.node + 1) / self.nodes
             self._next_copy = now + turn * self._period
-            if self._files is not None and self._lease.read()[0] is None:
-                self._files.write_copy(self._make_copy(self._read_pages(), self._period, False))
+            if (self._files is not None or self.connected) and self._lease.read()[0] is None:
+                self._send(self._make_copy(self._read_pages(), self._period, False), now)
 
     def wake_nodes(self) -> None:
         """Set `woken` on the first rank of every other node."""

@@ -224,15 +224,18 @@ class Watch:
         """Decide whether this rank is stalled: its pause is twice as long as the usual ones.
 
         Otherwise every node would write to the run directory in every step that takes seconds.
+        Announcements in a row are one pause, and always a stall: other nodes must learn of them.
         """
         work = self.engine.seat.awaited
         awaited = work and _as_listed(work)
         self._blocked_in = awaited if awaited == self._awaited else None
         self._awaited = awaited
-        progress = self._announced[-1:] or awaited or (
+        announced = bool(self._announced)
+        progress = announced or awaited or (
             self.step, [lane.place for lane in list(self.engine.lanes)])
         if progress == self._progress:
-            self._stalled = self._idle() >= min(2 * self._usual_pause, self._longest_pause())
+            usual = min(2 * self._usual_pause, self._longest_pause())
+            self._stalled = announced or self._idle() >= usual
             return
         self._usual_pause = max(min(self._idle(), MAX_BACKOFF), 0.95 * self._usual_pause)
         self._progress, self._progressed, self._stalled = progress, time.monotonic(), False

@@ -58,6 +58,7 @@ class Job:
 
     def __init__(self, folder, patch, nodes, transport):
         self.size, self.now, self.stopped = 2 * nodes, 1000.0, set()
+        self.progressing = set()  # ranks that are not stalled with the others
         self.calls, self.mail = collections.Counter(), collections.defaultdict(list)
         self.run_dir = str(folder / f"run-{nodes}") if transport == "files" else ""
         self.states, self.pages, self.monitors, self.analysers = {}, [], [], set()
@@ -99,7 +100,7 @@ class Job:
                 state = self.states.get(rank, {"waits": "buckets"} if stalled else {})
                 self.pages[rank].write(page(rank, self.size, **state))
             for rank in running:
-                self.monitors[rank].tick(stalled)
+                self.monitors[rank].tick(stalled and rank not in self.progressing)
         return self.calls.copy()
 
     def findings(self):
@@ -146,6 +147,24 @@ def test_an_announcement_reaches_every_rank_however_late_it_is_made(make_job):
     job.states[7] = {"busy": "validation"}
     job.run(15)
     assert all(one["busy"] for one in job.findings())
+
+
+def test_an_announcement_reaches_a_node_whose_clock_is_behind():
+    def make_copy(node, behind, **state):
+        written = time.time() - behind
+        pages = [page(node, 2, time=written, interval=1, **state)]
+        return copies.Copy(RUN, node, written, 0.0, True, pages)
+
+    latest = [make_copy(0, 0, busy="validation"), make_copy(1, 60, waits="buckets")]
+    assert analysis.find_wait(analysis.Analyser(2, 2).analyse(latest), "buckets", 8)["busy"]
+
+
+def test_a_node_that_still_makes_progress_is_known_to_be_alive(make_job):
+    """The others wait for it at the end of the program, beyond the timeout."""
+    job = make_job(3)
+    job.states, job.progressing = {4: {}, 5: {}}, {4, 5}
+    job.run(20)
+    assert all(one["alive"] for one in job.findings())
 
 
 @pytest.mark.parametrize("after", [0, pytest.param(20, marks=pytest.mark.rare)])

@@ -103,6 +103,19 @@ def test_nor_is_one_whose_page_stands_still(waiting, peer, monkeypatch):
     assert isinstance(waiting(), Timeout)
 
 
+def test_announcements_in_a_row_are_a_stall_however_long_pauses_have_been(waiting):
+    """Only a node with a stalled rank tells the others of them at once."""
+    seen = waiting.watch
+    seen.close()  # its thread would note progress too
+    seen.close = lambda: None
+    seen.monitor.nodes, seen.engine.timeout, seen._usual_pause = 100, 600, 30.0
+    for name in ("the first file", "the second file"):
+        busy = seen.announce(name)
+        seen._note_progress()
+        seen.retract(busy)
+    assert seen._stalled
+
+
 def test_nor_is_one_that_waits_itself_in_another_call(waiting, peer):
     """Two ranks in different calls of their first step would else wait for ever."""
     assert isinstance(waiting(page(1, peer.pid, busy="the first step", waits=True)), Timeout)
