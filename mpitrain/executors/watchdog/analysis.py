@@ -43,7 +43,7 @@ class Analyser:
     def analyse(self, copies: Sequence[Copy]) -> Report:
         """Return the report for the latest copy of each node."""
         found = {
-            page["rank"]: page if copy.stalled else {**page, "interval": 0}
+            page["rank"]: page if copy.stalled else {**page, "interval": 0, "next": copy.interval}
             for copy in copies
             for page in copy.pages
         }
@@ -116,4 +116,5 @@ class Analyser:
         if written != page["time"]:  # another node's clock: only that it moves counts
             since = now
         self._changed[page["rank"]] = page["time"], since
-        return not fate(page) and now - since < MUTE
+        # A node that makes progress waits for its turn to send, which takes minutes on many nodes.
+        return not fate(page) and now - since < MUTE + page.get("next", 0)

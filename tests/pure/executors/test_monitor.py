@@ -167,6 +167,17 @@ def test_a_node_that_still_makes_progress_is_known_to_be_alive(make_job):
     assert all(one["alive"] for one in job.findings())
 
 
+def test_a_node_is_alive_until_its_next_copy_is_overdue(monkeypatch):
+    analyser, alive = analysis.Analyser(2, 512), []
+    progressing = copies.Copy(RUN, 0, time.time(), 1280.0, False, [page(0, 2)])
+    for now in (0, 1300, 1500):
+        monkeypatch.setattr(time, "monotonic", lambda now=now: now)
+        waiting = copies.Copy(RUN, 1, time.time(), 0.0, True, [page(1, 2, "buckets")])
+        report = analyser.analyse([progressing, waiting])
+        alive.append(analysis.find_wait(report, "buckets", 8)["alive"])
+    assert alive == [True, True, False]
+
+
 @pytest.mark.parametrize("after", [0, pytest.param(20, marks=pytest.mark.rare)])
 @pytest.mark.parametrize("stopped", [{0}, {1}, {0, 1}, {0, 1, 2, 3}], ids=str)
 def test_a_leader_or_analysing_node_that_stops_is_replaced_and_named(make_job, stopped, after):
