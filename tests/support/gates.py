@@ -28,6 +28,7 @@ class Plan:
 
     algorithm = "gate"
     shared = prescale = rests = False
+    size = 2
 
     def __init__(self, fails=None):
         self.gate = threading.Event()
