@@ -112,7 +112,8 @@ def time_exchange(
 
 def echo(collective: str, message: Tensor, size: int) -> Tensor:
     """Complete a collective in place as if all ranks had sent `message`, and return its result."""
-    if collective in ("all_gather", "swap"):
+    # Unequal chunks are parameters, not encoded messages: any values will do.
+    if collective == "swap" or (collective == "all_gather" and message.numel() % size == 0):
         rows = message.view(2 if collective == "swap" else size, -1)
         rows[1:] = rows[0]
     return message.view(2, -1)[1] if collective == "swap" else message
