@@ -37,8 +37,10 @@ for venv in .venv .venv-openmpi; do
     done
     run "${FAST[@]}" --layout 1 1 1 1 -- all_to_all --sizes 8M --peers mpi,gloo --pairs 20
 done
-run "${NODES[@]}" --layout 1 1 --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
-    --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
+for layout in "1 1" "2 2"; do
+    run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
+        --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
+done
 run "${NODES[@]}" --layout 1 1 1 1 --rate 100mbit -- --model replay:text --schedule wait_free \
     --methods 'bf16,int8,local_sgd(every=8),local_sgd(every=8)+int8' --peers ddp,ddp_fp16 \
     --rounds 5 --steps 16
