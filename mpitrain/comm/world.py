@@ -302,7 +302,7 @@ def _watch(MPI, world, environment):
     # Pages are named by rank, and every sub-communicator has a rank 0: only one can use run_dir.
     if MPI.COMM_WORLD.Get_group().Translate_ranks([0], world.mpi.Get_group()) == [MPI.UNDEFINED]:
         run_dir = ""
-    run, directory, layout = agree_on_layout(world.mpi, run_dir)
+    run, directory, layout = agree_on_layout(world.rank, world.all_gather_object, run_dir)
     comm = None
     if len(layout.ranks) > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
         comm = world.mpi.Dup()

@@ -4,15 +4,14 @@ import os
 import socket
 import sys
 import uuid
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 from mpitrain.executors.watchdog import status
 from mpitrain.executors.watchdog.copies import REQUEST, SharedFiles
 from mpitrain.utils import filesystem
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
+AllGather = Callable[[Any], list[Any]]  # has a deadline, for a file server may block a rank
 
 
 class Layout(NamedTuple):
@@ -23,10 +22,10 @@ class Layout(NamedTuple):
     shared: bool = False  # whether all nodes see the run directory
 
 
-def agree_on_layout(comm: "MPI.Comm", run_dir: str) -> tuple[str, str, Layout]:
+def agree_on_layout(rank: int, all_gather: AllGather, run_dir: str) -> tuple[str, str, Layout]:
     """Return a name for this run, this node's page directory, and the Layout. Collective."""
-    rank = comm.Get_rank()
-    run, spare = comm.bcast((uuid.uuid4().hex[:12], uuid.uuid4().hex[:12]))
+    names = (uuid.uuid4().hex[:12], uuid.uuid4().hex[:12]) if rank == 0 else None
+    run, spare = all_gather(names)[0]
     directory = status.page_directory(status.token_of(run_dir) if run_dir else run)
     refused = ""
     try:
@@ -37,7 +36,7 @@ def agree_on_layout(comm: "MPI.Comm", run_dir: str) -> tuple[str, str, Layout]:
     found = os.stat(directory)
     mine = socket.gethostname(), found.st_dev, found.st_ino, status.process_space()
     nodes: dict[object, list[int]] = {}
-    for peer, key in enumerate(comm.allgather(mine)):
+    for peer, key in enumerate(all_gather(mine)):
         nodes.setdefault(key, []).append(peer)
     first = rank == nodes[mine][0]
     if refused and first:
@@ -46,18 +45,18 @@ def agree_on_layout(comm: "MPI.Comm", run_dir: str) -> tuple[str, str, Layout]:
             f"status pages are in {directory!r}",
             file=sys.stderr,
         )
-    shared = len(nodes) > 1 and _is_shared(comm, run_dir, run, first)
+    shared = len(nodes) > 1 and _is_shared(rank, all_gather, run_dir, run, first)
     return run, directory, Layout(list(nodes).index(mine), list(nodes.values()), shared)
 
 
-def _is_shared(comm: "MPI.Comm", run_dir: str, run: str, checks: bool) -> bool:
+def _is_shared(rank: int, all_gather: AllGather, run_dir: str, run: str, checks: bool) -> bool:
     """Return whether the ranks that check can read a file of rank 0 in `run_dir`. Collective."""
     files = SharedFiles(run_dir)
-    if run_dir and comm.Get_rank() == 0:
+    if run_dir and rank == 0:
         files.write(REQUEST, {"run": run})
-    comm.Barrier()
+    all_gather(None)  # a barrier
     seen = bool(run_dir)
     if seen and checks:
         filesystem.revalidate(files.folder)
         seen = files.read(REQUEST, run) is not None
-    return not comm.allreduce(int(not seen))
+    return all(all_gather(seen))
