@@ -18,6 +18,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 SCRIPT = HERE / "cluster.sh"
+SEGMENT_BYTES = 1448  # of a full TCP segment at an MTU of 1500
 
 
 class Cluster:
@@ -44,6 +45,12 @@ class Cluster:
     def sent(self, node):
         """Return the bytes that node (from 1) has sent so far, by the counter of its interface."""
         return int(self._script("exec", node, "cat", "/sys/class/net/eth0/statistics/tx_bytes"))
+
+    def sent_once(self, node):
+        """Return `sent` without what TCP retransmitted, as it does when a busy peer acks late."""
+        lines = self._script("exec", node, "grep", "^Tcp:", "/proc/net/snmp").splitlines()
+        counters = dict(zip(*map(str.split, lines), strict=True))
+        return self.sent(node) - SEGMENT_BYTES * int(counters["RetransSegs"])
 
     def launch(self, layout, program, *words, timeout=300, variables=None):
         """Run tests/cluster/programs/`program` with layout[k] ranks on node k+1; return its output.

@@ -30,11 +30,11 @@ def test_hierarchical_sends_only_a_nodes_share(cluster, layout, tmp_path):
     variables = {"MPITRAIN_TABLE": str(table)}
     sent = {}
     for times in (1, 4):
-        before = [cluster.sent(node + 1) for node in range(len(layout))]
+        before = [cluster.sent_once(node + 1) for node in range(len(layout))]
         cluster.launch(
             layout, "all_reduce.py", MESSAGE, times, "float32", "hierarchical", variables=variables
         )
-        sent[times] = [cluster.sent(node + 1) - before[node] for node in range(len(layout))]
+        sent[times] = [cluster.sent_once(node + 1) - old for node, old in enumerate(before)]
     nodes = len(layout)
     for more, less in zip(sent[4], sent[1], strict=True):
         share = (more - less) / 3 / MESSAGE  # of 3 all-reduces, without those of the start
