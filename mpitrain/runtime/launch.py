@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, mpi_lifecycle, pmi_proxy, transport_defaults
+from mpitrain.runtime import cleanup, mpi_lifecycle, pmi_proxy, records, transport_defaults
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import rdma, shared_memory
 
@@ -180,13 +180,18 @@ def finalize(exit_code=0):
     """
     from mpi4py import MPI
 
-    def give_up(seconds, any_failed):
-        code = exit_code or int(any_failed)  # mpiexec may report whichever rank exits first
-        mpi_lifecycle.warn(identity().rank, f"MPI_Finalize has not returned after {seconds:g} s "
+    def give_up(seconds, failed_rank):
+        me = identity()
+        code = exit_code or int(failed_rank >= 0)  # mpiexec may report whichever rank exits first
+        mpi_lifecycle.warn(me.rank, f"MPI_Finalize has not returned after {seconds:g} s "
                          "(MPITRAIN_FINALIZE_TIMEOUT); all ranks have finished, so this one exits "
                          f"with code {code}, without closing its files")
-        if launched() and not any_failed:
+        # The launcher needs a record: Open MPI's mpiexec can deadlock at an exit in MPI_Finalize.
+        if launched() and failed_rank < 0:
             outcome.note_finalize_timeout(launched())
+        elif launched():
+            records.failed(launched(), me.rank, "", f"rank {failed_rank} of {me.size}: it ended "
+                           "with an error, and MPI_Finalize has not returned", "", code)
         mpi_lifecycle.drain_output()
         os._exit(code)
 

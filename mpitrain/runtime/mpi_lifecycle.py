@@ -77,25 +77,25 @@ def create_group(parent: Any, ranks: list[int]) -> Any:
         return parent.Create_group(parent.Get_group().Incl(ranks))
 
 
-def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, bool], None]) -> None:
+def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, int], None]) -> None:
     """Call MPI_Finalize on all ranks, with a deadline that starts when all have called it.
 
     A rank may work on for hours after `mpitrain.shutdown()`, and must not be ended for that.
-    `on_timeout` runs in another thread, with the seconds and whether any rank has `failed`.
+    `on_timeout` runs in another thread, with the seconds and a rank that has `failed`, or -1.
     """
-    any_failed, seconds = _await_all(MPI, failed), config.environment().finalize_timeout
-    if any_failed is None:
+    failed_rank, seconds = _await_all(MPI, failed), config.environment().finalize_timeout
+    if failed_rank is None:
         MPI.Finalize()
         return
-    with _after(seconds, lambda: on_timeout(seconds, any_failed)):
+    with _after(seconds, lambda: on_timeout(seconds, failed_rank)):
         _call(MPI, "MPI_Finalize")
 
 
-def _await_all(MPI: ModuleType, failed: bool) -> bool | None:
-    """Wait, once, for all ranks to finish; return whether any has failed, None if not known."""
+def _await_all(MPI: ModuleType, failed: bool) -> int | None:
+    """Wait, once, for all ranks to finish; return one that has failed, -1 or None (not known)."""
     if _failed:
         return None
-    _failed.append(failed)
+    _failed.append(MPI.COMM_WORLD.rank if failed else -1)
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, _failed, MPI.MAX)
     seconds, start = config.environment().timeout, time.monotonic()
     while not request.Test():
@@ -104,7 +104,7 @@ def _await_all(MPI: ModuleType, failed: bool) -> bool | None:
             warn(MPI.COMM_WORLD.rank, f"{late}; waiting for it in MPI_Finalize, without a deadline")
             return None
         time.sleep(0.001)
-    return bool(_failed[0])
+    return _failed[0]
 
 
 @cache

@@ -1,15 +1,24 @@
 """The deadlines of MPI_Init and MPI_Finalize, with the real library hanging in them."""
 
+import re
 import subprocess
 import sys
 
 import pytest
-from launched import LIMIT, PROGRAMS
+from launched import LIMIT, PROGRAMS, fake
 
+from mpitrain.cli.launcher import command
 from mpitrain.runtime.preemption import outcome
 
 PLAIN = ["--", sys.executable, str(PROGRAMS / "deadlines.py")]
 WAYS = pytest.mark.parametrize("program", ["deadlines.py", PLAIN], ids=["start", "plain"])
+# Open MPI's does this now and then, if its ranks exit inside MPI_Finalize.
+HANGING_MPIEXEC = """
+import subprocess, sys, time
+subprocess.run([{real!r}, *sys.argv[1:]])
+if "-n" in sys.argv:
+    time.sleep(600)
+"""
 
 
 @WAYS
@@ -31,9 +40,19 @@ def test_a_finished_run_is_done_although_mpi_finalize_hangs(run_launch, tmp_path
         assert run_launch(2, "fail.py", "kill").code != 0  # the next launch is judged by itself
 
 
-def test_a_failed_run_is_not_done_because_mpi_finalize_hangs(run_launch, tmp_path):
-    ended = run_launch(3, PLAIN, "finalize", "raises", variables={"MPITRAIN_FINALIZE_TIMEOUT": "1"})
-    assert ended.code != 0 and outcome.read(tmp_path / "run").verdict != "done", ended
+def test_a_failed_run_fails_although_mpi_finalize_and_mpiexec_hang(run_launch, tmp_path):
+    real = command.own_mpiexec(command.find_mpi())
+    mpiexec = fake(tmp_path, "mpiexec", HANGING_MPIEXEC.format(real=real))
+    ended = run_launch(
+        3,
+        PLAIN,
+        "finalize",
+        "raises",
+        options=["--mpi", mpiexec],
+        variables={"MPITRAIN_FINALIZE_TIMEOUT": "1"},
+    )
+    assert ended.code == 1 and outcome.read(tmp_path / "run").verdict == "failed", ended
+    assert re.match(r"mpitrain launch: rank 0 of 3 (on \S+ )?failed", ended.errors[-1]), ended
 
 
 def test_one_rank_may_call_mpi_finalize_itself(run_launch):
