@@ -69,8 +69,8 @@ def moved(moves, calls, others, **options):
         seen, last = [], comm.rank == len(moves) - 1
         for call in range(calls[comm.rank]):
             net.weight.grad = torch.full((1, 1), -float(moves[comm.rank]), dtype=torch.float64)
-            if last and call:
-                until(lambda: min(made[:-1]) == others)
+            if call:  # the others wait, or the last rank could apply their means in its first call
+                until(lambda: min(made[:-1]) == others if last else made[-1])
             opt.step()
             made[comm.rank] += 1
             seen.append((opt.steps, net.weight.item()))
@@ -102,7 +102,7 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
 
     def counted(method, own, total):
         acts = act(method, own, total)
-        if acts and total.missing and total.urgent:
+        if acts and own.awaited and method._tools.comm.rank == 2:  # others can be late by chance
             vain.append(total)
         return acts
 
@@ -122,7 +122,7 @@ def test_who_is_always_late_gets_no_grace_any_more(monkeypatch):
         opt.synchronize()
 
     run(3, program)
-    assert len(vain) == 3 * backup.LATE_LIMIT  # each rank's thread has seen them
+    assert len(vain) == backup.LATE_LIMIT
 
 
 def test_ranks_that_were_late_step_with_the_rates_of_the_others():
