@@ -14,6 +14,7 @@ import os
 import re
 import shutil
 import stat
+import tempfile
 from collections.abc import Container
 from pathlib import Path
 
@@ -52,6 +53,14 @@ def remove(run_dir: str | Path, launch: str, ended: Container[int]) -> None:
     for semaphore in Path(SHARED).glob(f"sem.mp-{launch}-*"):
         with contextlib.suppress(OSError):  # another user can take such a name
             semaphore.unlink()
+
+
+def remove_mpiexec_session(pid: int) -> None:
+    """Remove the directory of a killed Open MPI mpiexec: the next with its pid would not start."""
+    with contextlib.suppress(OSError):
+        path = Path(tempfile.gettempdir(), f"ompi.{pid}")
+        if filesystem.is_private_directory(path):
+            shutil.rmtree(path)
 
 
 def _own_files(listing: Path, launch: str) -> dict[str, int]:

@@ -55,6 +55,14 @@ def test_a_failed_run_fails_although_mpi_finalize_and_mpiexec_hang(run_launch, t
     assert re.match(r"mpitrain launch: rank 0 of 3 (on \S+ )?failed", ended.errors[-1]), ended
 
 
+def test_a_killed_mpiexec_leaves_no_session_directory(run_launch, tmp_path):
+    if command.find_mpi().vendor != "Open MPI":
+        pytest.skip("only Open MPI has a session directory")
+    program = ["--", "sh", "-c", 'test -d "$TMPDIR/ompi.$PPID" && kill -KILL $PPID']
+    ended = run_launch(1, program, variables={"TMPDIR": str(tmp_path)})
+    assert ended.code == 137 and not list(tmp_path.glob("ompi.*")), ended
+
+
 def test_one_rank_may_call_mpi_finalize_itself(run_launch):
     ended = run_launch(3, "deadlines.py", "direct")
     assert ended.code == 0 and not ended.errors, ended

@@ -107,7 +107,8 @@ class Job:
                 self.process.wait(TERM_SECONDS)
             except subprocess.TimeoutExpired:
                 self.process.kill()
-        self.process.wait()
+        if self.process.wait() < 0:
+            cleanup.remove_mpiexec_session(self.process.pid)
         ended = self.records.look(surely=True).ended
         if self.records.finalize_timed_out:  # their shared memory is still there
             ended = set()
