@@ -1,6 +1,7 @@
 """How the workers of launched ranks start, and what a forked one must not keep alive."""
 
 import multiprocessing
+import re
 import subprocess
 import sys
 
@@ -50,7 +51,8 @@ def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_
 def test_a_killed_rank_ends_the_job_although_its_forked_worker_lives(run_launch):
     ended = run_launch(3, "orphan.py")
     assert ended.code == 137 and ended.output == [], ended
-    assert "rank 1 of 3" in ended.errors[-1] and "SIGKILL" in ended.errors[-1]
+    # The signal is unknown if mpiexec reaps the rank first, and then names one that it has killed.
+    assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)", ended.errors[-1]), ended
 
 
 def test_a_plain_mpiexec_ends_such_a_job_too(environ):

@@ -62,7 +62,7 @@ def test_a_killed_run_leaves_valid_files_and_its_report_tells_how_to_go_on(envir
     page = mpitrain(
         "report", tmp_path / "out", "--run-dir", tmp_path / "run", environ=environ, code=0
     ).stdout
-    assert "SIGKILL" in page and "to resume: " in page
+    assert ("SIGKILL" in page or "exited silently" in page) and "to resume: " in page
 
 
 @pytest.mark.rare
