@@ -9,6 +9,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, processes_with, until
 
+from mpitrain.cli.launcher import tree
 from mpitrain.runtime.preemption import outcome
 
 FAILURE_SECONDS = 60  # of a busy machine; the others would wait for ever
@@ -33,6 +34,21 @@ def test_a_failing_rank_ends_all_and_is_named_last_and_once(run_launch, how):
     assert ended.errors[-1].startswith("mpitrain launch: rank 1 of 4 on "), ended
     assert words in ended.errors[-1]
     assert sum("mpitrain launch: rank" in line for line in ended.errors) == 1
+
+
+def test_the_signal_that_killed_the_only_rank_is_named(run_launch, tmp_path):
+    """With more ranks, mpiexec may reap this one first and name another."""
+    (tmp_path / "killed.py").write_text("import os; os.kill(os.getpid(), 9)")
+    ended = run_launch(1, [str(tmp_path / "killed.py")])
+    assert ended.code == 137 and "was ended by SIGKILL (9)" in ended.errors[-1], ended
+
+
+def test_the_signal_of_a_process_is_known_until_it_is_reaped():
+    with subprocess.Popen(["sleep", "100"]) as process:
+        process.kill()
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert tree.exit_status(process.pid) == (signal.SIGKILL, 0)
+    assert tree.exit_status(process.pid) is None
 
 
 def test_an_mpi_abort_ends_all_with_its_code(run_launch):
