@@ -4,6 +4,8 @@ Each rank lists its MPI shared-memory files and its multiprocessing directory in
 run directory, and semaphores carry the name of the launch, so other jobs' files are never touched.
 Others may be able to write to the run directory, so a list counts only if it names this launch and
 nobody but this user can have written it. Files on other nodes are left to the batch system.
+
+Snapshots of `Checkpoints` are the exception: the launcher calls `remove_snapshots` on every node.
 """
 
 import contextlib
@@ -15,12 +17,14 @@ import re
 import shutil
 import stat
 import tempfile
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from pathlib import Path
+from typing import Any
 
 from mpitrain.utils import filesystem
 
 SHARED = "/dev/shm"
+SNAPSHOT_ROOTS = "snapshot-roots"  # in the run directory: each `local` of the job's Checkpoints
 # In /proc/PID/maps: the inode and path of a file of MPICH, Open MPI or UCX that is not unlinked.
 _MAPPED = re.compile(rf" (\d+) +({SHARED}/(?:mpich_|\w+_segment\.|ucx_)\S+)$", re.MULTILINE)
 
@@ -63,14 +67,53 @@ def remove_mpiexec_session(pid: int) -> None:
             shutil.rmtree(path)
 
 
+def snapshot_prefix(job_id: str | None = None) -> str:
+    """Return how the names of this user's snapshot directories begin, or those of one job."""
+    return f"mpitrain-snapshots-{os.geteuid()}-" + ("" if job_id is None else f"{job_id}-")
+
+
+def record_snapshot_roots(run_dir: str | Path, job_id: str, roots: Iterable[str]) -> None:
+    """Add to the directories in which `remove_snapshots` looks."""
+    known = _snapshot_roots(run_dir, job_id)
+    if new := set(roots) - known:
+        listing = json.dumps({"job": job_id, "roots": sorted(known | new)}).encode()
+        with contextlib.suppress(OSError):
+            filesystem.replace_file(Path(run_dir, SNAPSHOT_ROOTS), listing, mode=0o600)
+
+
+def remove_snapshots(run_dir: str | Path, job_id: str) -> None:
+    """Remove this node's snapshots of a job that has ended. Never raises."""
+    for root in _snapshot_roots(run_dir, job_id):
+        with contextlib.suppress(OSError):  # it may be another node's
+            for name in os.listdir(root):
+                path = Path(root, name)
+                named = name.startswith(snapshot_prefix(job_id))
+                if named and filesystem.is_private_directory(path):
+                    shutil.rmtree(path, ignore_errors=True)
+
+
+def _snapshot_roots(run_dir: str | Path, job_id: str) -> set[str]:
+    filesystem.LookupCache(str(run_dir)).refresh()
+    try:
+        entry = _read_own(Path(run_dir, SNAPSHOT_ROOTS))
+        return set(map(str, entry["roots"])) if entry["job"] == job_id else set()
+    except (OSError, ValueError, KeyError, TypeError):
+        return set()
+
+
 def _own_files(listing: Path, launch: str) -> dict[str, int]:
     """Return the files in `listing`, if a rank of this launch wrote it on this host."""
+    entry, host = _read_own(listing), os.uname().nodename
+    return entry["files"] if (entry["launch"], entry["host"]) == (launch, host) else {}
+
+
+def _read_own(listing: Path) -> dict[str, Any]:
+    """Return the JSON object in `listing`; an empty one if another user can have written it."""
     with open(listing, "rb", opener=filesystem.open_regular) as file:
         status = os.fstat(file.fileno())
         if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) or not filesystem.is_own(listing, status):
             return {}
-        entry, host = json.load(file), os.uname().nodename
-    return entry["files"] if (entry["launch"], entry["host"]) == (launch, host) else {}
+        return json.load(file)
 
 
 def _remove(path: Path, inode: int) -> None:
