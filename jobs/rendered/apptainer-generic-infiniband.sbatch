@@ -20,7 +20,7 @@ image=train.sif
 pmi=pmix
 run_dir=runs/$SLURM_JOB_NAME-$SLURM_JOB_ID
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
-most_restarts=1000
+max_requeues=1000
 # ------------------------------------------------------------------------------------------------
 
 cd "$SLURM_SUBMIT_DIR"
@@ -69,7 +69,7 @@ echo "$(date +%FT%T) outcome: $outcome: $why"
 case $outcome in
     done) exit 0 ;;
     requeue | lost)
-        ((${SLURM_RESTART_COUNT:-0} < most_restarts)) || exit 76
+        ((${SLURM_RESTART_COUNT:-0} < max_requeues)) || exit 76
         scontrol requeue "$job"
         exit 75
         ;;

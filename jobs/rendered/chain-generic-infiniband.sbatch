@@ -10,6 +10,7 @@
 #SBATCH --cpus-per-task=8
 #SBATCH --time=04:00:00
 #SBATCH --hint=nomultithread
+##SBATCH --no-kill  # with max_restarts: remove one # so that the job survives the loss of a node
 #SBATCH --output=%x-%j.log
 #SBATCH --open-mode=append
 #SBATCH --no-requeue
@@ -22,6 +23,8 @@ python=.venv/bin/python
 run_dir=runs/$SLURM_JOB_NAME
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
 nodes=2
+max_restarts=0  # how often the ranks are restarted inside the job after one is lost
+min_nodes=$nodes  # with restarts: continue on as few as these once the spare nodes are used up
 # ------------------------------------------------------------------------------------------------
 
 cd "$SLURM_SUBMIT_DIR"
@@ -48,8 +51,38 @@ job=${job:-$SLURM_JOB_ID}
 preempted() { [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]; }
 trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TERM
 
+# With --no-kill, Slurm keeps a job running that has lost the node of this script. So the other
+# nodes take turns to check, with one query every 30 s in all.
+standby() {
+    trap "" USR1
+    sleep "$((SLURM_PROCID * 30))"
+    while sleep 30; do
+        if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
+            hosts=$(scontrol show hostnames "$hosts") && ! grep -qxF "$1" <<< "$hosts"; then
+            echo "$(date +%FT%T) the batch host $1 is lost" >> "$SLURM_JOB_NAME-$SLURM_JOB_ID.log"
+            "${@:2}" "$job"
+        fi
+        sleep "$(((SLURM_NTASKS - 1) * 30))"
+    done
+}
+restart_options=()
+if ((max_restarts > 0)); then
+    restart_options=(--max-restarts "$max_restarts")
+    # Lost nodes are listed for this allocation only: a later one may get them back, repaired.
+    restart_options+=(--min-nodes "$min_nodes" --exclude "$run_dir/exclude.current")
+    rm -f "$run_dir/exclude.current"
+    if ((others = SLURM_JOB_NUM_NODES - 1)); then
+        remedy=(scancel)
+        srun --job-name=standby --nodes="$others" --ntasks="$others" --ntasks-per-node=1 \
+            --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none --no-kill --wait=0 \
+            --kill-on-bad-exit=0 --quiet --input=none --output=none bash -c \
+            "$(declare -f standby; declare -p job); standby \"\$@\"" - "$SLURMD_NODENAME" "${remedy[@]}" &
+    fi
+fi
+
 rm -f "$run_dir/outcome"
 "$python" -m mpitrain launch -n "$ranks" --nodes "$nodes" \
+    ${restart_options[@]+"${restart_options[@]}"} \
     --keep-stop --run-dir "$run_dir" "${program[@]}" &
 launched=$!
 while kill -0 "$launched" 2> /dev/null; do

@@ -7,7 +7,8 @@ python=.venv/bin/python
 run_dir=runs/train_text
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
 ranks=2
-most_restarts=1000
+max_restarts=0  # how often the ranks are restarted inside the job after one is lost
+max_requeues=1000
 # ------------------------------------------------------------------------------------------------
 
 mkdir -p "$run_dir"
@@ -17,10 +18,16 @@ create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
 ask() { create "$run_dir/.stop" "$1" "$2" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
 trap 'ask stop cancelled' INT TERM
 
+restart_options=()
+if ((max_restarts > 0)); then
+    restart_options=(--max-restarts "$max_restarts")
+fi
+
 restarts=0
 while true; do
     rm -f "$run_dir/outcome"
     "$python" -m mpitrain launch -n "$ranks" \
+        ${restart_options[@]+"${restart_options[@]}"} \
         --run-dir "$run_dir" "${program[@]}" &
     launched=$!
     while kill -0 "$launched" 2> /dev/null; do
@@ -42,7 +49,7 @@ while true; do
 
     case $outcome in
         done) exit 0 ;;
-        requeue | lost) ((++restarts <= most_restarts)) || exit 76 ;;
+        requeue | lost) ((++restarts <= max_requeues)) || exit 76 ;;
         stop) exit 76 ;;
         *) exit "$((code ? code : 1))" ;;
     esac

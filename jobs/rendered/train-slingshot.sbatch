@@ -9,6 +9,7 @@
 #SBATCH --cpus-per-task=14
 #SBATCH --time=04:00:00
 #SBATCH --hint=nomultithread
+##SBATCH --no-kill  # with max_restarts: remove one # so that the job survives the loss of a node
 #SBATCH --output=%x-%j.log
 #SBATCH --open-mode=append
 #SBATCH --requeue
@@ -20,8 +21,10 @@ trap "" USR1
 python=.venv/bin/python
 run_dir=runs/$SLURM_JOB_NAME-$SLURM_JOB_ID
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
-nodes=2
-most_restarts=1000
+nodes=2  # that train; any further nodes of #SBATCH --nodes are spares
+max_restarts=0  # how often the ranks are restarted inside the job after one is lost
+min_nodes=$nodes  # with restarts: continue on as few as these once the spare nodes are used up
+max_requeues=1000
 preflight=yes
 # ------------------------------------------------------------------------------------------------
 
@@ -38,8 +41,8 @@ mkdir -p "$run_dir"
 touch "$run_dir/exclude"
 
 again() {  # run the job again, from the newest checkpoint
-    if ((${SLURM_RESTART_COUNT:-0} >= most_restarts)); then
-        echo "not requeued: restarted $most_restarts times"
+    if ((${SLURM_RESTART_COUNT:-0} >= max_requeues)); then
+        echo "not requeued: max_requeues=$max_requeues is reached"
         exit 76
     fi
     trap "" TERM
@@ -59,20 +62,56 @@ job=${job:-$SLURM_JOB_ID}
 preempted() { [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]; }
 trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TERM
 
+# With --no-kill, Slurm keeps a job running that has lost the node of this script. So the other
+# nodes take turns to check, with one query every 30 s in all.
+standby() {
+    trap "" USR1
+    sleep "$((SLURM_PROCID * 30))"
+    while sleep 30; do
+        if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
+            hosts=$(scontrol show hostnames "$hosts") && ! grep -qxF "$1" <<< "$hosts"; then
+            echo "$(date +%FT%T) the batch host $1 is lost" >> "$SLURM_JOB_NAME-$SLURM_JOB_ID.log"
+            "${@:2}" "$job"
+        fi
+        sleep "$(((SLURM_NTASKS - 1) * 30))"
+    done
+}
+restart_options=()
+if ((max_restarts > 0)); then
+    restart_options=(--max-restarts "$max_restarts")
+    # Lost nodes are listed for this allocation only: a later one may get them back, repaired.
+    restart_options+=(--min-nodes "$min_nodes" --exclude "$run_dir/exclude.current")
+    rm -f "$run_dir/exclude.current"
+    if ((others = SLURM_JOB_NUM_NODES - 1)); then
+        remedy=(scancel)
+        ((${SLURM_RESTART_COUNT:-0} >= max_requeues)) || remedy=(scontrol requeue)
+        srun --job-name=standby --nodes="$others" --ntasks="$others" --ntasks-per-node=1 \
+            --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none --no-kill --wait=0 \
+            --kill-on-bad-exit=0 --quiet --input=none --output=none bash -c \
+            "$(declare -f standby; declare -p job); standby \"\$@\"" - "$SLURMD_NODENAME" "${remedy[@]}" &
+    fi
+fi
+
 if [[ $preflight == yes ]] && ((SLURM_JOB_NUM_NODES > 1)); then
-    checked=0
+    checked=0 needed=$nodes
+    if ((max_restarts > 0)); then
+        needed=$min_nodes
+        rm -f "$run_dir/exclude" && touch "$run_dir/exclude"
+    fi
     "$python" -m mpitrain launch -n "$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))" \
         --run-dir "$run_dir/preflight" -m mpitrain.preflight --exclude "$run_dir/exclude" ||
         checked=$?
     echo "preflight: exit code $checked, left out: $(paste -sd, "$run_dir/exclude")"
-    if ((SLURM_JOB_NUM_NODES - $(wc -l < "$run_dir/exclude") < nodes)); then
-        echo "fewer than $nodes good nodes"
+    if ((SLURM_JOB_NUM_NODES - $(wc -l < "$run_dir/exclude") < needed)); then
+        echo "fewer than $needed good nodes"
         again
     fi
 fi
+((max_restarts == 0)) || cp "$run_dir/exclude" "$run_dir/exclude.current"
 
 rm -f "$run_dir/outcome"
 "$python" -m mpitrain launch -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" \
+    ${restart_options[@]+"${restart_options[@]}"} \
     --keep-stop --run-dir "$run_dir" "${program[@]}" &
 launched=$!
 while kill -0 "$launched" 2> /dev/null; do

@@ -52,11 +52,11 @@ def test_warned_of_the_limit_a_job_saves_is_requeued_and_ends_with_the_same_bits
 
 def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
     """The margin is 80 s before a save was measured: a job of a minute saves its first steps."""
-    job = slurm.submit(tmp_path, 100_000, minutes=1, warn_seconds=0, most_restarts=0, pace=0.1)
+    job = slurm.submit(tmp_path, 100_000, minutes=1, warn_seconds=0, max_requeues=0, pace=0.1)
     job.wait("FAILED", "COMPLETED", "TIMEOUT")
     assert job.outcome()[0] == "requeue" and "time limit is near" in job.outcome()[1]
     assert job.saved() == job.rows("stopped")[0]["step"] > 0
-    assert "not requeued: restarted 0 times" in job.text() and job.show("ExitCode") == "76:0"
+    assert "max_requeues=0 is reached" in job.text() and job.show("ExitCode") == "76:0"
 
 
 def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(

@@ -1,6 +1,7 @@
 """`mpitrain submit`: from a configuration and a site's profile to a batch script in the queue.
 
     plan      what the script holds: values, checked; pure
+    restarts  which jobs can restart their ranks and replace nodes
     render    the templates of jobs/, with or without their reasons
     toml      reads the files that hold it
     main      the command: print, or submit

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.submit import plan, render
+from mpitrain.cli.submit import plan, render, restarts
 from mpitrain.cli.submit.toml import read
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources
@@ -47,6 +47,7 @@ def main(argv):
         raise UsageError(f"--chain={options.chain}: only under Slurm; the script for "
                          f"{site.scheduler} resubmits itself until the run is done")
     kind = "chain" if options.chain > 1 else options.kind
+    run = restarts.with_flags(run, site, kind, vars(options), released="spares" in table)
     script = unused(f"{run.name}-{time.strftime('%Y%m%d-%H%M%S')}",
                     plan.TEMPLATES[site.scheduler][1])
     template, values = plan.values(run, site, options.site, options.nodes, options.time, kind,
@@ -55,6 +56,7 @@ def main(argv):
     if values["own_run_dir"] not in text:
         raise UsageError(f"run_dir={run.run_dir!r}: {folder / template} does not use it; copy the "
                          "templates from mpitrain again")
+    restarts.check_script(text, values, folder / template)
     for warning in _warnings(run, options, text, "expand" in table):
         print(f"mpitrain submit: {warning}", file=sys.stderr)
     if options.print or options.explain:
@@ -81,6 +83,9 @@ def _warnings(run, options, text, chose_expand):
     """Yield what is allowed in the script `text`, but probably not meant."""
     if plan.misread(options.time):
         yield plan.misread(options.time)
+    if run.spare_nodes and not (run.max_restarts or run.preflight):
+        yield (f"spare_nodes={run.spare_nodes} stay idle; give --max-restarts, or set preflight = "
+               "true")
     literal = [word for word in map(str, [run.python, *run.program, *run.env.values()])
                if re.search(plan.VARIABLE, word)]
     if literal and not chose_expand:
@@ -140,6 +145,12 @@ def _options(argv):
     add("--nodes", type=int, help="default: CONFIG's nodes, or 1")
     add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
         "(default: CONFIG's time, or 60)")
+    add("--max-restarts", type=int, metavar="N", help="restart the ranks inside the job, up to N "
+        "times, after one is lost (default: CONFIG's max_restarts, or 0)")
+    add("--spare-nodes", type=int, metavar="S", help="in Slurm: allocate S more nodes, to replace "
+        "bad and lost ones (default: CONFIG's spare_nodes, or 0)")
+    add("--min-nodes", type=int, metavar="M", help="in Slurm: without a spare, restart on as few "
+        "as M nodes (default: CONFIG's min_nodes, or --nodes)")
     add("--chain", type=int, default=1, metavar="K", help="submit K jobs, each resuming the one "
         "before: for sites without requeue")
     add("--array", default="", metavar="TASKS", help="a job array: 0-9, 1,3,5, or 0-9%%2 for two "

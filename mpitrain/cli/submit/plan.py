@@ -8,6 +8,7 @@ import shlex
 from dataclasses import MISSING, dataclass, field, fields
 
 from mpitrain import config
+from mpitrain.cli.submit import restarts
 from mpitrain.errors import UsageError
 
 # scheduler: its template for training, and the end of the script's name
@@ -29,6 +30,8 @@ VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~
 # Written as escapes: sbatch refuses a carriage return, bsub reads #BSUB on any line of a script.
 UNPRINTABLE = re.compile("[\x00-\x1f\x7f\udc80-\udcff]")
 ACCOUNT = {"slurm": ("--account", "-A"), "pbs": ("-A",), "lsf": ("-P",), "local": ()}
+# released keys of the configuration: their names today
+RENAMED = {"most_restarts": "max_requeues", "spares": "spare_nodes"}
 # how a value of a type is written in TOML
 WRITTEN = {str: 'text in quotes, as "a"', int: "a whole number without quotes, as 4",
            bool: "true or false, without quotes", list: 'a list, as ["a", "b"]',
@@ -65,14 +68,16 @@ class Run:
     directives: list = field(default_factory=list)
     setup: list = field(default_factory=list)
     env: dict = field(default_factory=dict)
-    most_restarts: int = 1000  # in all; without a new step two are the most
+    max_requeues: int = 1000  # in all; without a new step two are the most
     warn_seconds: int = 180  # before the limit
-    spares: int = 0          # nodes beyond those that train
+    spare_nodes: int = 0     # nodes beyond those that train
     preflight: bool = True
     run_dir: str = ""        # '': below runs/; $NAME and ~ are expanded, {task} too
     expand: bool = False     # whether $NAME and ~ are expanded in program, env and python
     nodes: int = 1           # unless --nodes is given
     time: str = ""           # as Slurm reads it; unless --time is given
+    max_restarts: int = 0    # of the ranks, inside one job
+    min_nodes: int = 0       # on which restarted ranks may go on; 0: as many as `nodes`
 
 
 class Quoted(str):
@@ -82,16 +87,21 @@ class Quoted(str):
 def made(kind, table, where):
     """Return a Site or Run from a parsed file; raises UsageError naming the wrong key or value."""
     known = {f.name: f for f in fields(kind)}
-    config.check_names(table, known, what=f"key in {where}:")
+    keys = {new: old for old, new in RENAMED.items() if old in table and new in known}
+    config.check_names([key for key in table if key not in keys.values()], known,
+                       what=f"key in {where}:")
     for name, f in known.items():
-        if name not in table:
+        key = keys.get(name, name)
+        if key != name and name in table:
+            raise UsageError(f"{where}: {key!r} is the old name of {name!r}; give only {name!r}")
+        if key not in table:
             if f.default is MISSING and f.default_factory is MISSING:
                 raise UsageError(f"{where} has no {name!r}")
             continue
-        if type(table[name]) is not f.type:
-            raise UsageError(f"{where}: {name}={table[name]!r} is not of type {f.type.__name__}; "
+        if type(table[key]) is not f.type:
+            raise UsageError(f"{where}: {key}={table[key]!r} is not of type {f.type.__name__}; "
                              f"give {WRITTEN[f.type]}")
-    return kind(**table)
+    return kind(**{RENAMED.get(key, key): value for key, value in table.items()})
 
 
 def values(run, site, site_name, nodes, time, kind="train", script="", array=""):
@@ -117,11 +127,10 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     _check_text(run, site, site_name, directives)
     env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
     per_node = run.ranks_per_node or site.ranks_per_node
-    spares = run.spares if kind == "train" and site.scheduler == "slurm" else 0
     found = {
         "name": run.name, "site": site_name, "tested": site.tested, "script": script,
         "array": array,
-        "scheduler": site.scheduler, "nodes": nodes, "spares": spares,
+        "scheduler": site.scheduler, "kind": kind, "nodes": nodes,
         "ranks_per_node": per_node, "cpus_per_rank": run.cpus_per_rank or site.cpus_per_rank,
         "time": clock(time), "time_hhmm": clock(time).rpartition(":")[0],
         "directives": directives, "setup": [*site.setup, *run.setup],
@@ -129,8 +138,10 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "own_run_dir": run.run_dir and quote(run.run_dir, True),
         "program": words(run.program, run.expand), "preflight": run.preflight,
         "has_colon": ":" in run.program,
-        "most_restarts": run.most_restarts, "warn_seconds": run.warn_seconds,
+        "max_requeues": run.max_requeues, "warn_seconds": run.warn_seconds,
+        **restarts.values(run, site, site_name, nodes, kind),
     }
+    found.update({old: found[new] for old, new in RENAMED.items()})  # for copies of old templates
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"])
     return KINDS[kind] or TEMPLATES[site.scheduler][0], found
 
@@ -183,6 +194,8 @@ def _launch_line(site, kind, per_node, cpus):
         line += ' --nodes "$nodes"'
         if kind == "train":
             line += ' --exclude "$run_dir/exclude"'
+    if kind in restarts.KINDS:  # before bash 4.4, `set -u` refuses an empty array
+        line += ' \\\n    ${restart_options[@]+"${restart_options[@]}"}'
     keep = "--keep-stop " if kind != "scaling" and site.scheduler != "local" else ""
     return line + f' \\\n    {keep}--run-dir "$run_dir" "${{program[@]}}"'
 

@@ -357,3 +357,65 @@ def test_the_tasks_of_an_array_cannot_share_a_run_directory(capsys, project):
 def test_summit_is_deprecated_and_still_rendered(capsys, project):
     out, err = printed(capsys, 'program = ["a.py"]', site="summit")
     assert '--by "jsrun -n $ranks -a 1 -c 7 -b packed:7"' in out and "deprecated" in err
+
+
+PROGRAM = 'program = ["a.py"]\n'
+
+
+@pytest.mark.parametrize("kind", [[], ["--chain", "2"], ["--array", "0-2"]])
+def test_restarts_keep_a_slurm_job_alive_and_flags_win_over_keys(capsys, project, kind):
+    keys = PROGRAM + "nodes = 4\nmax_restarts = 9\nspare_nodes = 2\nmin_nodes = 3"
+    out, _ = printed(capsys, keys, "--max-restarts", "5", *kind)
+    for line in (
+        "#SBATCH --nodes=6",
+        "#SBATCH --no-kill",
+        "nodes=4",
+        "max_restarts=5",
+        "min_nodes=3",
+    ):
+        assert re.search(f"(?m)^{line}( |$)", out)
+
+
+@pytest.mark.parametrize("site", ["polaris", "generic-lsf", "local"])
+def test_without_slurm_the_launcher_gets_only_the_number_of_restarts(capsys, project, site):
+    out, _ = printed(capsys, PROGRAM + "spares = 1", "--max-restarts", "5", site=site)
+    assert "\nmax_restarts=5 " in out and '(--max-restarts "$max_restarts")' in out
+    assert "--min-nodes" not in out and "standby" not in out
+
+
+@pytest.mark.parametrize(
+    "keys, options, site, said",
+    [
+        ("", "--max-restarts=-1", "lumi", "--max-restarts=-1: give at least 0"),
+        ("spare_nodes = -1", "", "lumi", "spare_nodes=-1 (--spare-nodes): give a number that"),
+        ("", "--max-restarts=1 --min-nodes=0", "lumi", "--min-nodes=0: give at least 1"),
+        ("nodes = 2", "--max-restarts=1 --min-nodes=3", "lumi", "give at most 2"),
+        ("nodes = 2", "--min-nodes=1", "lumi", "give --max-restarts too"),
+        ("", "--chain=2 --spare-nodes=1", "lumi", "give --max-restarts too"),
+        ("spare_nodes = 1", "--max-restarts=1", "polaris", "only under Slurm"),
+        ("max_restarts = 1", "--kind=apptainer", "lumi", "can only requeue"),
+        ("", "--kind=bench --max-restarts=1", "lumi", "does not train"),
+        ("spares = 1\nspare_nodes = 1", "", "lumi", "give only 'spare_nodes'"),
+    ],
+)
+def test_restarts_that_cannot_work_are_refused(capsys, project, keys, options, site, said):
+    with pytest.raises(UsageError, match=re.escape(said)):
+        printed(capsys, PROGRAM + keys, *options.split(), site=site)
+
+
+def test_a_job_that_measures_ignores_the_keys_of_restarts(capsys, project):
+    keys = PROGRAM + "max_restarts = 1\nspare_nodes = 1"
+    out, _ = printed(capsys, keys, "--kind=bench")
+    assert "#SBATCH --nodes=1\n" in out and "no-kill" not in out
+
+
+@pytest.mark.parametrize("names", [("spares", "most_restarts"), ("spare_nodes", "max_requeues")])
+def test_released_templates_take_old_and_new_keys_and_refuse_restarts(capsys, project, names):
+    for folder in ("parts", "slurm"):
+        (project / "old" / folder).mkdir(parents=True)
+    (project / "old/slurm/train.sbatch.j2").write_text("{{ nodes + spares }} {{ most_restarts }}")
+    old = ["--jobs", "old", "--site", str(JOBS / "sites/lumi.toml")]
+    keys = PROGRAM + "{} = 2\n{} = 7".format(*names)
+    assert printed(capsys, keys, *old).out == "3 7\n"
+    with pytest.raises(UsageError, match="max_restarts=1: .* copy the templates from mpitrain"):
+        printed(capsys, keys, *old, "--max-restarts=1")

@@ -50,10 +50,10 @@ def start(tmp_path):
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
 
-    def start(wait=True, **variables):
+    def start(wait=True, script=SCRIPT, **variables):
         path = f"{tmp_path}:{os.environ['PATH']}"
         process = subprocess.Popen(
-            ["bash", SCRIPT],
+            ["bash", script],
             cwd="/",
             text=True,
             stdout=subprocess.PIPE,
@@ -195,3 +195,53 @@ def test_with_spare_nodes_it_trains_on_the_good_ones(tmp_path, start):
     assert start(BAD="node2\n", OUTCOME="done", SLURM_JOB_NUM_NODES="3").wait(PATIENCE) == 0
     assert (tmp_path / "runs/train_text-7/exclude").read_text() == "node2\n"
     assert " -n 8 --nodes 2 " in (tmp_path / "words").read_text()
+
+
+# The batch host node1 is in the job for two queries. `sleep` notes its seconds and does not wait.
+STANDBY = {
+    "srun": """#!/bin/bash
+while [[ $1 == --* ]]; do shift; done
+SLURM_PROCID=1 SLURM_NTASKS=2 exec "$@" > /dev/null
+""",
+    "sleep": '#!/bin/bash\necho "$1" >> slept\n(($(wc -l < slept) < 8))\n',
+    "squeue": """#!/bin/bash
+echo >> asked
+(($(wc -l < asked) > 2)) && echo node11,node2 || echo node1,node11,node2
+""",
+    "scontrol": """#!/bin/bash
+[[ $2 != hostnames ]] || exec tr , '\\n' <<< "$3"
+echo "$* after $(wc -l < asked)" >> requeued
+""",
+    "scancel": '#!/bin/bash\necho "cancel $* after $(wc -l < asked)" >> requeued\n',
+}
+
+
+@pytest.fixture
+def edited(tmp_path):
+    """The script as its comments say to edit it: two restarts, on as few as one node."""
+    text = SCRIPT.read_text().replace("max_restarts=0", "max_restarts=2")
+    (tmp_path / "edited").write_text(text.replace("min_nodes=$nodes", "min_nodes=1"))
+    (tmp_path / "srun").symlink_to("/bin/true")
+    return {"script": tmp_path / "edited", "SLURMD_NODENAME": "node1"}
+
+
+def test_with_restarts_fewer_good_nodes_are_enough(tmp_path, start, edited):
+    run = tmp_path / "runs/train_text-7"
+    run.mkdir(parents=True)
+    (run / "exclude.current").write_text("node1\n")  # lost in the allocation before
+    assert start(BAD="node2\n", OUTCOME="done", **edited).wait(PATIENCE) == 0
+    flags = "--max-restarts 2 --min-nodes 1 --exclude runs/train_text-7/exclude.current --keep"
+    assert flags in (tmp_path / "words").read_text()
+    assert (run / "exclude.current").read_text() == "node2\n"
+
+
+@pytest.mark.parametrize("count, remedy", [("0", "requeue"), ("1000", "cancel")])
+def test_another_node_acts_when_the_batch_host_is_lost(tmp_path, start, edited, count, remedy):
+    (tmp_path / "srun").unlink()
+    for name, text in STANDBY.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    assert start(BAD="", OUTCOME="done", SLURM_RESTART_COUNT=count, **edited).wait(PATIENCE) == 0
+    until(lambda: requeued(tmp_path))
+    assert requeued(tmp_path) == [f"{remedy} 7 after 3"]
+    assert "the batch host node1 is lost" in (tmp_path / "train_text-7.log").read_text()

@@ -1,0 +1,89 @@
+"""Checks `max_restarts`, `spare_nodes` and `min_nodes` against the site and the kind of job."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mpitrain.errors import UsageError
+
+if TYPE_CHECKING:
+    from mpitrain.cli.submit.plan import Run, Site
+
+KEYS = ("max_restarts", "spare_nodes", "min_nodes")
+KINDS = ("train", "chain")  # that train under `mpitrain launch`
+MEASURING = ("preflight", "bench", "scaling")  # these ignore the keys of the configuration
+
+
+def with_flags(
+    run: "Run", site: "Site", kind: str, flags: Mapping[str, Any], released: bool
+) -> "Run":
+    """Return `run` with the flags that were given in place of its keys. Raises UsageError.
+
+    released: The configuration says `spares`, which only a Slurm job of the kind `train` heeds.
+    """
+    given = {key: flags[key] for key in KEYS if flags[key] is not None}
+    for key, value in given.items():
+        if value < (least := int(key == "min_nodes")):
+            raise UsageError(f"{_flag(key)}={value}: give at least {least}")
+        if value and kind in MEASURING:
+            raise UsageError(f"{_flag(key)}={value}: --kind={kind} does not train; leave it out")
+    run = replace(run, **given)
+    heeded = site.scheduler == "slurm" and (
+        kind == "train" or (kind == "chain" and run.max_restarts > 0)
+    )
+    if kind in MEASURING or (released and "spare_nodes" not in given and not heeded):
+        return replace(run, spare_nodes=0)
+    return run
+
+
+def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> dict[str, int]:
+    """Return what the templates need to know of restarts. Raises UsageError."""
+    found = {key: 0 if kind in MEASURING else getattr(run, key) for key in KEYS}
+    if found["min_nodes"] == nodes:
+        found["min_nodes"] = 0
+    for key, value in found.items():
+        if value and (problem := _problem(key, run, site, site_name, nodes, kind)):
+            raise UsageError(f"{key}={value} ({_flag(key)}): {problem}")
+    replaces_nodes = kind in KINDS and site.scheduler == "slurm" and not site.launch_by
+    return {**found, "replaces_nodes": replaces_nodes}
+
+
+def _problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> str:
+    """Return why this job cannot use the value of `key`, with the remedy; '' if it can."""
+    if getattr(run, key) < 0:
+        return "give a number that is not negative"
+    if kind not in KINDS:
+        return f"--kind={kind} runs without `mpitrain launch`, so it can only requeue; leave it out"
+    if key == "max_restarts":
+        return ""
+    if site.scheduler != "slurm":
+        return (
+            f"nodes are replaced only under Slurm, and {site_name} has {site.scheduler}; leave it "
+            "out, --max-restarts works without it"
+        )
+    if site.launch_by and run.max_restarts:
+        return f"the launch_by of {site_name} decides where the ranks run; remove one of the two"
+    if key == "min_nodes" and run.min_nodes > nodes:
+        return f"only {nodes} nodes train; give at most {nodes}, or raise --nodes"
+    if not run.max_restarts and (key == "min_nodes" or kind == "chain"):
+        return "it has no effect without restarts; give --max-restarts too"
+    return ""
+
+
+def check_script(text: str, values: Mapping[str, Any], template: Path) -> None:
+    """Raise UsageError if a user's copy of the templates has dropped the restarts."""
+    lines = [f"max_restarts={values['max_restarts']}", "restart_options="]
+    if values["replaces_nodes"]:
+        lines.append("#SBATCH --no-kill")
+    missing = [line for line in lines if not re.search(f"(?m)^ *{line}", text)]
+    if values["max_restarts"] and missing:
+        raise UsageError(
+            f"max_restarts={values['max_restarts']}: {template} does not use it (the script lacks "
+            f"{missing[0]!r}); copy the templates from mpitrain again"
+        )
+
+
+def _flag(key: str) -> str:
+    return "--" + key.replace("_", "-")
