@@ -65,11 +65,12 @@ trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TER
 # nodes take turns to check, with one query every 30 s in all.
 standby() {
     trap "" USR1
+    trap "exit 0" TERM
     sleep "$((SLURM_PROCID * 30))"
     while sleep 30; do
         if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
             hosts=$(scontrol show hostnames "$hosts") && ! grep -qxF "$1" <<< "$hosts"; then
-            echo "$(date +%FT%T) the batch host $1 is lost" >> "$SLURM_JOB_NAME-$SLURM_JOB_ID.log"
+            echo "$(date +%FT%T) the batch host $1 is lost" >> "$log"
             "${@:2}" "$job"
         fi
         sleep "$(((SLURM_NTASKS - 1) * 30))"
@@ -82,12 +83,13 @@ if ((max_restarts > 0)); then
     restart_options+=(--min-nodes "$min_nodes" --exclude "$run_dir/exclude.current")
     rm -f "$run_dir/exclude.current"
     if ((others = SLURM_JOB_NUM_NODES - 1)); then
+        log=$SLURM_JOB_NAME-$SLURM_JOB_ID.log
         remedy=(scancel)
         ((${SLURM_RESTART_COUNT:-0} >= max_requeues)) || remedy=(scontrol requeue)
         srun --job-name=standby --nodes="$others" --ntasks="$others" --ntasks-per-node=1 \
             --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none --no-kill --wait=0 \
             --kill-on-bad-exit=0 --quiet --input=none --output=none bash -c \
-            "$(declare -f standby; declare -p job); standby \"\$@\"" - "$SLURMD_NODENAME" "${remedy[@]}" &
+            "$(declare -f standby; declare -p job log); standby \"\$@\"" - "$SLURMD_NODENAME" "${remedy[@]}" &
     fi
 fi
 
