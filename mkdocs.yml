@@ -80,6 +80,7 @@ nav:
       - gpus.md
       - rdma.md
       - tracing.md
+      - recovery.md
       - faults.md
   - Reference:
       - api.md

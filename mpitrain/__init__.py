@@ -47,6 +47,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.optim.optimizer import DistributedOptimizer
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
+    from mpitrain.runtime.steps import note_step
     from mpitrain.synchronizers import (
         ASP,
         EASGD,
@@ -76,6 +77,7 @@ _HOMES = {
     "optim.optimizer": "DistributedOptimizer",
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
+    "runtime.steps": "note_step",
     "synchronizers": "ASP EASGD SSP Backup CoCoD DiLoCo Gossip LocalSGD Stale",
 }
 
@@ -86,7 +88,7 @@ __all__ = [
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer",
-    "record", "should_stop", "shutdown", "errors", "__version__",
+    "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 
 _compat.install()

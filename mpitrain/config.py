@@ -19,6 +19,7 @@ GPU_VARIABLES = (
     "OMPI_MCA_mtl", "OMPI_MCA_accelerator", "OMPI_MCA_opal_cuda_support",
     "OMPI_MCA_mpi_cuda_support", "UCX_TLS", "UCX_MEMTYPE_CACHE", "FI_PROVIDER", "FI_HMEM",
     "PSM2_CUDA", "PSM3_CUDA", "PSP_CUDA")
+TIMEOUT = 600  # seconds: the default of MPITRAIN_TIMEOUT
 
 
 def check_choice(option, value, known):
@@ -63,7 +64,7 @@ def environment(variables=os.environ):
     """Read the MPITRAIN_* variables. Local; raises UsageError for an unusable value."""
     executor = check_choice("MPITRAIN_EXECUTOR", variables.get("MPITRAIN_EXECUTOR", "auto"),
                             ("auto", "native", "python"))
-    return Environment(executor=executor, timeout=_seconds(variables, "MPITRAIN_TIMEOUT", "600"),
+    return Environment(executor=executor, timeout=timeout_or(TIMEOUT, variables),
                        warn_after=_seconds(variables, "MPITRAIN_WARN_AFTER", "60"),
                        finalize_timeout=_seconds(variables, "MPITRAIN_FINALIZE_TIMEOUT", "30"),
                        run_dir=variables.get("MPITRAIN_RUN_DIR", ""),

@@ -24,6 +24,7 @@ from mpitrain import errors
 from mpitrain import trace as traces
 from mpitrain.runtime import (
     arguments,
+    attempts,
     cause,
     cleanup,
     exit_hooks,
@@ -52,7 +53,7 @@ def main(argv):
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)
-    run_dir = launch.launched()
+    run_dir, attempts.own = launch.launched(), launch.attempt()
     rdma.raise_memlock()  # the program may initialize MPI itself
     exit_code = 0
     launch.defer_finalize()

@@ -33,6 +33,7 @@ from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import SaveFailed, UsageError
+from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
@@ -129,6 +130,7 @@ class Checkpoints:
         """
         if type(step) is not int or not 0 <= step < 10 ** 18:
             raise UsageError(f"step={step!r}: give an integer, at least 0")
+        steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
         self._warn_if_alone()
@@ -191,6 +193,8 @@ class Checkpoints:
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
         index = newest_sound(self._comm, self._directory, self.skipped, verify, self._lister)
+        if optimizer is not None or steps.current() is None:
+            steps.note_step(index.step if index else 0)
         if index is None:
             return 0
         load_parts(self._comm, index, parts, self._streams)

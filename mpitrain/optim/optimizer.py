@@ -26,6 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
 from mpitrain.optim.options import check_options
+from mpitrain.runtime import steps
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
@@ -153,6 +154,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self.companions.require_scaler()
         self.steps += strategy.pop_steps(default=1)
         self.comm.note_step(self.steps)
+        steps.made += 1
         parts.end_first_step()
         trace.step(self.steps)
         self._unchecked_steps += 1

@@ -68,7 +68,7 @@ class Said:
 class Cause:
     """Why the job ended: for the last line, and for the exit code."""
 
-    rank: int
+    rank: int | None  # None: no rank can be named
     host: str
     text: str     # what happened to it
     trace: str    # its traceback, '' if there is none
@@ -76,6 +76,8 @@ class Cause:
 
     def line(self, size):
         """Return the one line that names it."""
+        if self.rank is None:
+            return self.text
         where = f" on {self.host}" if self.host else ""
         return f"rank {self.rank} of {size}{where} {self.text}"
 

@@ -15,7 +15,14 @@ from dataclasses import dataclass
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, mpi_lifecycle, pmi_proxy, records, transport_defaults
+from mpitrain.runtime import (
+    attempts,
+    cleanup,
+    mpi_lifecycle,
+    pmi_proxy,
+    records,
+    transport_defaults,
+)
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import rdma, shared_memory
 
@@ -443,7 +450,7 @@ def rank_environment(settings, variables=os.environ):
     What describes this process as a rank itself is left out: the ranks are of a job of their own.
     """
     mine = {name for row in LAUNCHERS.values() for name in row if not name.startswith("SLURM_")}
-    mine |= {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"}
+    mine |= {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MPITRAIN_RESTART_COUNT"}
     mine |= {"MASTER_ADDR", "MASTER_PORT"} if "MPITRAIN_LAUNCH" in variables else set()
     theirs = {name: value for name, value in variables.items() if name not in mine
               and (not name.startswith(("PMI_", "PMIX_")) or "_MCA_" in name)}
@@ -483,6 +490,19 @@ def launched(variables=os.environ):
 def launch_name(variables=os.environ):
     """Return the name of the `mpitrain launch` that started this process, else ''."""
     return variables.get("MPITRAIN_LAUNCH", "")
+
+
+def job_id(variables=os.environ):
+    """Return the id that all attempts of the `mpitrain launch` of this process share, else ''."""
+    return variables.get("MPITRAIN_JOB_ID", "") if launched(variables) else ""
+
+
+def attempt(variables=os.environ):
+    """Return the Attempt of this process under `mpitrain launch --max-restarts`, else None."""
+    number = _count(variables.get("MPITRAIN_RESTART_COUNT"))
+    if number is None or not launched(variables):
+        return None
+    return attempts.Attempt(launched(variables), launch_name(variables), number)
 
 
 def on_terminal(variables=os.environ):

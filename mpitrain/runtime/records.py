@@ -21,6 +21,7 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from mpitrain.runtime import attempts, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
@@ -51,6 +52,7 @@ class Failure:
     message: str
     trace: str        # its traceback, '' where the message says it all
     code: int         # the exit code
+    step: int | None = None  # see `steps`
 
 
 def claim(run_dir):
@@ -73,7 +75,8 @@ def started(run_dir, rank):
 
 def failed(run_dir, rank, kind, message, trace, code):
     """Leave failed.R."""
-    failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, code)
+    failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, code,
+                      steps.current())
     _write(run_dir, f"failed.{rank}", asdict(failure))
 
 
@@ -113,6 +116,8 @@ def hold(run_dir, rank):
 
 
 def _write(run_dir, name, record):
+    if attempts.is_obsolete_rank():
+        return
     try:
         filesystem.replace_file(Path(run_dir, name), json.dumps(record).encode())
     except OSError:

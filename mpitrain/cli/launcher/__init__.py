@@ -1,6 +1,8 @@
 """`mpitrain launch`: start a program on n ranks with this environment's own MPI.
 
     command   decides: which mpiexec or srun, with which settings
+    placement decides: on which nodes, also after one is lost
+    restart   runs one attempt after another
     job       acts: one loop that forwards output, stops on request, and leaves no process behind
     output    puts the ranks' lines together again
     terminal  gives the ranks of this host the terminal

@@ -17,6 +17,7 @@ import time
 import uuid
 
 from mpitrain.cli.launcher import tree, why
+from mpitrain.cli.launcher.health import Health
 from mpitrain.cli.launcher.logs import Logs
 from mpitrain.cli.launcher.output import Output, Screen
 from mpitrain.cli.launcher.terminal import Terminal
@@ -41,12 +42,15 @@ PR_SET_PDEATHSIG = 1  # linux/prctl.h
 class Job:
     """A started Command. Use it as a context manager: at its end no process of it is left."""
 
-    def __init__(self, command, size, run_dir, environ, timeout=None, prefix=True, watch=True):
+    def __init__(self, command, size, run_dir, environ, timeout=None, prefix=True, watch=True,
+                 restarts=False, stopped_timeout=None, output_timeout=None):
         """command: what to start; timeout: seconds, None for no limit; prefix: mark lines with
-        their rank; watch: the ranks are on this host, so their deaths can be seen.
+        their rank; watch: the ranks are on this host, so their deaths can be seen; restarts: other
+        ranks are to follow, so these are killed at once after a failure; the rest: see `Health`.
         """
         self.command, self.size, self.run_dir = command, size, run_dir
-        self.prefix, self.watch = prefix, watch
+        self.prefix, self.watch, self.restarts = prefix, watch, restarts
+        self.health = Health(stopped_timeout, output_timeout)
         self.id = uuid.uuid4().hex
         self.environ = {**environ, "MPITRAIN_LAUNCH": self.id, "MPITRAIN_RUN_DIR": str(run_dir),
                         "MPITRAIN_SIZE": str(size),
@@ -67,6 +71,8 @@ class Job:
         self.ending = None      # the same, once it does
         self.aborted = None     # the rank that called MPI_Abort
         self.first = None       # the Cause of the end, once it is known
+        self.hang = None        # the Cause, if `health` has found a hang
+        self.lost_nodes = {}    # that srun has reported: {host: the line that tells of it}
         self.own_lines = []     # what mpiexec itself said
         self.printed = 0        # how many of these are printed; the others wait, since held_since
         self.held_since = 0.0
@@ -78,11 +84,14 @@ class Job:
             self.deadline = (time.monotonic() + timeout, TIMED_OUT,
                              f"ended: --timeout {timeout:g} s have passed")
 
+    @property
+    def was_ended(self):
+        """Whether the launcher has ended the job for a signal or a time limit, not a failure."""
+        return self.ending is not None and self.ending[1] is not None
+
     def __enter__(self):
-        heard = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *WARNINGS]
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # started by nohup, to outlive it
-            heard.remove(signal.SIGHUP)
-        self.handlers = {number: signal.signal(number, self._on_signal) for number in heard}
+        self.handlers = {number: signal.signal(number, self._on_signal)
+                         for number in handled_signals()}
         for fd, rank in (records.watch(self.run_dir, self.size) if self.watch else {}).items():
             self.selector.register(fd, selectors.EVENT_READ, rank)
         if self.terminal.master is not None:
@@ -157,6 +166,7 @@ class Job:
         for key, _ in events:
             if key.data is self.terminal:
                 self.terminal.forward()
+                self.health.note_output()
                 continue
             if not isinstance(key.data, Output):  # the process of rank key.data has ended
                 self.selector.unregister(key.fileobj)
@@ -167,6 +177,7 @@ class Job:
             data = os.read(key.fd, 1 << 16)
             if data:
                 key.data.feed(data)
+                self.health.note_output()
             else:
                 key.data.close()
                 self.selector.unregister(key.fileobj)
@@ -188,8 +199,11 @@ class Job:
         if self.fault is None and self._has_failed():
             self.fault = now
             self._end_workers()
-            if self.deadline is None or self.deadline[0] > now + FAULT_SECONDS:
-                self.deadline = (now + FAULT_SECONDS, None, "")
+            end = now if self.hang else now + FAULT_SECONDS
+            if self.deadline is None or self.deadline[0] > end:
+                self.deadline = (end, None, "")
+            if self.restarts and self.watch and not self.signals:
+                self._kill_ranks()
         if self.fault is None and not self.deaths and now - self.held_since > HELD_SECONDS:
             self._print_held()
         if self.ending is None:
@@ -225,15 +239,25 @@ class Job:
         if now - self.looked >= pace(self.size):
             self.looked = now
             self.records.look()
+        self.hang = self.health.check(self.records.processes)
+        if any(failure.kind == "Timeout" for failure in self.records.failures.values()):
+            self.hang = self.health.stopped_rank()
         return (bool(self.records.failures) or self.records.finalize_timed_out
-                or self._is_missed() or self._said() is not None)
+                or self._is_missed() or self._said() is not None or self.hang is not None)
 
     def _is_missed(self):
         """Say whether a rank has died without a word and mpiexec, which may not know, goes on."""
-        late = [rank for rank, death in self.deaths.items() if time.time() - death.time > MISSED]
+        late = [rank for rank, death in self.deaths.items() if time.time() - death.time > MISSED
+                or (self.restarts and (death.signal or death.code))]
         if self.records.ended.issuperset(late):
             return False
         return not self.records.look(surely=True).ended.issuperset(late)
+
+    def _kill_ranks(self):
+        """Kill the ranks, which mpiexec would give time to handle SIGTERM, but not mpiexec."""
+        if not self.records.finalize_timed_out:
+            tree.kill(process.pid for process in self.records.processes.values()
+                      if tree.is_member(process.pid, self.id))
 
     def _end_workers(self):
         """End those of dead ranks: while they hold a rank's output, Open MPI tells nothing."""
@@ -271,6 +295,7 @@ class Job:
         text = f"{host} is lost, with {len(ranks)} of {self.size} ranks"
         if ranks:
             text += f"; last seen: {why.last_activity(self.run_dir, ranks[0])}"
+        self.lost_nodes[host] = text
         outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
         self._say(text)
 
@@ -309,7 +334,7 @@ class Job:
         """Print why the job ended, if not regularly; return its exit code."""
         code = self.process.returncode
         code = 128 - code if code < 0 else code
-        if self.ending and self.ending[1] is not None:
+        if self.was_ended:
             self._say(self.ending[2])
             return self.ending[1]
         seen = self.records.look(surely=True)
@@ -317,8 +342,8 @@ class Job:
             detail = outcome.noted(self.run_dir, outcome.FINALIZE_TIMEOUT)
             self._say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
             return 0
-        first = cause.first_cause(seen.failures, self.deaths, seen.ended, seen.processes,
-                                  self._said(), self.aborted)
+        first = self.hang or cause.first_cause(seen.failures, self.deaths, seen.ended,
+                                               seen.processes, self._said(), self.aborted)
         self.first = first
         if first is None:
             self._print_held()
@@ -332,10 +357,16 @@ class Job:
             last = why.last_activity(self.run_dir, first.rank)
             line += f"; last seen: {last}" if last else ""
         self._say(line)
-        return first.code or code or 1
+        return 1 if self.hang else first.code or code or 1
 
     def _say(self, text):
         self.screen.line(sys.stderr.buffer, f"mpitrain launch: {text}".encode())
+
+
+def handled_signals():
+    """Return the signals that the launcher acts on: not SIGHUP if it was started by nohup."""
+    nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    return [signal.SIGINT, signal.SIGTERM, *[signal.SIGHUP] * (not nohup), *WARNINGS]
 
 
 def pace(size):

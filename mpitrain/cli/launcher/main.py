@@ -6,15 +6,15 @@ import errno
 import os
 import shlex
 import shutil
-import signal
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.launcher import command, exclude, hosts, limit, verdict, why
-from mpitrain.cli.launcher.job import Job
+from mpitrain.cli.launcher import command, limit, why
+from mpitrain.cli.launcher.placement import Placement
+from mpitrain.cli.launcher.restart import Launch
 from mpitrain.errors import UsageError
 from mpitrain.runtime import arguments, launch, records
 from mpitrain.utils import resources, shared_memory
@@ -25,28 +25,22 @@ def main(argv):
     """Run `mpitrain launch` with these arguments; return its exit code. Raises UsageError."""
     options = _options(argv)
     allocation = launch.allocation()
-    slots = _slots(options)
-    ranks = _ranks(options.ranks, sum(slots.values()) or allocation.tasks)
-    placed = hosts.fill(slots, ranks) if slots else {}
+    placement = Placement(options, allocation)
     program = _program(options)
-    chosen = _command(options, allocation, ranks, program, placed)
-    environ = launch.rank_environment(chosen.settings)
-    end = limit.job_end()
-    environ["MPITRAIN_JOB_END"] = str(int(end)) if end else ""
+    wrapped = _started(options.program) if options.program[:1] == ["--"] else program
+    attempts = Launch(options, placement, wrapped if options.max_restarts else program, wrapped)
+    chosen = attempts.command
     if options.print:
-        added = {name: environ[name] for name in chosen.settings}
-        print(shlex.join(["env", *(f"{n}={v}" for n, v in added.items()), *chosen.argv]))
+        environ = launch.rank_environment(chosen.settings)
+        print(shlex.join(["env", *(f"{n}={environ[n]}" for n in chosen.settings), *chosen.argv]))
         return 0
-    shortage = _check_shared_memory(ranks) if chosen.here else ""
-    environ["MPITRAIN_SHM_CHECKED"] = "1" if chosen.here else ""  # else by each node's first rank
-    with _run_dir(options.run_dir, allocation, options.keep_stop, _is_remote(placed)) as run_dir:
-        verdict.begin(run_dir)
-        with Job(chosen, ranks, run_dir, environ, timeout=options.timeout, prefix=options.tag,
-                 watch=chosen.here) as job:
-            code = job.run()
-            if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
-                print(f"mpitrain launch: the likely cause: {shortage}", file=sys.stderr, flush=True)
-            return verdict.settle(job, code)
+    end = limit.job_end()
+    shortage = _check_shared_memory(placement.ranks) if chosen.here else ""
+    variables = {"MPITRAIN_JOB_END": str(int(end)) if end else "",
+                 "MPITRAIN_SHM_CHECKED": "1" if chosen.here else ""}  # else by each node's first
+    with _run_dir(options.run_dir, allocation, options.keep_stop,
+                  placement.has_remote_hosts) as run_dir:
+        return attempts.run(run_dir, variables, shortage)
 
 
 def _check_shared_memory(ranks):
@@ -87,6 +81,10 @@ def _options(argv):
     parser.add_argument("--tag-output", dest="tag", default=True,
                         action=argparse.BooleanOptionalAction, help="prefix lines with [rank]")
     parser.add_argument("--timeout", type=float, help="seconds after which all ranks are ended")
+    parser.add_argument("--max-restarts", type=int, default=0, metavar="N", help="start the ranks "
+                        "again up to N times after a crash, kill or hang; the program must resume")
+    parser.add_argument("--output-timeout", type=float, metavar="SECONDS", help="treat it as a "
+                        "hang if no rank prints for so long; for programs that do not use mpitrain")
     parser.add_argument("--print", action="store_true", help="print the command line, run nothing")
     parser.add_argument("-m", dest="module", nargs=argparse.REMAINDER, default=[],
                         help="run a module, like python -m; the rest is for it")
@@ -97,8 +95,13 @@ def _options(argv):
     (options.module or options.program).extend(argv[start:])
     known = [name for action in parser._actions for name in action.option_strings]
     config.check_names(unknown, known)
-    if options.timeout is not None and not options.timeout > 0:
-        raise UsageError(f"--timeout={options.timeout:g}: give seconds above 0")
+    for name, seconds in (("timeout", options.timeout), ("output-timeout", options.output_timeout)):
+        if seconds is not None and not seconds > 0:
+            raise UsageError(f"--{name}={seconds:g}: give seconds above 0")
+    if options.max_restarts < 0:
+        raise UsageError(f"--max-restarts={options.max_restarts}: give a number of at least 0")
+    if options.max_restarts:
+        config.timeout_or(config.TIMEOUT)  # the launcher needs it too
     return options
 
 
@@ -114,34 +117,6 @@ def _arguments_start(argv, parser):
             break
         index += 2 if argv[index] in with_value else 1
     return index + 1
-
-
-def _slots(options):
-    """Return {host: slots} of -H or --hostfile, {} without them."""
-    if options.hosts is None and options.hostfile is None:
-        return {}
-    given = [f"--{name}" for name in ("hosts", "hostfile", "by", "nodes", "exclude")
-             if getattr(options, name) is not None]
-    if len(given) > 1:
-        raise UsageError(f"{given[0]} and {given[1]} both say where the ranks run; give one")
-    return hosts.read(options.hostfile) if options.hosts is None else hosts.parse(options.hosts)
-
-
-def _is_remote(placed):
-    return bool(placed.keys() - {os.uname().nodename})
-
-
-def _ranks(text, default):
-    text = str(default or "") if text is None else text
-    if not text:
-        raise UsageError("how many ranks? give -n RANKS")
-    return _number("-n", text, "ranks")
-
-
-def _number(option, text, what):
-    if not text.isdigit() or int(text) < 1:
-        raise UsageError(f"{option} {text}: give a number of {what} of at least 1")
-    return int(text)
 
 
 def _program(options):
@@ -177,36 +152,6 @@ def _program(options):
 
 def _started(words):
     return [sys.executable, "-m", "mpitrain.start", *arguments.protect(words)]
-
-
-def _command(options, allocation, ranks, program, placed):
-    if options.by:
-        return command.given(_launcher(options.by), program)
-    library = command.find_mpi()
-    srun = shutil.which("srun")
-    only_srun = allocation.nodes > 1 or (allocation.nodes and library.vendor == command.CRAY)
-    if only_srun and srun and options.mpi == "auto" and not placed:
-        nodes = _number("--nodes", options.nodes, "nodes") if options.nodes else None
-        return command.slurm(srun, library, ranks, program, allocation, nodes,
-                             exclude.read(options.exclude))
-    mpiexec = command.own_mpiexec(library, options.mpi)
-    if options.program[:1] == ["--"] and (allocation.job or os.isatty(0) or os.isatty(2)):
-        program = _started(options.program)
-    if _is_remote(placed) or (placed and (allocation.nodes > 1 or not allocation.here)):
-        return command.on_hosts(mpiexec, library, placed, program, root=os.geteuid() == 0)
-    return command.local(mpiexec, library, ranks, launch.cores(), program, root=os.geteuid() == 0,
-                         allocation=allocation)
-
-
-def _launcher(text):
-    """Return the words of --by; its first must be a program."""
-    try:
-        words = shlex.split(text)
-    except ValueError as error:
-        raise UsageError(f"--by={text!r}: {str(error).lower()}") from None
-    if not words or not shutil.which(words[0]):
-        raise UsageError(f"--by={text!r}: no such program; give a launcher with all its options")
-    return words
 
 
 @contextlib.contextmanager

@@ -14,15 +14,17 @@ from pathlib import Path
 
 def members(launch_id):
     """Return the process ids of launch `launch_id` on this host, without this process."""
+    pids = (int(folder.name) for folder in Path("/proc").glob("[0-9]*"))
+    return [pid for pid in pids if pid != os.getpid() and is_member(pid, launch_id)]
+
+
+def is_member(pid, launch_id):
+    """Say whether process `pid` belongs to launch `launch_id`."""
     mark = b"MPITRAIN_LAUNCH=" + launch_id.encode() + b"\0"
-    found = []
-    for folder in Path("/proc").glob("[0-9]*"):
-        try:
-            if mark in (folder / "environ").read_bytes() + b"\0":
-                found.append(int(folder.name))
-        except OSError:
-            continue  # ended meanwhile, or another user's
-    return [pid for pid in found if pid != os.getpid()]
+    try:
+        return mark in Path(f"/proc/{pid}/environ").read_bytes() + b"\0"
+    except OSError:
+        return False  # ended meanwhile, or another user's
 
 
 def orphans(launch_id, leaders):
@@ -53,6 +55,14 @@ def exit_status(pid):
     except (OSError, IndexError):
         return None
     return (status & 0x7F, status >> 8) if status else None
+
+
+def is_stopped(pid):
+    """Say whether a signal has stopped the process. A debugger's stop does not count."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
+    except (OSError, IndexError):
+        return False
 
 
 def kill(pids):

@@ -11,6 +11,7 @@ from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Out
 
 # exceptions that tell of a fault of the world, not of the program
 OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken")
+NO_CAUSE = "ended with exit code {}; no rank left a cause"
 
 
 def begin(run_dir):
@@ -19,7 +20,7 @@ def begin(run_dir):
     outcome.note_start(run_dir)
 
 
-def settle(job, code):
+def settle(job, code, restarted=False):
     """Leave the outcome of an ended Job, whose exit code is `code`; return the launcher's own."""
     ended_by_us = job.ending[2] if job.ending else ""
     left, step = outcome.read(job.run_dir), outcome.read_saved(job.run_dir)[0]
@@ -34,7 +35,7 @@ def settle(job, code):
     if code == 0 and left is None and request and not asked:
         print("mpitrain launch: the program did not act on the request to stop and has finished; "
               "one that stops early exits with code 75 or 76", file=sys.stderr, flush=True)
-    if code == 0 and left is None and outcome.was_idle(job.run_dir):
+    if code == 0 and left is None and not restarted and outcome.was_idle(job.run_dir):
         print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: to train "
               "further, raise the number of steps or epochs; for a new run, use a new checkpoint "
               "directory", file=sys.stderr, flush=True)
@@ -84,14 +85,37 @@ def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False
     if signalled and asked is not None:
         return Outcome(asked.verdict, asked.why or "asked to stop")
     if cause is None:
-        return Outcome(REQUEUE, f"ended with exit code {code}; no rank left a cause")
-    text = f"rank {cause.rank} on {cause.host or 'an unknown host'} {cause.text}"
-    failure = failures.get(cause.rank)
-    if failure is None and cause.text.startswith("failed"):  # others tell of it
-        failure = min(failures.values(), key=lambda failure: failure.time, default=None)
+        return Outcome(REQUEUE, NO_CAUSE.format(code))
+    text, failure = _text(cause), _failure(cause, failures)
     if failure is None and (cause.code == 0 or cause.code > 128):
         return Outcome(REQUEUE, text)     # it was killed, or is gone with its node
     if failure is not None and failure.kind in OF_THE_WORLD:
         return Outcome(REQUEUE, text)
     return Outcome(FAILED, text)
 
+
+def describe(job, code):
+    """Return why an ended Job has failed, in one line."""
+    if job.lost_nodes:
+        return "; ".join(job.lost_nodes.values())
+    if job.was_ended:
+        return job.ending[2]
+    return _text(job.first) if job.first else NO_CAUSE.format(code)
+
+
+def first_failure(job):
+    """Return the Failure that has ended a Job, None if a rank was killed or a node was lost."""
+    return None if job.lost_nodes or not job.first else _failure(job.first, job.records.failures)
+
+
+def _text(cause):
+    if cause.rank is None:
+        return cause.text
+    return f"rank {cause.rank} on {cause.host or 'an unknown host'} {cause.text}"
+
+
+def _failure(cause, failures):
+    failure = failures.get(cause.rank)
+    if failure is None and cause.text.startswith("failed"):  # others tell of it
+        failure = min(failures.values(), key=lambda failure: failure.time, default=None)
+    return failure

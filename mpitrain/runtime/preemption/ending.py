@@ -22,7 +22,7 @@ import signal
 import time
 
 from mpitrain import config
-from mpitrain.runtime import launch
+from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import REQUEUE, STOP, Outcome
 from mpitrain.runtime.preemption.signals import polling
@@ -102,6 +102,8 @@ class Ending:
             _, self._slowest = outcome.read_saved(self._run_dir)
             if first is not None:
                 outcome.write_saved(self._run_dir, first, self._slowest)
+        if first:  # 0 may only be the default
+            steps.note_step(first)
         polling.active = True
         self._restore = self._catch() if signals else lambda: None
 
@@ -142,6 +144,7 @@ class Ending:
     def saved(self, step, seconds=0.0):
         """Record that `step` is saved, and how long that took. Local."""
         self._saved_at = self._clock()
+        steps.note_step(step)
         self._looked = None  # the next step's duration must not count the save
         self._slowest = max(self._slowest, seconds)
         if self.comm.rank == 0 and self._run_dir:

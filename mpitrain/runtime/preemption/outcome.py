@@ -24,6 +24,7 @@ run stops is decided in `ending`. Standard library only.
 import os
 from typing import NamedTuple
 
+from mpitrain.runtime import attempts
 from mpitrain.utils import filesystem
 
 DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
@@ -184,6 +185,8 @@ def worth_another(outcome, began, step):
 
 
 def _write(run_dir, name, text):
+    if attempts.is_obsolete_rank():
+        return
     try:
         filesystem.replace_file(os.path.join(run_dir, name), text.encode(), durable=True)
     except OSError:

@@ -1,0 +1,182 @@
+"""Runs the attempts of one launch: a single one, or more with `--max-restarts`.
+
+After a failure the old ranks are ended and the attempt is superseded, so that a rank that survives
+on an unreachable node can no longer commit a checkpoint. The outcome is that of the last attempt.
+"""
+
+import argparse
+import contextlib
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from mpitrain import config
+from mpitrain.cli.launcher import tree, verdict, why
+from mpitrain.cli.launcher.command import Command
+from mpitrain.cli.launcher.exceptions import Exceptions
+from mpitrain.cli.launcher.job import Job, handled_signals
+from mpitrain.cli.launcher.placement import Placement
+from mpitrain.runtime import attempts, launch, records
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, Outcome
+
+
+class Launch:
+    """The attempts of one `mpitrain launch`. `program` and `wrapped`: see `Placement.command`."""
+
+    def __init__(
+        self,
+        options: argparse.Namespace,
+        placement: Placement,
+        program: Sequence[str],
+        wrapped: Sequence[str],
+    ) -> None:
+        self._options, self._placement = options, placement
+        self._program, self._wrapped = program, wrapped
+        self._job_id = uuid.uuid4().hex
+        self._exceptions = Exceptions()
+        self._signals: list[int] = []  # that came while no Job was there to handle them
+        self._deadline = 0.0
+        self.command: Command = placement.command(program, wrapped)  # of the next attempt
+
+    def run(self, run_dir: Path, variables: dict[str, str], shortage: str = "") -> int:
+        """Run attempts until one is final; return the exit code.
+
+        `variables` are added to the ranks' environment. `shortage` is a warning about /dev/shm.
+        """
+        verdict.begin(run_dir)
+        variables = {**variables, "MPITRAIN_JOB_ID": self._job_id}
+        try:
+            with _deferring(self._signals):
+                return self._run_attempts(run_dir, variables, shortage)
+        finally:
+            self._placement.finish(run_dir, self._job_id)
+
+    def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
+        number = 0
+        while True:
+            job = self._make_job(run_dir, variables, number)
+            self._announce(job, number)
+            with job:
+                while self._signals:
+                    signal.raise_signal(self._signals.pop(0))
+                code = job.run()
+                if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
+                    _say(f"the likely cause: {shortage}")
+                self._record_end(job, number, code)
+                if not self._wants_restart(job, number, code):
+                    return verdict.settle(job, code, restarted=number > 0)
+            if obstacle := self._clean_up(job):
+                _say(f"not restarted: {obstacle}")
+                outcome.write(run_dir, self._given_up(job, obstacle))
+                return verdict.settle(job, code, restarted=True)
+            number += 1
+            self.command = self._placement.command(self._program, self._wrapped)
+            ranks = self._placement.ranks
+            _say(f"restart {number} of {self._options.max_restarts}, on {ranks} ranks")
+
+    def _make_job(self, run_dir: Path, variables: dict[str, str], number: int) -> Job:
+        options = self._options
+        environ = launch.rank_environment(self.command.settings) | variables
+        if options.max_restarts:
+            environ["MPITRAIN_RESTART_COUNT"] = str(number)
+        job = Job(
+            self.command,
+            self._placement.ranks,
+            run_dir,
+            environ,
+            timeout=options.timeout,
+            prefix=options.tag,
+            watch=self.command.here,
+            restarts=options.max_restarts > 0,
+            stopped_timeout=config.timeout_or(config.TIMEOUT) if options.max_restarts else None,
+            output_timeout=options.output_timeout,
+        )
+        if options.timeout:  # of the whole launch
+            self._deadline = self._deadline or job.deadline[0]
+            job.deadline = (self._deadline, *job.deadline[1:])
+        return job
+
+    def _announce(self, job: Job, number: int) -> None:
+        """Make `job` the current attempt, and remove what the one before has left."""
+        if not self._options.max_restarts:
+            return
+        attempts.Attempt(str(job.run_dir), job.id, number).make_current()
+        if number:
+            records.clear(job.run_dir, keep_stop=True)
+            why.forget(job.run_dir)
+            outcome.clear(job.run_dir)
+        attempts.record(job.run_dir, "start", job=self._job_id, attempt=number, ranks=job.size)
+
+    def _record_end(self, job: Job, number: int, code: int) -> None:
+        if not self._options.max_restarts:
+            return
+        details = {"job": self._job_id, "attempt": number, "code": code}
+        if code:
+            rank, host = (job.first.rank, job.first.host) if job.first else (None, None)
+            details |= {"cause": verdict.describe(job, code), "rank": rank, "host": host or None}
+        attempts.record(job.run_dir, "end", **details)
+
+    def _wants_restart(self, job: Job, number: int, code: int) -> bool:
+        """Say whether the ended `job` has failed in a way that another attempt may overcome."""
+        limit = self._options.max_restarts
+        if not (limit and code) or job.was_ended or outcome.asked(job.run_dir) is not None:
+            return False
+        left = outcome.read(job.run_dir)
+        if left is not None and left.verdict != DONE and not job.lost_nodes:
+            return False  # the ranks have saved and were about to stop
+        if repeated := self._exceptions.add(verdict.first_failure(job)):
+            _say(f"not restarted: {repeated}")
+            outcome.write(
+                job.run_dir, Outcome(FAILED, f"{verdict.describe(job, code)}; {repeated}")
+            )
+            return False
+        if number == limit:
+            _say(f"not restarted: --max-restarts {limit} is reached")
+        return number < limit
+
+    def _clean_up(self, job: Job) -> str:
+        """Make sure that the ranks of `job` are gone; return why no attempt can follow, or ''."""
+        try:
+            attempts.Attempt(str(job.run_dir), "", 0).make_current()
+        except OSError as error:
+            return f"{str(job.run_dir)!r} cannot be written: {error.strerror}"
+        if survivors := tree.members(job.id):
+            tree.kill(survivors)
+            if not tree.gone(job.id, 5.0):
+                return f"process {survivors[0]} of the old ranks cannot be killed"
+        obstacle = self._placement.recover(job)
+        if self._signals or outcome.asked(job.run_dir) is not None:
+            return "asked to stop"
+        if self._deadline and time.monotonic() > self._deadline:
+            return f"--timeout {self._options.timeout:g} s have passed"
+        return obstacle
+
+    def _given_up(self, job: Job, obstacle: str) -> Outcome:
+        """Return the outcome of a failed launch that `obstacle` keeps from restarting."""
+        asked = outcome.asked(job.run_dir)
+        interrupted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP} & set(self._signals)
+        result = asked.verdict if asked else outcome.STOP if interrupted else REQUEUE
+        return Outcome(result, f"{verdict.describe(job, 1)}; not restarted: {obstacle}")
+
+
+@contextlib.contextmanager
+def _deferring(received: list[int]) -> Iterator[None]:
+    """Collect the signals that come between two attempts."""
+    before = {
+        number: signal.signal(number, lambda number, _: received.append(number))
+        for number in handled_signals()
+    }
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _say(text: str) -> None:
+    with contextlib.suppress(OSError):  # the terminal may be gone
+        print(f"mpitrain launch: {text}", file=sys.stderr, flush=True)
