@@ -35,6 +35,7 @@ GONE_SECONDS = 20.0   # that killed processes get to vanish: on a busy machine t
 HELD_SECONDS = 0.5    # that a line of mpiexec's waits for the failure which it may announce
 TIMED_OUT = 124       # exit code, as of timeout(1)
 TICK = 0.1
+SHORT_TICK = 0.005    # when all ranks are gone and a restart may be waiting for mpiexec
 SLOWEST_LOOK = 2.0    # seconds between two looks into the run directory, of however many ranks
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
@@ -159,7 +160,10 @@ class Job:
 
     def _forward(self):
         """Wait for something to happen, at most a tick; pass output on, note deaths."""
-        events = self.selector.select(TICK)
+        hurried = self.restarts and len(self.deaths) == self.size
+        if hurried:  # Open MPI's mpiexec sleeps between the signals for its ranks, until a SIGCHLD
+            self.process.send_signal(signal.SIGCHLD)
+        events = self.selector.select(SHORT_TICK if hurried else TICK)
         if not events:
             for output in self._outputs():
                 output.flush()
@@ -189,6 +193,8 @@ class Job:
         process = self.records.processes.get(rank)
         status = tree.exit_status(process.pid) if process else None
         self.deaths[rank] = cause.Death(time.time(), *(status or (0, 0)))
+        if self.restarts and status and self.fault is None:
+            self.ticked = 0.0  # look at once
 
     def _look(self):
         """Look for failures, once a tick; end the job where it does not end by itself."""
