@@ -18,13 +18,14 @@ import subprocess
 import sys
 import weakref
 
+from mpitrain.checkpoint import fence
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.rawbytes import copy_into
 from mpitrain.config import child_environment
 from mpitrain.utils import memfile
 
-BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]))"
+BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]), sys.argv[2])"
 # What makes a process one of the job's: MPI's variables, and the mark by which `mpitrain launch`
 # finds all that it is to kill.
 OF_THE_JOB = ("OMPI_", "PMIX_", "PMI_", "PMI2_", "PRTE_", "MPI_", "HYDRA_", "HYDI_",
@@ -45,7 +46,8 @@ class Background:
             mine, theirs = socket.socketpair()
             with theirs:
                 self._process = subprocess.Popen(
-                    command(BOOT, str(theirs.fileno())), pass_fds=[theirs.fileno()],
+                    command(BOOT, str(theirs.fileno()), json.dumps(fence.own_attempt())),
+                    pass_fds=[theirs.fileno()],
                     env=child_environment(without=OF_THE_JOB), start_new_session=True,
                     stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL)

@@ -8,12 +8,12 @@ import json
 import logging
 import os
 import re
-import secrets
 import socket
 import time
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint import fence, files
 from mpitrain.checkpoint.layout import file_name, step_of
+from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
 
 LOG = logging.getLogger("mpitrain.checkpoint")
@@ -29,10 +29,10 @@ class Directory:
     def prepare(self):
         """Make the directory, remove what dead saves left; return a token for `probe`."""
         os.makedirs(self.path, exist_ok=True)
-        token = f".tmp-{_owner()}-{secrets.token_hex(8)}-probe"
+        token = fence.temporary_name("probe")
         with open(self.file(token), "xb"):
             pass
-        self.sweep(os.stat(self.file(token)).st_mtime)
+        self.sweep(os.stat(self.file(token)).st_mtime)  # the new file has refreshed NFS's listing
         return token
 
     def probe(self, token):
@@ -59,22 +59,34 @@ class Directory:
 
     def temporary(self, step, owner=None):
         """Return a name for a save of `step` that is under way; owner: who writes it, if not us."""
-        return f".tmp-{_owner(owner)}-{secrets.token_hex(4)}-{file_name(step)}"
+        fence.check(f"save {file_name(step)}")  # spares the writing; `job.publish` checks again
+        return fence.temporary_name(file_name(step), owner)
 
     def set_aside(self, name):
         """Take a checkpoint's name away, so that none is ever seen in part; return where it is."""
-        aside = self.file(f".tmp-{_owner()}-{secrets.token_hex(4)}-{name}")
-        files.rename(self.file(name), aside)
+        aside = self.file(fence.temporary_name(name))
+        if fence.own_attempt() is None:
+            files.rename(self.file(name), aside)
+            return aside
+        os.mkdir(aside)  # once the next attempt has removed it, the rename fails
+        try:
+            fence.check(f"remove {name}")
+            files.rename(self.file(name), os.path.join(aside, name))
+        except (OSError, SaveFailed):
+            files.clean_up(aside)
+            raise
         return aside
 
     def sweep(self, now):
         """Remove temporary files whose owner is dead. now: seconds by the file system's clock."""
+        superseded = fence.remove_superseded(self.path)
         for name in os.listdir(self.path):
             replaced = re.fullmatch(rf"\.tmp-.*-(step-\d+\.h5){re.escape(files.REPLACED)}", name)
             if replaced and not os.path.exists(self.file(replaced[1])):
                 LOG.warning("restoring %s: the save that replaced it did not finish", replaced[1])
-                os.rename(self.file(name), self.file(replaced[1]))
-            elif name.startswith(".tmp-") and self._dead(name, now):
+                with contextlib.suppress(FileNotFoundError):  # another process was faster
+                    os.rename(self.file(name), self.file(replaced[1]))
+            elif name in superseded or (name.startswith(".tmp-") and self._dead(name, now)):
                 LOG.info("removing %s, left by a save that did not finish", name)
                 files.clean_up(self.file(name))  # another user's may have to stay
 
@@ -98,8 +110,13 @@ class Directory:
 
     def mark_latest(self, name):
         """Write the hint `latest`."""
-        temporary = self.file(f".tmp-{_owner()}-{secrets.token_hex(4)}-latest")
-        files.write_small(self.file("latest"), name.encode() + b"\n", temporary)
+        temporary = self.file(fence.temporary_name("latest"))
+        try:
+            files.write_small(self.file("latest"), name.encode() + b"\n", temporary,
+                              lambda: fence.check(f"mark {name} as the latest"))
+        except SaveFailed:
+            files.clean_up(temporary)
+            raise
 
     def record(self, event, name, **details):
         """Add a line to the history; never a reason to fail."""
@@ -127,7 +144,3 @@ class Directory:
                 pass
         else:
             files.remove(path)
-
-
-def _owner(process=None):
-    return f"{socket.gethostname()}@{process or os.getpid()}"

@@ -13,7 +13,7 @@ import json
 import os
 import time
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint import fence, files
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
 
@@ -49,6 +49,8 @@ def ask(job, what):
             return json.loads(text)
         if text := _read(job, "failed"):
             raise SaveFailed(json.loads(text))
+        if text is None:
+            fence.check(f"save {job.name}")
         if not os.path.isdir(job.directory):
             raise SaveFailed(f"the directory is gone: {job.directory!r}")
         if time.monotonic() > deadline:
@@ -81,5 +83,5 @@ def part(rank):
 def _read(job, what):
     try:
         return filesystem.read_file(f"{job.path}.{what}")
-    except FileNotFoundError:  # cleared after a failure
-        return b""
+    except FileNotFoundError:  # cleared after a failure, or by the next attempt
+        return None

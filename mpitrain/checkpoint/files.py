@@ -138,9 +138,14 @@ def rename(source, target):
         if error.errno not in (errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY, errno.EEXIST):
             raise
         if not _exchanged(source, target):
+            os.lstat(source)  # without it, the target must stay
             aside = f"{source}{REPLACED}"
             os.rename(target, aside)
-            os.rename(source, target)
+            try:
+                os.rename(source, target)
+            except FileNotFoundError:  # the next attempt has removed it, see `fence`
+                os.rename(aside, target)
+                raise
             os.rename(aside, source)  # half removed, it must not be restored
         remove(source)
 
@@ -176,14 +181,15 @@ def clean_up(path):
         remove(path)
 
 
-def write_small(path, data, temporary):
-    """Replace the file at `path` by one that holds `data`, at once and durably."""
+def write_small(path, data, temporary, check=lambda: None):
+    """Replace the file at `path` by `data`, at once and durably, unless check() raises."""
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
     try:
         write_at(descriptor, data, 0)
         sync(descriptor)
     finally:
         os.close(descriptor)
+    check()
     rename(temporary, path)
     sync_directory(os.path.dirname(path) or ".")
 

@@ -8,7 +8,7 @@ import zlib
 from array import array
 from typing import NamedTuple
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint import fence, files
 from mpitrain.checkpoint.layout import ALIGN_FROM, ALIGNMENT, Entry, block_of, first_blocks, spans
 from mpitrain.checkpoint.output import write_runs
 
@@ -119,6 +119,7 @@ def publish(job, check=None):
     """Give a complete checkpoint its name, unless check(its temporary path) raises."""
     if check is not None:
         check(job.path)
+    fence.check(f"save {job.name}")
     files.rename(job.path, job.final)
     files.sync_directory(job.directory)
 

@@ -10,7 +10,7 @@ import contextlib
 import os
 from math import inf
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint import fence, files
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.verify import read_back, verify_file
@@ -93,6 +93,8 @@ class Pruner:
     def after_commit(self, name, step, size, seconds):
         """Record and prune: the checkpoint is safe, so nothing here may fail the save."""
         self.directory.record("saved", name, step=step, seconds=round(seconds, 3), ranks=size)
+        if fence.is_superseded():
+            return
         if environment().run_dir:
             outcome.write_saved(environment().run_dir, step, seconds)  # the run has come so far
         with self._tidying(name):

@@ -10,7 +10,7 @@ touched. Of the time 95 % is writing: agreements, fsyncs and checksums are not w
 import hashlib
 import json
 
-from mpitrain.checkpoint import collective, files, sharded, shared
+from mpitrain.checkpoint import collective, fence, files, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.job import Job
@@ -33,9 +33,10 @@ def save(comm, directory, mode, step, parts, single_writer=False, check=None):
             return form.write(task, told, lambda which: bytes_of(*source_of(which)), comm)
 
     try:
-        told = on_root(comm, lambda: _prepare(form, task, kept), SaveFailed)
-        reports = on_all(comm, write, SaveFailed)
-        on_root(comm, lambda: form.commit(task, kept[0], reports, check), SaveFailed)
+        with fence.explain_errors(f"save {task.name}"):
+            told = on_root(comm, lambda: _prepare(form, task, kept), SaveFailed)
+            reports = on_all(comm, write, SaveFailed)
+            on_root(comm, lambda: form.commit(task, kept[0], reports, check), SaveFailed)
     except BaseException:
         if comm.rank == 0:
             files.clean_up(task.path)

@@ -2,7 +2,7 @@
 
 It takes jobs from a socket until that is closed. Rank 0's process prepares, gathers the reports of
 the others and commits, by files alone: once every rank has handed over its job, the checkpoint
-comes to be even if every training process is killed.
+comes to be even if every training process is killed, unless the job is restarted: see `fence`.
 """
 
 import json
@@ -13,17 +13,20 @@ import time
 from logging.handlers import BufferingHandler
 from math import inf
 
-from mpitrain.checkpoint import exchange, files, sharded, shared
+from mpitrain.checkpoint import exchange, fence, files, sharded, shared
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.directory import LOG, Directory
 from mpitrain.checkpoint.job import Job
 from mpitrain.errors import Error
+from mpitrain.runtime import attempts
 
 MODES = {"shared": shared, "sharded": sharded}
 
 
-def main(descriptor):
-    """Take jobs from the socket; reply to each with a line of JSON."""
+def main(descriptor, attempt="null"):
+    """Take jobs from the socket; reply to each with a line of JSON. attempt: its rank's as JSON."""
+    if fields := json.loads(attempt):
+        attempts.own = attempts.Attempt(*fields)
     os.nice(5)  # training goes first
     pruner = failed = None
     log = BufferingHandler(inf)  # this process has no stderr: its rank shows the warnings
@@ -54,7 +57,8 @@ def _run(job, memory, pruner):
     """Do one job; return None, or what went wrong."""
     begun = time.monotonic()
     try:
-        _write(job, _Spans(job, mmap.mmap(memory, 0)), pruner)
+        with fence.explain_errors(f"save {job.name}"):
+            _write(job, _Spans(job, mmap.mmap(memory, 0)), pruner)
         if job.rank == 0:
             pruner.after_commit(job.name, job.step, job.size, time.monotonic() - begun)
         return None
@@ -83,9 +87,11 @@ def _write(job, data_at, pruner):
         form.commit(job, rest, reports, lambda path: pruner.before_commit(path, job.name))
         exchange.clear(job, failed=True)
     except Exception as error:
-        exchange.fail(job, _told(job, error))
+        superseded = fence.is_superseded()  # then the others stop when their files are gone
+        if not superseded:
+            exchange.fail(job, _told(job, error))
         if job.rank == 0:
-            exchange.clear(job)
+            exchange.clear(job, failed=superseded)
             files.clean_up(job.path)
         raise
 
