@@ -20,12 +20,13 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from mpitrain import config
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.utils.filesystem import revalidate
 
 try:
     from lightning.fabric.utilities.cloud_io import get_filesystem
@@ -53,6 +54,8 @@ def last_checkpoint(trainer: Trainer) -> str | None:
     It considers all complete checkpoints that `MPITrainStrategy` has saved with the same
     `default_root_dir`, at a stop or for `ModelCheckpoint`. Pass it to `fit` as `ckpt_path`.
     """
+    if os.path.isdir(trainer.default_root_dir):
+        fence.remove_superseded(trainer.default_root_dir)
     for path in reversed(_read_history(trainer.default_root_dir)):
         if not _is_truncated(path):
             return path
@@ -232,11 +235,18 @@ class MPITrainStrategy(DDPStrategy):
                 dist.gather_object(rng.capture(), generators, dst=0)
             batches = trainer.num_training_batches
             checkpoint[KEY] = {"method": method_state, "generators": generators, "batches": batches}
+        if self.is_global_zero:
+            fence.check(f"save {filepath}")
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if resumable and self.is_global_zero:
             _append_history(trainer.default_root_dir, str(filepath))
             if self._monitor is not None:
                 self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        if self.is_global_zero:
+            fence.check(f"remove {filepath}")
+        super().remove_checkpoint(filepath)
 
     # -- resuming --------------------------------------------------------------------------------
 
@@ -382,6 +392,8 @@ def _read_history(root: str) -> list[str]:
 
 def _exists(path: str) -> bool:
     """Raise I/O errors, which the `exists` of fsspec takes for a missing file."""
+    if "://" not in path:
+        revalidate(path)  # after a restart, NFS may remember that the last attempt missed it
     try:
         get_filesystem(path).info(path)
     except FileNotFoundError:
@@ -410,6 +422,7 @@ def _append_history(root: str, saved: str) -> None:
     text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
     filesystem, history = get_filesystem(root), os.path.join(root, HISTORY)
     filesystem.makedirs(root, exist_ok=True)
-    temporary = f"{history}.{os.urandom(6).hex()}.tmp"  # a fixed name could be taken by a link
+    temporary = os.path.join(root, fence.temporary_name(HISTORY))
     filesystem.write_text(temporary, text)
+    fence.check(f"list {saved} in {history}")
     filesystem.mv(temporary, history)

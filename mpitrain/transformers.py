@@ -20,10 +20,12 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from mpitrain import compressors, synchronizers
+from mpitrain.checkpoint import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import Damaged, SaveFailed, UsageError
 from mpitrain.optim.ddp import DDPState, register_synchronizer
 from mpitrain.runtime import launch
+from mpitrain.utils import filesystem
 from mpitrain.utils.user_code import warn
 
 try:
@@ -175,11 +177,21 @@ def _newest_checkpoint(output_dir: Path) -> str | None:
         for folder in (output_dir.iterdir() if output_dir.exists() else ())
         if (match := re.fullmatch(r"checkpoint-(\d+)", folder.name)) and folder.is_dir()
     }
-    for _, folder in sorted(folders.items(), reverse=True):
-        if not (defect := _find_defect(folder)):
+    unfinished = None
+    for step, folder in sorted(folders.items(), reverse=True):
+        if defect := _find_defect(folder):
+            warn(f"skipping the incomplete checkpoint {str(folder)!r}: {defect}")
+        elif _saving_marker(output_dir, step).exists():
+            warn(f"{str(folder)!r} may lack a rank's random generators: its save did not finish")
+            unfinished = unfinished or str(folder)
+        else:
             return str(folder)
-        warn(f"skipping the incomplete checkpoint {str(folder)!r}: {defect}")
-    return None
+    return unfinished  # better than step 0: Trainer may have deleted the older ones
+
+
+def _saving_marker(output_dir: str | Path, step: int) -> Path:
+    """Return the file that exists until all ranks have saved. Trainer does not wait for them."""
+    return Path(output_dir, f".saving-{step}")
 
 
 def _find_defect(checkpoint: Path) -> str:
@@ -295,6 +307,8 @@ class _Callback(TrainerCallback):
             )
         self._unsaved = None
         self._trainer.accelerator.wait_for_everyone()  # for rank 0's files
+        if args.should_save:
+            _saving_marker(args.output_dir, state.global_step).unlink(missing_ok=True)
         self._monitor.saved(state.global_step, time.monotonic() - self._save_began)
         # Exit here: the end of train() may load the best model and delete this checkpoint.
         if self._stopping and not control.should_training_stop:
@@ -331,9 +345,12 @@ class _Callback(TrainerCallback):
         """Get ready for what follows a step or an epoch: Trainer logs, evaluates, then saves."""
         self._save_began, self._log_due, self._unsaved = time.monotonic(), control.should_log, None
         if control.should_save and args.should_save and not _saves_if_best(args, control):
+            fence.check(f"save checkpoint-{state.global_step}")
             # An older run's file would make this folder look complete while it is overwritten.
             folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
             (folder / TRAINER_STATE).unlink(missing_ok=True)
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            filesystem.replace_file(_saving_marker(args.output_dir, state.global_step), b"")
         self._synchronize(args, state, control)
 
     def _synchronize(self, args: Any, state: TrainerState, control: TrainerControl) -> None:

@@ -26,7 +26,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
-from mpitrain.lightning import MPITrainStrategy, last_checkpoint
+from mpitrain.lightning import MPITrainStrategy, _append_history, last_checkpoint
+from mpitrain.runtime import attempts
 
 RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 ACCUMULATE, CLIP, EPOCHS, SHARE = 2, 0.05, 2, 0.05
@@ -317,6 +318,14 @@ def history():
     trainer = SimpleNamespace(default_root_dir=str(root))
     older, newest = (root / f"stopped-step={step}.ckpt" for step in steps[2:])
     assert set(root.glob("*.ckpt")) == {older, newest} and last_checkpoint(trainer) == str(newest)
+    old, strategy = attempts.Attempt(str(root), "old", 0), MPITrainStrategy()
+    old._replace(id="new").make_current()
+    with mock.patch.object(attempts, "own", old):
+        for change in (strategy.remove_checkpoint, lambda path: _append_history(str(root), path)):
+            with pytest.raises(mt.errors.SaveFailed, match="belongs to attempt 0"):
+                change(str(older))
+    with mock.patch.object(attempts, "own", old._replace(id="new")):
+        assert last_checkpoint(trainer) == str(newest) and not list(root.glob(".tmp-*"))
     for size in (newest.stat().st_size - 1, 10, 0):
         os.truncate(newest, size)
         assert last_checkpoint(trainer) == str(older)

@@ -21,7 +21,7 @@ from safetensors.torch import load_file
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
 import mpitrain as mt
-from mpitrain.runtime import launch
+from mpitrain.runtime import attempts, launch
 from mpitrain.transformers import train
 
 FOLDER = Path(sys.argv[1])
@@ -241,6 +241,42 @@ def incomplete_checkpoints_are_skipped():
     on_rank_0(lambda: shutil.move(out / "checkpoint-2", FOLDER / "moved"))
     moved = trained(make("elsewhere", **options), **TOP_K, resume_from_checkpoint=FOLDER / "moved")
     assert torch.equal(moved, final)
+
+
+@case
+def a_save_that_a_rank_did_not_finish_is_the_last_choice():
+    def die(args, state, control, **kwargs):
+        if state.global_step == 4:
+            raise InterruptedError
+
+    def resumed_steps():
+        seen = []
+        with warnings.catch_warnings(record=True):
+            train(make("unfinished", At(range(STEPS + 1), seen.append), max_steps=5))
+        return len(seen)
+
+    out, killer = FOLDER / "unfinished", TrainerCallback()
+    killer.on_save = die  # before the ranks wait for each other
+    with pytest.raises(InterruptedError):
+        train(make("unfinished", killer, save_strategy="steps", save_steps=2))
+    on_rank_0(lambda: max((out / "checkpoint-4").glob("rng_state*")).unlink())
+    assert resumed_steps() == 3
+    on_rank_0(lambda: shutil.rmtree(out / "checkpoint-2"))
+    assert resumed_steps() == 1
+
+
+@case
+def a_superseded_attempt_does_not_save():
+    old = attempts.Attempt(str(FOLDER), "old", 0)
+    on_rank_0(old._replace(id="new").make_current)
+    trainer = make("superseded", save_at(2))
+    with (
+        mock.patch.object(attempts, "own", old),
+        mock.patch.object(TrainingArguments, "should_save", True),  # or the others would wait
+        pytest.raises(mt.errors.SaveFailed, match="refusing to save checkpoint-2"),
+    ):
+        train(trainer)
+    assert not list((FOLDER / "superseded").iterdir())
 
 
 @case
