@@ -10,12 +10,12 @@ import pytest
 import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
-from mpitrain.runtime.attempts import Attempt
 from patience import PATIENCE
 
 from mpitrain.checkpoint import Checkpoints, fence, files
 from mpitrain.checkpoint.directory import Directory
 from mpitrain.errors import SaveFailed
+from mpitrain.runtime.attempts import Attempt
 
 REFUSED = "refusing to save step-00000003.h5: this process belongs to attempt 0"
 
