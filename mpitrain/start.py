@@ -33,6 +33,7 @@ from mpitrain.runtime import (
     mpi_lifecycle,
     pmi_proxy,
     records,
+    standby,
 )
 from mpitrain.runtime.preemption import outcome, signals
 from mpitrain.utils import filesystem, rdma, resources, user_code
@@ -49,11 +50,13 @@ PLAIN = (errors.UsageError, errors.Disagreement, errors.CheckpointError)
 def main(argv):
     """Run the program that `argv` names. Does not return if it fails."""
     me = launch.identity()
-    launch.attach_terminal(me.rank)
+    run_dir, attempts.own = launch.launched(), launch.attempt()
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)
-    run_dir, attempts.own = launch.launched(), launch.attempt()
+    if modules := launch.pop_standby_modules():
+        standby.wait(modules, attempts.own)
+    launch.attach_terminal(me.rank)
     rdma.raise_memlock()  # the program may initialize MPI itself
     exit_code = 0
     launch.defer_finalize()
@@ -104,6 +107,7 @@ def main(argv):
 
 def _execute(me, argv):
     """Replace this process by any program. Never returns."""
+    launch.attach_terminal(me.rank)
     launch.export_slurm(me)
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
         signal.signal(number, signal.SIG_DFL)

@@ -505,6 +505,11 @@ def attempt(variables=os.environ):
     return attempts.Attempt(launched(variables), launch_name(variables), number)
 
 
+def pop_standby_modules(environ=os.environ):
+    """Return the modules that this rank imports as a standby; none if it is to run at once."""
+    return [name for name in environ.pop("MPITRAIN_STANDBY", "").split(",") if name]
+
+
 def on_terminal(variables=os.environ):
     """Say whether what this rank prints is read on a terminal: only then is a live line right.
 

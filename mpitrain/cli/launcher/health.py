@@ -26,7 +26,7 @@ class Health:
         self._silence = 0.0
 
     def note_output(self) -> None:
-        self._silence = self._checked - time.monotonic()
+        self._silence = -min(time.monotonic() - self._checked, MAX_GAP)  # `check` adds it again
 
     def check(self, processes: dict[int, Process]) -> Cause | None:
         """Return the cause of a hang, or None. Call it often."""

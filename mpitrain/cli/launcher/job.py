@@ -64,6 +64,7 @@ class Job:
         left = (launch.job_end(environ, ["MPITRAIN_JOB_END"]) or 0) - time.time() - LIMIT_SECONDS
         self.limit = time.monotonic() + left if left > 0 else None  # the last moment to requeue
         self.selector = selectors.DefaultSelector()
+        self.process = None     # mpiexec or srun
         self.signals = set()    # that have come
         self.interrupted_twice = False
         self.deaths = {}        # rank: its Death, as this process saw it
@@ -90,6 +91,32 @@ class Job:
         """Whether the launcher has ended the job for a signal or a time limit, not a failure."""
         return self.ending is not None and self.ending[1] is not None
 
+    def spawn(self):
+        """Start the command. `__enter__` does that, unless it has been done ahead."""
+        self.process = subprocess.Popen(
+            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+            preexec_fn=_end_with_parent())
+        for pipe in (self.process.stdout, self.process.stderr):
+            os.set_blocking(pipe.fileno(), False)
+
+    def discard(self):
+        """End a Job that was spawned and never entered."""
+        self.process.terminate()
+        self._kill()
+        for resource in (self.process.stdout, self.process.stderr, self.selector, self.terminal):
+            resource.close()
+
+    def _kill(self):
+        """Kill the job's processes; mpiexec gets a moment to remove its files."""
+        tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
+        try:
+            self.process.wait(TERM_SECONDS)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+        if self.process.wait() < 0:
+            cleanup.remove_mpiexec_session(self.process.pid)
+
     def __enter__(self):
         self.handlers = {number: signal.signal(number, self._on_signal)
                          for number in handled_signals()}
@@ -97,13 +124,11 @@ class Job:
             self.selector.register(fd, selectors.EVENT_READ, rank)
         if self.terminal.master is not None:
             self.selector.register(self.terminal.master, selectors.EVENT_READ, self.terminal)
-        self.process = subprocess.Popen(
-            self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
-            preexec_fn=_end_with_parent())
+        if self.process is None:
+            self.spawn()
+        self.health.note_output()
         for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
             stream.flush()
-            os.set_blocking(pipe.fileno(), False)
             self.selector.register(pipe, selectors.EVENT_READ, Output(
                 self.command.mark, self.screen, stream.buffer, self._saw, self.prefix))
         return self
@@ -112,12 +137,8 @@ class Job:
         ended = self.records.look(surely=True).ended
         lost = self.fault or self.ending or not ended.issuperset(self.deaths)
         if self.process.poll() is None or lost:
-            tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
-            try:
-                self.process.wait(TERM_SECONDS)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-        if self.process.wait() < 0:
+            self._kill()
+        elif self.process.returncode < 0:
             cleanup.remove_mpiexec_session(self.process.pid)
         ended = self.records.look(surely=True).ended
         if self.records.finalize_timed_out:  # their shared memory is still there
@@ -132,14 +153,19 @@ class Job:
         for number, handler in self.handlers.items():
             signal.signal(number, handler)
 
-    def run(self):
-        """Return the job's exit code once it has ended; its cause is printed last, and once."""
+    def run(self, meanwhile=None):
+        """Return the job's exit code once it has ended; its cause is printed last, and once.
+
+        meanwhile: called often while no rank has failed.
+        """
         left = None
         while True:
             self._forward()
             if not self._outputs():
                 break
             self._look()
+            if meanwhile and not (self.fault or self.ending or self.signals):
+                meanwhile()
             if self.process.poll() is not None:
                 left = left or time.monotonic() + 1.0  # a stray process may hold the pipes
                 if time.monotonic() > left:
@@ -303,7 +329,7 @@ class Job:
             text += f"; last seen: {why.last_activity(self.run_dir, ranks[0])}"
         self.lost_nodes[host] = text
         outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
-        self._say(text)
+        self.say(text)
 
     def _print_held(self):
         for line in self.own_lines[self.printed:]:
@@ -332,21 +358,21 @@ class Job:
             else:
                 filesystem.replace_file(request, b"")
         except OSError as error:
-            self._say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
+            self.say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
             return
-        self._say(f"asked the ranks to save and stop at the next step; {how}")
+        self.say(f"asked the ranks to save and stop at the next step; {how}")
 
     def _verdict(self):
         """Print why the job ended, if not regularly; return its exit code."""
         code = self.process.returncode
         code = 128 - code if code < 0 else code
         if self.was_ended:
-            self._say(self.ending[2])
+            self.say(self.ending[2])
             return self.ending[1]
         seen = self.records.look(surely=True)
         if seen.finalize_timed_out and not seen.failures:
             detail = outcome.noted(self.run_dir, outcome.FINALIZE_TIMEOUT)
-            self._say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
+            self.say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
             return 0
         first = self.hang or cause.first_cause(seen.failures, self.deaths, seen.ended,
                                                seen.processes, self._said(), self.aborted)
@@ -354,7 +380,7 @@ class Job:
         if first is None:
             self._print_held()
             if code:
-                self._say(f"the job ended with exit code {code}; no rank left a cause")
+                self.say(f"the job ended with exit code {code}; no rank left a cause")
             return code
         mark = f"[{first.rank}] " if self.prefix else ""
         sys.stderr.writelines(f"{mark}{line}\n" for line in first.trace.splitlines())
@@ -362,10 +388,11 @@ class Job:
         if not first.text.startswith("failed"):  # nobody said why: its status page may
             last = why.last_activity(self.run_dir, first.rank)
             line += f"; last seen: {last}" if last else ""
-        self._say(line)
+        self.say(line)
         return 1 if self.hang else first.code or code or 1
 
-    def _say(self, text):
+    def say(self, text):
+        """Print a line of the launcher's own."""
         self.screen.line(sys.stderr.buffer, f"mpitrain launch: {text}".encode())
 
 

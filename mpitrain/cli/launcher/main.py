@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.launcher import command, limit, why
+from mpitrain.cli.launcher import command, limit, standby, why
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.cli.launcher.restart import Launch
 from mpitrain.errors import UsageError
@@ -83,6 +83,8 @@ def _options(argv):
     parser.add_argument("--timeout", type=float, help="seconds after which all ranks are ended")
     parser.add_argument("--max-restarts", type=int, default=0, metavar="N", help="start the ranks "
                         "again up to N times after a crash, kill or hang; the program must resume")
+    parser.add_argument("--standby", metavar="MODULES", help="for faster restarts, keep the next "
+                        "ranks waiting with these modules imported, such as torch,torch._dynamo")
     parser.add_argument("--output-timeout", type=float, metavar="SECONDS", help="treat it as a "
                         "hang if no rank prints for so long; for programs that do not use mpitrain")
     parser.add_argument("--print", action="store_true", help="print the command line, run nothing")
@@ -95,6 +97,11 @@ def _options(argv):
     (options.module or options.program).extend(argv[start:])
     known = [name for action in parser._actions for name in action.option_strings]
     config.check_names(unknown, known)
+    _check(options)
+    return options
+
+
+def _check(options):
     for name, seconds in (("timeout", options.timeout), ("output-timeout", options.output_timeout)):
         if seconds is not None and not seconds > 0:
             raise UsageError(f"--{name}={seconds:g}: give seconds above 0")
@@ -102,7 +109,11 @@ def _options(argv):
         raise UsageError(f"--max-restarts={options.max_restarts}: give a number of at least 0")
     if options.max_restarts:
         config.timeout_or(config.TIMEOUT)  # the launcher needs it too
-    return options
+    if options.standby is not None:
+        standby.check_modules(options.standby)
+        if not options.max_restarts or options.by or options.program[:1] == ["--"]:
+            raise UsageError("--standby needs --max-restarts and a Python script or module, and "
+                             "does not work with --by")
 
 
 def _arguments_start(argv, parser):

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.launcher import tree, verdict, why
+from mpitrain.cli.launcher import standby, tree, verdict, why
 from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.exceptions import Exceptions
 from mpitrain.cli.launcher.job import Job, handled_signals
@@ -40,6 +40,7 @@ class Launch:
         self._exceptions = Exceptions()
         self._signals: list[int] = []  # that came while no Job was there to handle them
         self._deadline = 0.0
+        self._standby: standby.Standby | None = None
         self.command: Command = placement.command(program, wrapped)  # of the next attempt
 
     def run(self, run_dir: Path, variables: dict[str, str], shortage: str = "") -> int:
@@ -53,17 +54,23 @@ class Launch:
             with _deferring(self._signals):
                 return self._run_attempts(run_dir, variables, shortage)
         finally:
+            if self._standby:
+                self._standby.discard()
             self._placement.finish(run_dir, self._job_id)
 
     def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
         number = 0
         while True:
-            job = self._make_job(run_dir, variables, number)
+            ready = self._standby and self._standby.take(self.command, lambda: bool(self._signals))
+            job = ready or self._make_job(run_dir, variables, number)
             self._announce(job, number)
             with job:
                 while self._signals:
                     signal.raise_signal(self._signals.pop(0))
-                code = job.run()
+                if ready:
+                    standby.release(job)
+                self._standby = self._make_standby(job, variables, number + 1)
+                code = job.run(self._standby and self._standby.poll)
                 if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
                     _say(f"the likely cause: {shortage}")
                 self._record_end(job, number, code)
@@ -99,6 +106,16 @@ class Launch:
             self._deadline = self._deadline or job.deadline[0]
             job.deadline = (self._deadline, *job.deadline[1:])
         return job
+
+    def _make_standby(
+        self, job: Job, variables: dict[str, str], number: int
+    ) -> standby.Standby | None:
+        """Return the standby ranks of attempt `number`, which wait beside `job`, or None."""
+        if not self._options.standby or number > self._options.max_restarts:
+            return None
+        # Without SLURM_OVERLAP srun would wait for the cores of `job`.
+        variables = {**variables, "MPITRAIN_STANDBY": self._options.standby, "SLURM_OVERLAP": "1"}
+        return standby.Standby(lambda: self._make_job(job.run_dir, variables, number), job.say)
 
     def _announce(self, job: Job, number: int) -> None:
         """Make `job` the current attempt, and remove what the one before has left."""
