@@ -34,6 +34,7 @@ from mpitrain.runtime import (
     pmi_proxy,
     records,
     standby,
+    supervisor,
 )
 from mpitrain.runtime.preemption import outcome, signals
 from mpitrain.utils import filesystem, rdma, resources, user_code
@@ -106,9 +107,12 @@ def main(argv):
 
 
 def _execute(me, argv):
-    """Replace this process by any program. Never returns."""
+    """Replace this process by any program, or supervise it for restarts. Never returns."""
     launch.attach_terminal(me.rank)
     launch.export_slurm(me)
+    if attempts.own:
+        filesystem.revalidate(attempts.own.run_dir)
+        os._exit(supervisor.run(argv, attempts.own.run_dir, me.rank))
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
         signal.signal(number, signal.SIG_DFL)
     os.execvp(argv[0], argv)

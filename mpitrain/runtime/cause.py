@@ -39,6 +39,7 @@ _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
 # a rank can see that a process of its node is dying before the launcher does
 _GONE = re.compile(r"\brank (\d+)'s process is gone")
+SIGNAL = "signal"  # the kind of a Failure that `supervisor` records for a killed program
 _HINTS = {
     signal.SIGKILL: "; if nobody sent that, the node ran out of memory",
     signal.SIGBUS: "; if nobody sent that, /dev/shm or another file system is full",
@@ -142,6 +143,8 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None):
     if gone and int(gone[1]) in silent:
         first, silent = None, {int(gone[1]): silent[int(gone[1])]}
     if first and not any(death.time < first.time for death in silent.values()):
+        if first.kind == SIGNAL:
+            return Cause(first.rank, first.host, f"was ended by {first.message}", "", first.code)
         rank, message = owner(first.rank, first.message)
         host = first.host if rank == first.rank else _host(rank, processes)
         what = f"{first.kind}: {message}" if first.kind else message
@@ -168,10 +171,13 @@ def _death(rank, processes, told):
                      "MPI_Abort or os._exit()", "", code)
     if not told.signal:
         return Cause(rank, host, f"called os._exit({code})", "", code)
-    known = told.signal in set(signal.Signals)
-    name = signal.Signals(told.signal).name if known else "signal"
-    hint = _HINTS.get(told.signal, "")
-    return Cause(rank, host, f"was ended by {name} ({told.signal}){hint}", "", code)
+    return Cause(rank, host, f"was ended by {name_signal(told.signal)}", "", code)
+
+
+def name_signal(number):
+    """Return 'SIGKILL (9)', with the likely cause of that signal."""
+    name = signal.Signals(number).name if number in set(signal.Signals) else "signal"
+    return f"{name} ({number}){_HINTS.get(number, '')}"
 
 
 def _host(rank, processes):

@@ -68,9 +68,9 @@ def claim(run_dir):
     return file
 
 
-def started(run_dir, rank):
-    """Leave rank.R."""
-    _write(run_dir, f"rank.{rank}", asdict(Process(rank, os.uname().nodename, os.getpid())))
+def started(run_dir, rank, pid=None):
+    """Leave rank.R. pid: of the program, if this process only supervises it."""
+    _write(run_dir, f"rank.{rank}", asdict(Process(rank, os.uname().nodename, pid or os.getpid())))
 
 
 def failed(run_dir, rank, kind, message, trace, code):

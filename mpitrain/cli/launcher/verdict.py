@@ -6,11 +6,12 @@ lost is a reason to run the job again, an exception of the program is not.
 
 import sys
 
+from mpitrain.runtime.cause import SIGNAL
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
 
 # exceptions that tell of a fault of the world, not of the program
-OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken")
+OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken", SIGNAL)
 NO_CAUSE = "ended with exit code {}; no rank left a cause"
 
 

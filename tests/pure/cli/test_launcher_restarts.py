@@ -1,0 +1,111 @@
+"""When the launcher restarts the ranks, and what a rank of an earlier attempt may still do."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mpitrain.cli.launcher import health, main, tree
+from mpitrain.cli.launcher.exceptions import Exceptions
+from mpitrain.errors import UsageError
+from mpitrain.runtime import attempts, launch, records, steps
+from mpitrain.runtime.preemption import outcome
+
+
+def failure(step=None, kind="ValueError", message="bad", line=7, rank=0, last=""):
+    trace = f'  File "train.py", line {line}, in main\n{last or kind}: {message}\n'
+    return records.Failure(rank, "node1", 0.0, kind, message, trace, 1, step)
+
+
+GLOO = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed by peer"
+
+
+@pytest.mark.parametrize(
+    "failures, is_bug",
+    [
+        ([failure(5), failure(5, rank=2)], True),
+        ([failure(5), None, failure(5)], True),
+        ([failure(5, message="<A at 0x7f00aa11>"), failure(5, message="<A at 0x7f00bb22>")], True),
+        ([failure(5), failure(6)], False),
+        ([failure(5), failure(5, line=8)], False),
+        ([failure(5), failure(5, kind="KeyError")], False),
+        ([failure(), failure()], True),
+        ([failure(), None, failure()], False),
+        ([failure(message="step 1"), failure(message="step 2")], False),
+        ([failure(5, "Timeout")] * 3, False),
+        ([failure(5, "RuntimeError", GLOO)] * 3, False),
+        ([failure(5, "Exception", last="mpi4py.MPI.Exception")] * 3, False),
+        ([failure(None, "", "exit code 1")] * 3, False),
+        ([failure(5, "", "exit code 1")] * 2, True),
+        ([failure(None, "", "--data: no such file")] * 2, True),
+        ([None] * 3, False),
+    ],
+)
+def test_only_the_same_exception_of_the_program_at_the_same_step_is_a_bug(failures, is_bug):
+    exceptions = Exceptions()
+    found = [bool(exceptions.add(each)) for each in failures]
+    assert found == [False] * (len(failures) - 1) + [is_bug]
+
+
+@pytest.mark.parametrize(
+    "words, message",
+    [
+        (["--max-restarts", "-1"], "at least 0"),
+        (["--max-restarts", "many"], "'many'"),
+        (["--output-timeout", "0"], "seconds above 0"),
+        (["--standby", "json"], "needs --max-restarts"),
+        (["--max-restarts", "1", "--standby", "json", "--by", "mpiexec"], "--by"),
+        (["--max-restarts", "1", "--standby", "json,trch"], "'trch' is not an installed module"),
+        (["--max-restarts", "1", "--standby", ""], "not an installed module"),
+        (["--max-restarts", "1", "--standby", "mpi4py.MPI"], "would initialize MPI"),
+    ],
+)
+def test_unusable_options_are_refused_before_anything_starts(words, message):
+    with pytest.raises(UsageError, match=message):
+        main.main(["-n", "1", *words, "-m", "json"])
+
+
+def test_a_rank_of_an_earlier_attempt_leaves_the_run_directory_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(attempts, "own", attempts.Attempt(str(tmp_path), "old", 0))
+    attempts.own.make_current()
+    outcome.write_saved(tmp_path, 5)
+    attempts.Attempt(str(tmp_path), "new", 1).make_current()
+    outcome.write_saved(tmp_path, 3)
+    outcome.write(tmp_path, outcome.Outcome(outcome.DONE))
+    records.failed(tmp_path, 1, "Timeout", "", "", 1)
+    assert outcome.read_saved(tmp_path)[0] == 5
+    assert outcome.read(tmp_path) is None and not records.failures(tmp_path)
+
+
+def test_a_launch_within_a_rank_does_not_inherit_the_restart_count():
+    variables = {"MPITRAIN_LAUNCH": "a", "MPITRAIN_RUN_DIR": "run", "MPITRAIN_RESTART_COUNT": "2"}
+    assert launch.attempt(variables) == ("run", "a", 2)
+    assert launch.attempt(launch.rank_environment({}, variables)) is None
+
+
+def test_a_torn_line_of_the_history_does_not_spoil_the_next(tmp_path):
+    (tmp_path / attempts.HISTORY).write_text('{"event": "start"}\n{"event": "e')
+    attempts.record(tmp_path, "end")
+    assert [event["event"] for event in attempts.history(tmp_path)] == ["start", "end"]
+
+
+def test_optimizer_steps_count_on_from_the_noted_step(monkeypatch):
+    monkeypatch.setattr(steps, "_offset", None)
+    monkeypatch.setattr(steps, "made", 4)
+    assert steps.current() is None
+    steps.note_step(100)
+    steps.made += 2
+    assert steps.current() == 102
+    with pytest.raises(UsageError, match="give an integer"):
+        steps.note_step(1.5)
+
+
+def test_time_in_which_the_launcher_was_suspended_is_not_a_hang(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(health, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(tree, "is_stopped", lambda pid: False)
+    watched = health.Health(stopped_timeout=10, output_timeout=10)
+    found = []
+    for gap in [3600] + [1] * 9:
+        clock.now += gap
+        found.append(watched.check({}) is not None)
+    assert found == [False] * 9 + [True]
