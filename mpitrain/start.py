@@ -28,6 +28,7 @@ from mpitrain.runtime import (
     cause,
     cleanup,
     exit_hooks,
+    gc_delay,
     launch,
     loader_workers,
     mpi_lifecycle,
@@ -79,6 +80,8 @@ def main(argv):
     if run_dir:
         exit_hooks.on_unfinalized_exit(lambda error: _linger(run_dir, me, error))
         forwarder.start()
+    if attempts.own and attempts.own.number:
+        gc_delay.start()
     try:
         if run_dir:  # all ranks come through here, and the program may initialize MPI itself
             launch.set_transport_defaults(me)
