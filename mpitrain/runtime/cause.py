@@ -39,6 +39,12 @@ _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
 # a rank can see that a process of its node is dying before the launcher does
 _GONE = re.compile(r"\brank (\d+)'s process is gone")
+# whom a rank has waited for in vain: see `executors.watchdog.blame` and `comm.roll_call`
+_MISSING = (
+    re.compile(r"; rank (\d+) on \S+ \(pid \d+\)[^;]*, its process is (gone|stopped)"),
+    re.compile(r"; not arrived: ranks? (\d+)()"),
+    re.compile(r"mpitrain.init: ranks? (\d+)()"),
+)
 SIGNAL = "signal"  # the kind of a Failure that `supervisor` records for a killed program
 _HINTS = {
     signal.SIGKILL: "; if nobody sent that, the node ran out of memory",
@@ -160,6 +166,16 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None):
     if mpiexec_said and mpiexec_said.rank not in explained:
         return _death(mpiexec_said.rank, processes, mpiexec_said)
     return None
+
+
+def blame_missing(first, processes):
+    """Return the Cause of the rank that `first` has waited for, if it names one; else `first`."""
+    match = next(filter(None, (pattern.search(first.text) for pattern in _MISSING)), None)
+    if match is None:
+        return first
+    rank, what = int(match[1]), "is gone" if match[2] == "gone" else "hangs"
+    return Cause(rank, _host(rank, processes), f"{what}; rank {first.rank} {first.text}",
+                 first.trace, 0)
 
 
 def _death(rank, processes, told):

@@ -376,16 +376,18 @@ class Job:
             return 0
         first = self.hang or cause.first_cause(seen.failures, self.deaths, seen.ended,
                                                seen.processes, self._said(), self.aborted)
+        mark = f"[{first.rank}] " if first and self.prefix else ""
+        if first and self.restarts:
+            first = cause.blame_missing(first, seen.processes)
         self.first = first
         if first is None:
             self._print_held()
             if code:
                 self.say(f"the job ended with exit code {code}; no rank left a cause")
             return code
-        mark = f"[{first.rank}] " if self.prefix else ""
         sys.stderr.writelines(f"{mark}{line}\n" for line in first.trace.splitlines())
         line = first.line(self.size)
-        if not first.text.startswith("failed"):  # nobody said why: its status page may
+        if "failed: " not in first.text:  # nobody said why: its status page may
             last = why.last_activity(self.run_dir, first.rank)
             line += f"; last seen: {last}" if last else ""
         self.say(line)

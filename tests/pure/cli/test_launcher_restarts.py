@@ -7,7 +7,7 @@ import pytest
 from mpitrain.cli.launcher import health, main, tree
 from mpitrain.cli.launcher.exceptions import Exceptions
 from mpitrain.errors import UsageError
-from mpitrain.runtime import attempts, launch, records, steps
+from mpitrain.runtime import attempts, cause, launch, records, steps
 from mpitrain.runtime.preemption import outcome
 
 
@@ -74,6 +74,23 @@ def test_a_rank_of_an_earlier_attempt_leaves_the_run_directory_alone(tmp_path, m
     records.failed(tmp_path, 1, "Timeout", "", "", 1)
     assert outcome.read_saved(tmp_path)[0] == 5
     assert outcome.read(tmp_path) is None and not records.failures(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "text, line",
+    [
+        ("; not arrived: ranks 2, 3; rank 2: no answer", "rank 2 of 4 on node2 hangs; rank 0 f"),
+        (
+            "; not arrived: ranks 1, 2; rank 2 on node2 (pid 7), step 3, its process is stopped",
+            "rank 2 of 4 on node2 hangs; rank 0 failed",
+        ),
+        ("; rank 2 on node2 (pid 7), step 3, its process is gone", "rank 2 of 4 on node2 is gone"),
+        ("", "rank 0 of 4 on node1 failed"),
+    ],
+)
+def test_a_timeout_is_blamed_on_the_rank_that_was_waited_for(text, line):
+    first = cause.Cause(0, "node1", f"failed: Timeout: not ended after 5 s{text}", "", 1)
+    assert cause.blame_missing(first, {2: records.Process(2, "node2", 7)}).line(4).startswith(line)
 
 
 def test_a_launch_within_a_rank_does_not_inherit_the_restart_count():
