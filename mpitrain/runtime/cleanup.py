@@ -3,9 +3,8 @@
 Each rank lists its MPI shared-memory files and its multiprocessing directory in made.RANK in the
 run directory, and semaphores carry the name of the launch, so other jobs' files are never touched.
 Others may be able to write to the run directory, so a list counts only if it names this launch and
-nobody but this user can have written it. Files on other nodes are left to the batch system.
-
-Snapshots of `Checkpoints` are the exception: the launcher calls `remove_snapshots` on every node.
+nobody but this user can have written it. Files on other nodes are left to the batch system,
+except with `--max-restarts` and for the snapshots of `Checkpoints`: see `launcher.node_cleanup`.
 """
 
 import contextlib
@@ -47,9 +46,16 @@ def record(run_dir: str, rank: int, launch: str | None = None) -> None:
         filesystem.replace_file(Path(run_dir, f"made.{rank}"), listing.encode(), mode=0o600)
 
 
-def remove(run_dir: str | Path, launch: str, ended: Container[int]) -> None:
-    """Remove the files of this host's ranks, except of those that have `ended` normally."""
-    for listing in Path(run_dir).glob("made.*"):
+def remove(
+    run_dir: str | Path, launch: str, ended: Container[int], ranks: Iterable[int] | None = None
+) -> None:
+    """Remove the files of this host's ranks, except of those that have `ended` normally.
+
+    `ranks`, if they are known, save reading the lists of all other hosts.
+    """
+    folder = Path(run_dir)
+    listings = folder.glob("made.*") if ranks is None else (folder / f"made.{r}" for r in ranks)
+    for listing in listings:
         with contextlib.suppress(OSError, ValueError, KeyError):
             if int(listing.suffix[1:]) not in ended:
                 for path, inode in _own_files(listing, launch).items():
@@ -74,7 +80,7 @@ def snapshot_prefix(job_id: str | None = None) -> str:
 
 def record_snapshot_roots(run_dir: str | Path, job_id: str, roots: Iterable[str]) -> None:
     """Add to the directories in which `remove_snapshots` looks."""
-    known = _snapshot_roots(run_dir, job_id)
+    known = snapshot_roots(run_dir, job_id)
     if new := set(roots) - known:
         listing = json.dumps({"job": job_id, "roots": sorted(known | new)}).encode()
         with contextlib.suppress(OSError):
@@ -83,7 +89,7 @@ def record_snapshot_roots(run_dir: str | Path, job_id: str, roots: Iterable[str]
 
 def remove_snapshots(run_dir: str | Path, job_id: str) -> None:
     """Remove this node's snapshots of a job that has ended. Never raises."""
-    for root in _snapshot_roots(run_dir, job_id):
+    for root in snapshot_roots(run_dir, job_id):
         with contextlib.suppress(OSError):  # it may be another node's
             for name in os.listdir(root):
                 path = Path(root, name)
@@ -92,7 +98,8 @@ def remove_snapshots(run_dir: str | Path, job_id: str) -> None:
                     shutil.rmtree(path, ignore_errors=True)
 
 
-def _snapshot_roots(run_dir: str | Path, job_id: str) -> set[str]:
+def snapshot_roots(run_dir: str | Path, job_id: str) -> set[str]:
+    """Return the directories in which the job may have left snapshots."""
     filesystem.LookupCache(str(run_dir)).refresh()
     try:
         entry = _read_own(Path(run_dir, SNAPSHOT_ROOTS))

@@ -299,6 +299,7 @@ def export_slurm(me, environ=os.environ):
         return
     values = {"SLURM_PROCID": me.rank, "SLURM_LOCALID": me.local_rank}
     by_srun = [_count(environ.get(name)) for name in LAUNCHERS["srun"][:2]] == [me.rank, me.size]
+    by_srun = by_srun and "MPITRAIN_FIRST_NODE" not in environ  # else its nodes are out of order
     if me.size == me.local_size or not (by_srun or me.size % me.local_size):
         values |= {"SLURM_NODEID": me.rank // me.local_size,
                    "SLURM_NNODES": me.size // me.local_size}
@@ -327,6 +328,8 @@ def attach_terminal(rank, environ=os.environ):
 
 def first_node(variables=os.environ):
     """Return the node of rank 0 as far as the batch system says, '' if it does not. Local."""
+    if variables.get("MPITRAIN_FIRST_NODE"):  # Slurm's list is sorted, and the ranks are not
+        return variables["MPITRAIN_FIRST_NODE"]
     slurm = re.match(r"(?:[^[,]|\[[^]]*])*", variables.get("SLURM_STEP_NODELIST", ""))[0]
     if slurm:  # 'rack[1-2]node[07-12,20]'
         return re.sub(r"\[(\w+)[^]]*]", r"\1", slurm)
@@ -409,6 +412,9 @@ class Allocation:
     pmi: str = ""        # the PMI library that Intel MPI is told of: I_MPI_PMI_LIBRARY
     here: bool = True    # this host is one of its nodes: not so in a shell of salloc's, say
     in_step: bool = False  # this process was started by srun, as the shell of `srun --pty bash`
+    nodelist: str = ""   # 'node[1-4]', as at the job's start: lost nodes stay in it
+    node: str = ""       # Slurm's name of this host, if it is one of them
+    tasks_per_node: int = 0  # 0 if the job does not say
 
 
 def allocation(variables=os.environ):
@@ -420,7 +426,9 @@ def allocation(variables=os.environ):
     return Allocation(job, nodes, _count(variables.get("SLURM_NTASKS")) or 0,
                       variables.get("SLURM_CPUS_PER_TASK", ""), variables.get("SLURM_MPI_TYPE", ""),
                       variables.get("I_MPI_PMI_LIBRARY", ""), "SLURMD_NODENAME" in variables,
-                      "SLURM_STEP_ID" in variables)
+                      "SLURM_STEP_ID" in variables, variables.get("SLURM_JOB_NODELIST", ""),
+                      variables.get("SLURMD_NODENAME", ""),
+                      _count(variables.get("SLURM_NTASKS_PER_NODE")) or 0)
 
 
 def job_end(variables=os.environ, names=("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME")):
@@ -451,6 +459,7 @@ def rank_environment(settings, variables=os.environ):
     """
     mine = {name for row in LAUNCHERS.values() for name in row if not name.startswith("SLURM_")}
     mine |= {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MPITRAIN_RESTART_COUNT"}
+    mine |= {"MPITRAIN_FIRST_NODE"}
     mine |= {"MASTER_ADDR", "MASTER_PORT"} if "MPITRAIN_LAUNCH" in variables else set()
     theirs = {name: value for name, value in variables.items() if name not in mine
               and (not name.startswith(("PMI_", "PMIX_")) or "_MCA_" in name)}

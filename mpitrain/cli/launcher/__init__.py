@@ -2,6 +2,7 @@
 
     command   decides: which mpiexec or srun, with which settings
     placement decides: on which nodes, also after one is lost
+              (`layout` chooses, `slurm_nodes` keeps track, `remote` runs `node_cleanup` on them)
     restart   runs one attempt after another
     job       acts: one loop that forwards output, stops on request, and leaves no process behind
     output    puts the ranks' lines together again

@@ -21,6 +21,7 @@ from mpitrain.utils import mpi_library
 CRAY = "Cray MPICH"  # which has no mpiexec of its own: srun starts its ranks
 # Debian's two MPIs lie in one folder: plain mpiexec belongs to whichever is preferred
 MPIEXECS = ("mpiexec", "mpirun", "mpiexec.hydra", "mpiexec.mpich", "mpiexec.openmpi")
+MAX_WORD = 130_000  # bytes: Linux allows 128 KiB for one argument
 OURS = re.compile(r"MPITRAIN_.*")
 # all variables, as Hydra and horovodrun pass on, but those that describe this host or login
 PORTABLE = re.compile(r"(?!(?:HOSTNAME|PWD|OLDPWD|_|SSH_\w*|SLURM\w*)$)\w+")
@@ -202,6 +203,25 @@ def slurm(srun, library, ranks, program, allocation, nodes=None, exclude=()):
         where = [*where, f"--exclude={','.join(exclude)}"]
     return Command((srun, f"--ntasks={ranks}", *where,
                     "--kill-on-bad-exit=1", "--label", *program), settings, output.SRUN)
+
+
+def slurm_on(srun, library, layout, program, allocation, is_ordered):
+    """Return the Command that runs `program` on the nodes of a Layout.
+
+    is_ordered: they are in Slurm's own order. Any other takes a name for each rank.
+    """
+    nodes, ranks = layout
+    by_rank = ",".join(node for node in nodes for _ in range(ranks // len(nodes)))
+    # The step of an earlier attempt holds its cores for as long as one of its nodes is silent.
+    settings = {"SLURM_OVERLAP": "1"}
+    if is_ordered or len(by_rank) > MAX_WORD:
+        plain = slurm(srun, library, ranks, program, allocation, len(nodes))
+        where = [f"--nodelist={','.join(nodes)}"]
+    else:
+        plain = slurm(srun, library, ranks, program, allocation)
+        where = ["--distribution=arbitrary", f"--nodelist={by_rank}"]
+        settings["MPITRAIN_FIRST_NODE"] = nodes[0]
+    return Command((srun, *where, *plain.argv[1:]), plain.settings | settings, plain.mark)
 
 
 def pmi2_library(srun):

@@ -1,10 +1,13 @@
-"""Reads `--exclude FILE`, the nodes to avoid, written by `mpitrain preflight` or by hand.
+"""`--exclude FILE`: the nodes to avoid, written by `mpitrain preflight`, the launcher or by hand.
 
 The file has one name per line, such as node7 or node[12-15], and comments after #.
 """
 
+import os
 import re
+from collections.abc import Sequence
 
+from mpitrain.cli.launcher import layout
 from mpitrain.errors import UsageError
 from mpitrain.utils import filesystem, textfile
 
@@ -41,3 +44,20 @@ def read(path: str | None) -> list[str]:
             )
         nodes += names
     return nodes or heading  # a node may have such a name
+
+
+def read_expanded(path: str | None) -> set[str]:
+    """Like `read`, with ranges replaced by their nodes."""
+    names = read(path)
+    try:
+        return set(layout.expand(",".join(names)))
+    except UsageError as error:
+        raise UsageError(f"--exclude={path!r}: {error}") from None
+
+
+def append(path: str, nodes: Sequence[str]) -> None:
+    """Add a line for each node, without a comment: batch scripts pass the lines to scontrol."""
+    with open(path, "a+b", opener=filesystem.open_regular) as file:
+        size = os.fstat(file.fileno()).st_size
+        is_open_ended = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
+        file.write(b"\n" * is_open_ended + "".join(f"{node}\n" for node in nodes).encode())

@@ -7,7 +7,6 @@ ask, for a run that goes on later. A program that does not poll the request gets
 see `mpitrain.runtime.preemption.signals`. If this process is killed, the kernel ends mpiexec.
 """
 
-import ctypes
 import os
 import selectors
 import signal
@@ -37,7 +36,6 @@ TIMED_OUT = 124       # exit code, as of timeout(1)
 TICK = 0.1
 SHORT_TICK = 0.005    # when all ranks are gone and a restart may be waiting for mpiexec
 SLOWEST_LOOK = 2.0    # seconds between two looks into the run directory, of however many ranks
-PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 class Job:
@@ -96,7 +94,7 @@ class Job:
         self.process = subprocess.Popen(
             self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
-            preexec_fn=_end_with_parent())
+            preexec_fn=tree.end_with_parent())
         for pipe in (self.process.stdout, self.process.stderr):
             os.set_blocking(pipe.fileno(), False)
 
@@ -275,6 +273,7 @@ class Job:
         if any(failure.kind == "Timeout" for failure in self.records.failures.values()):
             self.hang = self.health.stopped_rank()
         return (bool(self.records.failures) or self.records.finalize_timed_out
+                or bool(self.lost_nodes)  # with SLURM_NO_KILL, srun would go on
                 or self._is_missed() or self._said() is not None or self.hang is not None)
 
     def _is_missed(self):
@@ -325,8 +324,8 @@ class Job:
             return
         ranks = cause.ranks_of(host, self.records.look(surely=True).processes)
         text = f"{host} is lost, with {len(ranks)} of {self.size} ranks"
-        if ranks:
-            text += f"; last seen: {why.last_activity(self.run_dir, ranks[0])}"
+        if ranks and (last := why.last_activity(self.run_dir, ranks[0])):
+            text += f"; last seen: {last}"
         self.lost_nodes[host] = text
         outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
         self.say(text)
@@ -374,6 +373,10 @@ class Job:
             detail = outcome.noted(self.run_dir, outcome.FINALIZE_TIMEOUT)
             self.say(f"all ranks have finished; {detail or 'only MPI_Finalize has not returned'}")
             return 0
+        if self.lost_nodes:  # which has been said; Slurm has killed the other ranks because of it
+            host = next(iter(self.lost_nodes))
+            self.first = cause.Cause(None, host, self.lost_nodes[host], "", 0)
+            return code or 1
         first = self.hang or cause.first_cause(seen.failures, self.deaths, seen.ended,
                                                seen.processes, self._said(), self.aborted)
         mark = f"[{first.rank}] " if first and self.prefix else ""
@@ -407,11 +410,3 @@ def handled_signals():
 def pace(size):
     """Return the seconds between two looks into the run directory: one file system serves all."""
     return min(SLOWEST_LOOK, max(TICK, size / 1000))
-
-
-def _end_with_parent():
-    """Return what mpiexec's process does first: ask the kernel to end it when this one dies."""
-    if sys.platform != "linux":
-        return None
-    prctl = ctypes.CDLL(None).prctl  # found before the fork: the child may not load anything
-    return lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

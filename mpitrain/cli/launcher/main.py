@@ -74,6 +74,10 @@ def _options(argv):
     parser.add_argument("--nodes", help="in Slurm: the number of nodes to use")
     parser.add_argument("--exclude", metavar="FILE", help="in Slurm: leave out the nodes named in "
                         "this file, one a line, as mpitrain preflight writes it")
+    parser.add_argument("--spare-nodes", metavar="K", help="in Slurm, with --max-restarts: keep K "
+                        "nodes idle to replace lost ones; submit the job with --no-kill")
+    parser.add_argument("--min-nodes", metavar="M", help="in Slurm, with --max-restarts: without a "
+                        "spare node, continue with fewer ranks on as few as M nodes")
     parser.add_argument("--run-dir", help="directory for logs, status and stop requests; default: "
                         "a temporary one. `mpitrain jobs` needs it")
     parser.add_argument("--keep-stop", action="store_true", help="honour a stop request that is "

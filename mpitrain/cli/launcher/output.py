@@ -5,9 +5,11 @@ mixed. It is told to mark every piece with the rank it came from; here the marks
 whole lines. What carries no mark is mpiexec's own.
 """
 
+import contextlib
 import os
 import re
 import shutil
+import sys
 
 OPEN_MPI = re.compile(rb"\[[^\[\],\s]*,(\d+)\]<std(?:out|err)>: ")
 OPEN_MPI_4 = re.compile(rb"\[[^\[\],\s]*,(\d+)\]<std(?:out|err)>:")
@@ -17,6 +19,12 @@ LONGEST_MARK = 96  # bytes; Open MPI's may hold a host name
 _EXAMPLES = (b"[1,0]<stdout>: ", b"[1,0]<stderr>: ", b"[mpitrain:0] ")  # of the marks with '['
 CLEAR = b"\r\x1b[K"
 _SHOWN = re.compile(r"((?:\x1b\[[0-9;?]*[A-Za-z])*)(.?)", re.DOTALL)  # colours, and a character
+
+
+def say(text):
+    """Print a line of the launcher's own, at a time when no ranks' output is forwarded."""
+    with contextlib.suppress(OSError):  # the terminal may be gone
+        print(f"mpitrain launch: {text}", file=sys.stderr, flush=True)
 
 
 class Screen:

@@ -7,7 +7,6 @@ on an unreachable node can no longer commit a checkpoint. The outcome is that of
 import argparse
 import contextlib
 import signal
-import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
@@ -18,6 +17,7 @@ from mpitrain.cli.launcher import standby, tree, verdict, why
 from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.exceptions import Exceptions
 from mpitrain.cli.launcher.job import Job, handled_signals
+from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.runtime import attempts, launch, records
 from mpitrain.runtime.preemption import outcome
@@ -40,6 +40,7 @@ class Launch:
         self._exceptions = Exceptions()
         self._signals: list[int] = []  # that came while no Job was there to handle them
         self._deadline = 0.0
+        self._failed: Job | None = None  # the last attempt, if it may have left something on nodes
         self._standby: standby.Standby | None = None
         self.command: Command = placement.command(program, wrapped)  # of the next attempt
 
@@ -49,14 +50,18 @@ class Launch:
         `variables` are added to the ranks' environment. `shortage` is a warning about /dev/shm.
         """
         verdict.begin(run_dir)
+        if obstacle := self._placement.obstacle:
+            say(f"not started: {obstacle}")
+            outcome.write(run_dir, Outcome(REQUEUE, f"not started: {obstacle}"))
+            return outcome.CODES[REQUEUE]
         variables = {**variables, "MPITRAIN_JOB_ID": self._job_id}
-        try:
-            with _deferring(self._signals):
+        with _deferring(self._signals):
+            try:
                 return self._run_attempts(run_dir, variables, shortage)
-        finally:
-            if self._standby:
-                self._standby.discard()
-            self._placement.finish(run_dir, self._job_id)
+            finally:
+                if self._standby:
+                    self._standby.discard()
+                self._placement.finish(run_dir, self._job_id, self._failed)
 
     def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
         number = 0
@@ -72,18 +77,19 @@ class Launch:
                 self._standby = self._make_standby(job, variables, number + 1)
                 code = job.run(self._standby and self._standby.poll)
                 if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
-                    _say(f"the likely cause: {shortage}")
+                    say(f"the likely cause: {shortage}")
                 self._record_end(job, number, code)
                 if not self._wants_restart(job, number, code):
+                    self._failed = job if code and self._options.max_restarts else None
                     return verdict.settle(job, code, restarted=number > 0)
             if obstacle := self._clean_up(job):
-                _say(f"not restarted: {obstacle}")
+                say(f"not restarted: {obstacle}")
                 outcome.write(run_dir, self._given_up(job, obstacle))
                 return verdict.settle(job, code, restarted=True)
             number += 1
             self.command = self._placement.command(self._program, self._wrapped)
             ranks = self._placement.ranks
-            _say(f"restart {number} of {self._options.max_restarts}, on {ranks} ranks")
+            say(f"restart {number} of {self._options.max_restarts}, on {ranks} ranks")
 
     def _make_job(self, run_dir: Path, variables: dict[str, str], number: int) -> Job:
         options = self._options
@@ -146,13 +152,13 @@ class Launch:
         if left is not None and left.verdict != DONE and not job.lost_nodes:
             return False  # the ranks have saved and were about to stop
         if repeated := self._exceptions.add(verdict.first_failure(job)):
-            _say(f"not restarted: {repeated}")
+            say(f"not restarted: {repeated}")
             outcome.write(
                 job.run_dir, Outcome(FAILED, f"{verdict.describe(job, code)}; {repeated}")
             )
             return False
         if number == limit:
-            _say(f"not restarted: --max-restarts {limit} is reached")
+            say(f"not restarted: --max-restarts {limit} is reached")
         return number < limit
 
     def _clean_up(self, job: Job) -> str:
@@ -161,11 +167,9 @@ class Launch:
             attempts.Attempt(str(job.run_dir), "", 0).make_current()
         except OSError as error:
             return f"{str(job.run_dir)!r} cannot be written: {error.strerror}"
-        if survivors := tree.members(job.id):
-            tree.kill(survivors)
-            if not tree.gone(job.id, 5.0):
-                return f"process {survivors[0]} of the old ranks cannot be killed"
-        obstacle = self._placement.recover(job)
+        if not tree.kill_all(job.id, 5.0) and (survivors := tree.members(job.id)):
+            return f"process {survivors[0]} of the old ranks cannot be killed"
+        obstacle = self._placement.recover(job, lambda: bool(self._signals))
         if self._signals or outcome.asked(job.run_dir) is not None:
             return "asked to stop"
         if self._deadline and time.monotonic() > self._deadline:
@@ -192,8 +196,3 @@ def _deferring(received: list[int]) -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-
-
-def _say(text: str) -> None:
-    with contextlib.suppress(OSError):  # the terminal may be gone
-        print(f"mpitrain launch: {text}", file=sys.stderr, flush=True)

@@ -6,10 +6,14 @@ Without /proc only mpiexec's own process group is known.
 """
 
 import contextlib
+import ctypes
 import os
 import signal
+import sys
 import time
 from pathlib import Path
+
+PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 def members(launch_id):
@@ -70,3 +74,22 @@ def kill(pids):
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+def kill_all(launch_id, seconds):
+    """Kill the processes of a launch, also those forked meanwhile; say whether all are gone."""
+    deadline = time.monotonic() + seconds
+    while pids := members(launch_id):
+        if time.monotonic() > deadline:
+            return False
+        kill(pids)
+        time.sleep(0.01)
+    return True
+
+
+def end_with_parent():
+    """Return what mpiexec's process does first: ask the kernel to end it when this one dies."""
+    if sys.platform != "linux":
+        return None
+    prctl = ctypes.CDLL(None).prctl  # found before the fork: the child may not load anything
+    return lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

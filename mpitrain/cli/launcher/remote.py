@@ -1,0 +1,184 @@
+"""Runs a short program on many nodes at once, and finds out which of them do not answer.
+
+One srun or mpiexec serves all nodes. A dead node can hide healthy ones from it, because launchers
+forward their messages through a tree or wait for all nodes before they start anything. So the nodes
+that stay silent are tried again, each by itself.
+
+A shell announces the program before it starts, so a node on which Python is slow to load does not
+count as silent. Silence is measured from the latest answer of any node, so a slow scheduler or a
+busy launcher does not count against a node either.
+"""
+
+import contextlib
+import os
+import re
+import selectors
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from mpitrain.cli.launcher import tree
+
+RETRY_SECONDS = 2.0  # of silence until nodes are tried separately
+EXIT_SECONDS = 1.0  # that an srun or mpiexec gets to exit
+MAX_ROUNDS = 4
+MAX_GROUPS = 32  # commands in one round
+TICK = 0.05
+MAX_GAP = 1.0  # a longer wait counts as this much: the launcher itself was stopped or starved
+_ANSWER = re.compile(r"mpitrain-node (\S+) (?:started|exit (\d+))")
+
+
+class Limits(NamedTuple):
+    """Seconds without news from any node until the remaining nodes are given up."""
+
+    silent: float
+    running: float  # while the program runs somewhere, or no node has answered yet
+
+
+class Step(NamedTuple):
+    """A command that starts the program on some nodes."""
+
+    argv: Sequence[str]
+    environ: dict[str, str]
+    nodes: dict[str, str]  # by the name under which each answers
+
+
+class Result(NamedTuple):
+    codes: dict[str, int]  # the program's exit code on the nodes where it has ended
+    started: set[str]
+    message: str  # the last line of other output, such as srun's error
+    succeeded: bool  # every command has exited with code 0
+
+
+NOTHING = Result({}, set(), "", True)
+
+
+def announced(program: Sequence[str], name: str) -> list[str]:
+    """Return `program` in a shell that reports its start and end. `name` is expanded there."""
+    script = f'n={name}; echo "mpitrain-node $n started"; "$@"; echo "mpitrain-node $n exit $?"'
+    return ["/bin/sh", "-c", script, "sh", *program]
+
+
+def run(
+    nodes: Sequence[str],
+    make_step: Callable[[Sequence[str]], Step],
+    limits: Limits,
+    interrupted: Callable[[], bool],
+    reachable: Callable[[], Collection[str]] | None = None,
+) -> Result:
+    """Run the program on `nodes`. It may run more than once on a node.
+
+    `make_step` returns the command for some of the nodes. `reachable` returns those that are worth
+    another try; without it there is a single round.
+    """
+    if not nodes:
+        return NOTHING
+    with contextlib.closing(_Steps()) as steps:
+        steps.start(make_step(nodes))
+        rounds = 1 if reachable else MAX_ROUNDS
+        while (pending := [n for n in nodes if n not in steps.codes]) and not interrupted():
+            silent = [node for node in pending if node not in steps.started]
+            only_silent = steps.started and len(silent) == len(pending)
+            if steps.quiet > (limits.silent if only_silent else limits.running):
+                break
+            is_due = rounds == 1 and silent and steps.quiet > RETRY_SECONDS
+            if reachable and rounds < MAX_ROUNDS and (is_due or not steps.are_running()):
+                rounds, left = rounds + 1, reachable()
+                nodes = [node for node in nodes if node in left]
+                again = [node for node in (silent if is_due else pending) if node in left]
+                for index in range(min(len(again), MAX_GROUPS)):
+                    steps.start(make_step(again[index::MAX_GROUPS]))
+            elif steps.are_running():
+                steps.read()
+            else:
+                steps.wait()
+                break
+    return Result(steps.codes, steps.started, steps.message, steps.have_succeeded())
+
+
+class _Steps:
+    """The commands that have been started, and what they have printed."""
+
+    def __init__(self) -> None:
+        self.codes: dict[str, int] = {}
+        self.started: set[str] = set()
+        self.message = ""
+        self.quiet = 0.0  # seconds since the last news
+        self._processes: dict[subprocess.Popen[bytes], Step] = {}
+        self._partial_lines: dict[int, bytes] = {}
+        self._selector = selectors.DefaultSelector()
+
+    def start(self, step: Step) -> None:
+        try:
+            process = subprocess.Popen(
+                step.argv,
+                env=step.environ,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+                preexec_fn=tree.end_with_parent(),
+            )
+        except OSError as error:
+            self.message = f"{step.argv[0]}: {error.strerror}"
+            return
+        assert process.stdout is not None
+        self._processes[process] = step
+        self._selector.register(process.stdout, selectors.EVENT_READ, step)
+
+    def are_running(self) -> bool:
+        return bool(self._selector.get_map())
+
+    def read(self) -> None:
+        """Wait for output, at most one tick."""
+        began = time.monotonic()
+        events = self._selector.select(TICK)
+        self.quiet += min(time.monotonic() - began, MAX_GAP)
+        for key, _ in events:
+            data = os.read(key.fd, 1 << 16)
+            if not data:
+                self._selector.unregister(key.fileobj)
+            text = self._partial_lines.get(key.fd, b"") + (data or b"\n")
+            *lines, self._partial_lines[key.fd] = text.split(b"\n")
+            for line in lines:
+                self._note(line.decode(errors="replace").strip(), key.data)
+
+    def _note(self, line: str, step: Step) -> None:
+        match = _ANSWER.search(line)
+        if not match:
+            self.message = line if re.search(r"\w", line) else self.message
+        elif node := step.nodes.get(match[1]):
+            if node not in (self.codes if match[2] else self.started):
+                self.quiet = 0.0
+            self.started.add(node)
+            if match[2]:
+                self.codes.setdefault(node, int(match[2]))
+
+    def wait(self) -> None:
+        _wait(self._processes)
+
+    def close(self) -> None:
+        """End the commands. SIGTERM comes first, at which srun cancels its step."""
+        done = self.codes.keys()
+        _wait(p for p, step in self._processes.items() if done >= set(step.nodes.values()))
+        for process in self._processes:
+            process.terminate()
+        self.wait()
+        for process in self._processes:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)  # with mpiexec's ssh
+            with process:  # closes the pipe and waits
+                pass
+        self._selector.close()
+
+    def have_succeeded(self) -> bool:
+        return bool(self._processes) and all(p.returncode == 0 for p in self._processes)
+
+
+def _wait(processes: Iterable[subprocess.Popen[bytes]]) -> None:
+    deadline = time.monotonic() + EXIT_SECONDS
+    for process in processes:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(max(0.0, deadline - time.monotonic()))

@@ -1,0 +1,32 @@
+"""Ranks without torch that say where they run and then wait for the file `finish`.
+
+places.py FOLDER    rank 0 appends a line to FOLDER/places.jsonl in every attempt
+"""
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+from mpitrain.runtime import cleanup, launch
+
+folder = Path(sys.argv[1])
+comm = launch.load_mpi().COMM_WORLD
+Path(f"/dev/shm/sem.mp-{launch.launch_name()}-{comm.rank}").touch()  # as a DataLoader leaves
+if "--snapshots" in sys.argv:
+    Path("/dev/shm", f"{cleanup.snapshot_prefix(launch.job_id())}0").mkdir(0o700, exist_ok=True)
+    if comm.rank == 0:
+        cleanup.record_snapshot_roots(launch.launched(), launch.job_id(), ["/dev/shm"])
+place = [os.uname().nodename, os.environ.get("MASTER_ADDR"), os.environ.get("SLURM_NODEID")]
+places = comm.gather(place)
+if comm.rank == 0:
+    with open(folder / "places.jsonl", "a") as file:
+        print(json.dumps(places), file=file)
+while not (folder / "finish").exists():
+    if (folder / "fail").exists() and comm.rank == 0:  # as at MPITRAIN_TIMEOUT
+        (folder / "fail").unlink()
+        os._exit(1)
+    time.sleep(0.05)
+os.unlink(f"/dev/shm/sem.mp-{launch.launch_name()}-{comm.rank}")
+launch.finalize()
