@@ -28,8 +28,9 @@ _EXITED = (
     re.compile(r"process rank (?P<rank>\d+) with PID (?P<pid>\d+) on node (?P<host>\S+) exiting "
                r"improperly"),
 )
-# what srun says once Slurm has given a node up
-_LOST = re.compile(r"^srun: error: Node failure on (?P<host>[\w.-]+)")
+# what srun says once Slurm has given a node up, or if it cannot reach one to start the ranks
+_LOST = re.compile(r"^srun: error: (?:Node failure on |Task launch for \S+ failed on node "
+                   r"(?=\S+: Communication connection failure))(?P<host>[\w.-]+)")
 # what MPI_Abort makes a rank itself print
 _ABORTED = re.compile(r"^(?:Abort\(\d+\) on node|MPI_ABORT was invoked on rank)")
 # what an error begins with that every rank raises because of one: see `checkpoint.agree`

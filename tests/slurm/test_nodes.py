@@ -167,8 +167,35 @@ def test_a_node_is_lost_before_the_start_and_another_during_the_recovery(run):
     run.job.until_said("leaving out node2")
     run.lose(4, noticed=False)
     run.job.until(lambda: run.places() and "node5" in str(run.places()[-1]), "the second spare")
-    assert sorted(run.nodes(len(run.places()) - 1)) == [1, 1, 3, 3, 5, 5]
+    assert run.nodes(len(run.places()) - 1) == [1, 1, 5, 5, 3, 3]
     run.finish()
+
+
+def test_a_node_on_which_python_starts_slowly_stays(run):
+    slow = "import os, time\nif os.uname().nodename == 'node2' and 'cleanup' in "
+    slow += "open('/proc/self/cmdline').read():\n    time.sleep(14)\n"
+    (run.folder / "sitecustomize.py").write_text(slow)
+    run.submit("--max-restarts 1 --spare-nodes 1", 3, before="export PYTHONPATH=$PYTHONPATH:$PWD")
+    run.nodes(0)
+    run.fail()
+    assert run.nodes(1) == [1, 1, 2, 2] and not run.excluded()
+
+
+def test_standby_ranks_on_a_lost_node_are_discarded(run):
+    run.submit("--max-restarts 1 --spare-nodes 1 --standby json", 3)
+    run.nodes(0)
+    run.job.until_said("standby ranks are ready")
+    run.lose(2)
+    assert run.nodes(1) == [1, 1, 3, 3]
+    run.finish()
+
+
+def test_a_job_without_no_kill_ends_with_its_node_and_blames_no_other(run):
+    run.submit("--max-restarts 1 --spare-nodes 1", 3, sbatch=(), before="trap : TERM")
+    run.nodes(0)
+    run.lose(2)
+    wait_for(lambda: run.job.show("JobState") == "NODE_FAIL", "the job to end", run.job.text)
+    assert len(run.places()) == 1 and set(run.excluded()) <= {"node2"}
 
 
 @pytest.mark.parametrize("minimum", [2, 3])

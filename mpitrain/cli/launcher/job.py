@@ -320,10 +320,10 @@ class Job:
 
     def _note_loss(self, host):
         """Tell of a lost node at once: the batch system leaves this process a few seconds."""
-        if not host:
+        if not host or host in self.lost_nodes:
             return
         ranks = cause.ranks_of(host, self.records.look(surely=True).processes)
-        text = f"{host} is lost, with {len(ranks)} of {self.size} ranks"
+        text = f"{host} is lost" + f", with {len(ranks)} of {self.size} ranks" * bool(ranks)
         if ranks and (last := why.last_activity(self.run_dir, ranks[0])):
             text += f"; last seen: {last}"
         self.lost_nodes[host] = text

@@ -68,6 +68,9 @@ def test_other_words_name_nobody():
 def test_a_lost_node_is_named_with_its_ranks():
     there = {**PROCESSES, 4: Process(4, "n2.site.org", 1), 5: Process(5, "n2.site.org", 2)}
     assert cause.lost_node("srun: error: Node failure on n2") == "n2"
+    start = "srun: error: Task launch for StepId=2.2 failed on node n2: "
+    assert cause.lost_node(start + "Communication connection failure") == "n2"
+    assert cause.lost_node(start + "Job credential expired") == ""
     assert cause.lost_node("srun: error: n2: task 4: Killed") == ""
     assert cause.ranks_of("n2", there) == [4, 5] and cause.ranks_of("n3", there) == []
 

@@ -1,10 +1,13 @@
 """Ranks without torch that say where they run and then wait for the file `finish`.
 
 places.py FOLDER    rank 0 appends a line to FOLDER/places.jsonl in every attempt
+
+Rank 0 kills itself at the file `fail`. With --snapshots, each node gets a snapshot directory.
 """
 
 import json
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -24,9 +27,9 @@ if comm.rank == 0:
     with open(folder / "places.jsonl", "a") as file:
         print(json.dumps(places), file=file)
 while not (folder / "finish").exists():
-    if (folder / "fail").exists() and comm.rank == 0:  # as at MPITRAIN_TIMEOUT
+    if (folder / "fail").exists() and comm.rank == 0:
         (folder / "fail").unlink()
-        os._exit(1)
+        os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(0.05)
 os.unlink(f"/dev/shm/sem.mp-{launch.launch_name()}-{comm.rank}")
 launch.finalize()
