@@ -43,6 +43,10 @@ def parser():
     add("--seed", type=at_least(0), default=1, help="seed of weights and data order (%(default)s)")
     add("--save-every", type=at_least(1), metavar="STEPS", help="steps per checkpoint; default: an "
         "interval computed from the time a save takes")
+    add("--snapshot-every", type=at_least(1), metavar="STEPS", help="steps per node-local "
+        "snapshot, for mpitrain launch --max-restarts; default: none")
+    add("--snapshot-dir", default="/dev/shm", metavar="DIR", help="directory for snapshots, in "
+        "each node's memory or on its disk (%(default)s)")
     add("--time-limit", type=positive, metavar="SECONDS", help="save and stop before this much "
         "time has passed; default: the batch job's limit")
     add("--eval-every", type=at_least(1), default=200, help="steps per validation (%(default)s)")

@@ -45,7 +45,8 @@ def main():
     train, held_out = split(text, args.context, args.batch * comm.size)
     model, opt, scheduler = learner(args, comm.device)
     out = args.out or comm.broadcast_object(time.strftime("runs/train_text-%Y%m%d-%H%M%S"))
-    checkpoints = mt.Checkpoints(os.path.join(out, "checkpoints"))
+    checkpoints = mt.Checkpoints(os.path.join(out, "checkpoints"),
+                                 local=args.snapshot_dir if args.snapshot_every else None)
     if (begun := text_of(checkpoints, text, args, comm)) is not text:
         train, held_out = split(text := begun, args.context, args.batch * comm.size)
     sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
@@ -75,6 +76,8 @@ def main():
             if due or last or stopping or opt.save_requested:
                 with ending.saving(step):
                     checkpoints.save(step, **state)
+            elif args.snapshot_every and step % args.snapshot_every == 0:
+                checkpoints.snapshot(step, **state)
             if stopping:
                 progress.record("stopped", step=step)
                 progress.say(f"stopped after step {step}, saved in {out}; to resume:\n"

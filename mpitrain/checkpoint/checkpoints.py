@@ -28,6 +28,7 @@ from mpitrain.checkpoint.prune import Pruner
 from mpitrain.checkpoint.removal import Removal
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
+from mpitrain.checkpoint.snapshots import Snapshots, is_failure
 from mpitrain.checkpoint.training_state import TrainingState
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
@@ -57,16 +58,20 @@ class Checkpoints:
         keep_every: Also keep every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
+        local: A directory in each node's memory or on its disk, such as "/dev/shm", for `snapshot`.
+            It may differ between nodes. With it all ranks take part, under torchrun too.
 
     Attributes:
         skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.
         waited (float): Seconds spent waiting for earlier saves.
 
     Raises:
-        UsageError: If the directory is not writable, or not visible to every rank.
+        UsageError: If the directory is not writable or not visible to every rank, or if a node
+            cannot write to `local`.
     """
 
-    def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None):
+    def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None,
+                 local=None):
         if coherent is not None and type(coherent) is not bool:
             raise UsageError(f"coherent={coherent!r}: give True, False, or None to decide by the "
                              "type of the file system")
@@ -77,8 +82,8 @@ class Checkpoints:
             raise UsageError("checkpoints are HDF5 files, and h5py is not installed: pip install "
                              "h5py")
         self.mode = check_choice("mode", mode, MODES)
-        self._comm = ranks.find(comm)
-        self._may_join = comm is None and isinstance(self._comm, Alone)
+        self._comm = ranks.find(comm, together=local is not None)
+        self._may_join = comm is None and local is None and isinstance(self._comm, Alone)
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
@@ -95,6 +100,8 @@ class Checkpoints:
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
         self._choose_writers()
+        self._snapshots = None if local is None else Snapshots(
+            self._comm, self._directory, self._pruner, local, self._finish, self._background.close)
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
         if there:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
@@ -128,8 +135,7 @@ class Checkpoints:
             Disagreement: If the ranks hold different state.
             SaveFailed: If writing fails. Older checkpoints stay intact.
         """
-        if type(step) is not int or not 0 <= step < 10 ** 18:
-            raise UsageError(f"step={step!r}: give an integer, at least 0")
+        _check_step(step)
         steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
@@ -152,7 +158,40 @@ class Checkpoints:
         if self._comm.rank == 0:
             with self._comm.announce("removing old checkpoints"):
                 self._pruner.after_commit(name, step, self._comm.size, time.monotonic() - begun)
+        if self._snapshots:
+            self._snapshots.saved(step)
         return self._directory.file(name)
+
+    @trace.spanned("checkpoint")
+    def snapshot(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
+                 extra=None, state=None):
+        """Write the training state to `local` on every node, for a restart within this job.
+
+        The arguments are those of `save`. Like it, this ends a round of local steps. A node keeps
+        two snapshots, and the next node a copy of its per-rank state and DTensor shards. If a node
+        cannot write, rank 0 warns and training continues.
+
+        Returns:
+            The path of this node's file, or None if it was not written or the snapshot is dropped.
+
+        Raises:
+            UsageError: If there is no `local`, or a value cannot be stored.
+            Disagreement: If the ranks hold different state.
+            SaveFailed: If the launcher has replaced these ranks by those of a new attempt.
+        """
+        if self._snapshots is None:
+            raise UsageError("snapshot() needs a directory on each node: give Checkpoints "
+                             "local='/dev/shm', or call save()")
+        _check_step(step)
+        steps.note_step(step)
+        per_rank.check_objects(state)
+        self._prepare(model, state)
+        path = self._snapshots.take(step, {
+            "model": model, "optimizer": names.unwrapped_optimizer(optimizer),
+            "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
+            "streams": self._streams})
+        self._comm.note_step(step, saved=True)  # for the status page only
+        return path
 
     def add_stream(self, name, generator):
         """Include a random generator in later saves and loads. Local.
@@ -170,10 +209,12 @@ class Checkpoints:
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
         number of ranks may differ. Random generators are restored if more than the model is loaded.
+        With `local`, a complete snapshot is loaded if it is newer, and rank 0 says which it was.
 
         Args:
             extra: A dict to update with the saved values.
             verify: If False, skip the extra read that checks the data; corruption goes unnoticed.
+                Snapshots are always checked.
 
         Raises:
             Damaged: If all checkpoints are damaged.
@@ -192,7 +233,7 @@ class Checkpoints:
             data.follow_state(training)
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
-        index = newest_sound(self._comm, self._directory, self.skipped, verify, self._lister)
+        index, details = self._find(parts, verify)
         if optimizer is not None or steps.current() is None:
             steps.note_step(index.step if index else 0)
         if index is None:
@@ -202,26 +243,56 @@ class Checkpoints:
             training.loaded()
         if optimizer is not None:
             self._comm.note_step(index.step, saved=True)
-            if self._comm.rank == 0 and environment().run_dir:
-                outcome.correct_start(environment().run_dir, index.step)
         if self._comm.rank == 0:
-            if verify:
-                self._pruner.trust(index.name, verified=True)
-            self._directory.record("loaded", index.name, ranks=self._comm.size)
+            self._note_load(index, details, optimizer is not None, verify)
         return index.step
 
     def close(self):
-        """Wait for a background save, and raise `SaveFailed` if it failed."""
+        """Wait for a background save, and remove the snapshots.
+
+        A snapshot that is newer than every checkpoint is first saved as one. An exception or a
+        failing exit that leaves a `with` block keeps the snapshots for a restart.
+
+        Raises:
+            SaveFailed: If either save fails. The snapshots then stay.
+        """
         try:
             self._finish()
+            if self._snapshots:
+                self._snapshots.close()
+                self._removal.wait()
         finally:
             self._background.close()
 
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, _kind=None, error=None, _traceback=None):
+        if self._snapshots and is_failure(error):
+            self._snapshots.leave()
         self.close()
+
+    def _find(self, parts, verify):
+        """Return the Index to load or None, and on rank 0 the details for the history."""
+        arguments = self._comm, self._directory, self.skipped, verify, self._lister
+        if self._snapshots is None:
+            return newest_sound(*arguments), {}
+        self._snapshots.begin_load()
+        index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
+        return index, self._snapshots.end_load(index)
+
+    def _note_load(self, index, details, resumes, verified):
+        """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""
+        run_dir = environment().run_dir
+        if details.get("source") == "snapshot":
+            if run_dir:
+                outcome.note_snapshot(run_dir, index.step)
+        else:
+            if resumes and run_dir:
+                outcome.correct_start(run_dir, index.step)
+            if verified:
+                self._pruner.trust(index.name, verified=True)
+        self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
 
     def _prepare(self, model, state):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
@@ -311,6 +382,8 @@ class Checkpoints:
             raise SaveFailed(error)
         if self._comm.rank == 0:
             self._pruner.trust(task.name)
+        if self._snapshots:
+            self._snapshots.saved(task.step)
 
     def _claim(self):
         """Return each rank's file system type; raise UsageError on all unless all can write."""
@@ -322,6 +395,11 @@ class Checkpoints:
         finally:
             if self._comm.rank == 0:
                 os.unlink(self._directory.file(token))
+
+
+def _check_step(step):
+    if type(step) is not int or not 0 <= step < 10 ** 18:
+        raise UsageError(f"step={step!r}: give an integer, at least 0")
 
 
 def _usable(path, function, made=False):

@@ -104,6 +104,9 @@ class Gather:
     @contextlib.contextmanager
     def sources(self, plain: Callable[[int], Source]) -> Iterator[Callable[[int], Source]]:
         """Extend `save.sources` to DTensors. Ask for each Span once, in order."""
+        if not self._tensors:
+            yield plain
+            return
         spans, rounds = self._task.spans(), self._rounds()
 
         def source_of(which: int) -> Source:
@@ -122,7 +125,7 @@ class Gather:
 
     def _rounds(self) -> Iterator[Tensor]:
         """Run the rounds, and yield the elements of each Span that this rank writes."""
-        every = self._task.every() if self._tensors else []
+        every = self._task.every()
         queues = [[span for span in own if span.entry in self._tensors] for own in every]
         for wanted in zip_longest(*queues):
             flat = None

@@ -57,6 +57,12 @@ def create(path, datasets, attributes=None, integrity=None):
     return made
 
 
+def set_step(path, step):
+    """Change the step of a file that this process has created, and nothing else of it."""
+    with h5py.File(path, "r+", libver=("v110", "v110"), locking=False) as file:
+        h5py.h5a.open(file.id, b"step").write(numpy.array(step, numpy.int64))
+
+
 class _Maker:
     """Creates contiguous datasets that are allocated at once, never filled and carry no times."""
 

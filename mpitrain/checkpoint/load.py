@@ -22,15 +22,18 @@ from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
 from mpitrain.utils.filesystem import LookupCache
 
 
-def newest_sound(comm, directory, skipped, verify=True, lister=None):
+def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambda step: None):
     """Return the Index of the newest checkpoint that verifies, None if there is none at all.
 
     Collective. verify: read all blocks, not the seal alone. Appends (name, why) to `skipped` for
-    each one passed over; raises Damaged if that was all of them, Unreadable at once.
+    each one passed over; raises Damaged if that was all of them, Unreadable at once. newer(step)
+    returns the Index of a snapshot after `step`, which then is taken instead, or None.
     """
     candidates = on_root(comm, directory.checkpoints, Unreadable)
     LookupCache(directory.path).refresh()  # rank 0 has created or replaced these names
     for step, name in candidates:
+        if index := newer(step):
+            return index
         try:
             index = on_root(comm, lambda name=name: open_index(directory.file(name), lister),
                             Unreadable)
@@ -45,6 +48,8 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None):
                 LOG.warning("skipping a damaged checkpoint: %s", error)
                 directory.record("damaged", name, why=str(error))
             continue
+        return index
+    if index := newer(-1):
         return index
     if skipped:
         raise Damaged(f"none of the {len(skipped)} checkpoints in {directory.path} verifies; the "
@@ -77,7 +82,7 @@ def check(reader, parts, own=(), comm=None):
             if value is not None and (part != "state" or value):
                 _check_part(reader, part, value, parts["model"], comm)
         _check_generators(reader)
-        streams.check(reader, dict(own))
+        streams.check(reader, dict(own), comm.rank if comm else 0)
     except Mismatch as error:
         raise Mismatch(f"{reader.index.path} does not fit: {error}; if it is another run's, give "
                        "each run a directory of its own") from error

@@ -16,13 +16,16 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.runtime import launch
 
 
-def find(comm: Any) -> Any:
-    """Return the ranks that the argument `comm` stands for. Collective over them."""
+def find(comm: Any, together: bool = False) -> Any:
+    """Return the ranks that the argument `comm` stands for. Collective over them.
+
+    together: All ranks of torchrun take part. Alone, each node could load another step.
+    """
     if dist.is_available() and isinstance(comm, dist.ProcessGroup):
         return comm_of(comm)
     if comm is None and not world.is_initialized():
         if launch.by_torchrun():  # also below srun, whose tasks are not the ranks
-            return Alone()
+            return comm_of() if together and launch.torchrun_size() > 1 else Alone()
         if 1 < launch.identity().size == torch_size():
             return comm_of()
     return communicator_or_alone(comm)

@@ -45,9 +45,10 @@ class Reader:
 
         The descriptor is valid until this thread's next call of the Reader.
         """
-        if 0 <= at < stored.nbytes:
+        if stored.pieces:
             lo, hi, file, offset = stored.pieces[bisect_left(stored.pieces, (at + 1,)) - 1]
-            return self._descriptor(self.index.files[file]), offset + at - lo, hi
+            if lo <= at < hi:  # a snapshot has gaps
+                return self._descriptor(self.index.files[file]), offset + at - lo, hi
         raise Damaged(f"{self.index.name}: byte {at} of {stored.path} is nowhere")
 
     def checksums(self):

@@ -49,7 +49,7 @@ def begin(comm, directory, mode, step, parts, start=lambda: None, single_writer=
 
     start(): sees to it that the process that will write, if not this one, is there; its id.
     """
-    state, owner = _agreed_state(comm, step, parts, start)
+    state, owner = agreed_state(comm, step, parts, start)
     if single_writer:
         _gather_rows(comm, state)
     temporary = on_root(comm, lambda: _name(directory, state, step, owner), SaveFailed)
@@ -99,7 +99,7 @@ def _name(directory, state, step, owner):
     return directory.temporary(step, owner)
 
 
-def _agreed_state(comm, step, parts, start):
+def agreed_state(comm, step, parts, start):
     """Return this rank's State, once all are known to save the same, and what rank 0 started."""
     held = []
     replies = on_all(comm, lambda: (_described(comm, step, parts, held), start(), {

@@ -79,7 +79,7 @@ def _like(saved, mine):
     return saved
 
 
-def check(reader, own):
+def check(reader, own, rank=0):
     """Raise Damaged or Mismatch if what the file holds of these streams is none of their states."""
     size = reader.index.world_size
     for name, one in own.items():
@@ -91,7 +91,7 @@ def check(reader, own):
                           f"({size}, {len(mine)})")
         if isinstance(one, Numpy):
             was, now = (json.loads(state)["bit_generator"]
-                        for state in (reader.row(stored.path, 0), mine))
+                        for state in (reader.row(stored.path, rank % size), mine))
             if was != now:
                 raise Mismatch(f"the generator {name!r} was {was} and is {now}")
 

@@ -471,6 +471,11 @@ def by_torchrun(variables=os.environ):
     return "TORCHELASTIC_RUN_ID" in variables
 
 
+def torchrun_size(variables=os.environ):
+    """Return the number of ranks of the torchrun that has started this process."""
+    return _count(variables.get("WORLD_SIZE")) or 1
+
+
 def by_mpi(variables=os.environ):
     """Say whether MPI can bring this process together with the others of its job. Local.
 

@@ -100,7 +100,7 @@ class Ending:
         self._end = launch.job_end() if time_limit is None else clock() + time_limit
         if comm.rank == 0 and self._run_dir:
             _, self._slowest = outcome.read_saved(self._run_dir)
-            if first is not None:
+            if first is not None and outcome.noted(self._run_dir, outcome.SNAPSHOT) != str(first):
                 outcome.write_saved(self._run_dir, first, self._slowest)
         if first:  # 0 may only be the default
             steps.note_step(first)

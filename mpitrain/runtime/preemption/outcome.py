@@ -4,6 +4,7 @@
     saved     the newest step that is saved, and the seconds that saving took
     starts    a line for each start: the step that was saved then, and whether it was loaded, or
               `requeued` on request with nothing known of its progress
+    snapshot  the step that this start has loaded from a node-local snapshot, which is not saved
     signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
     heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
     left      a rank has ended its program and communicates no more: why
@@ -31,7 +32,7 @@ DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
 CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
-FINALIZE_TIMEOUT = "finalize-timeout"
+FINALIZE_TIMEOUT, SNAPSHOT = "finalize-timeout", "snapshot"
 SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
 MAX_BYTES = 1 << 20  # that are read of a file
@@ -92,7 +93,7 @@ def signals(run_dir):
 
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE):
+    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE, SNAPSHOT):
         remove(run_dir, name)
 
 
@@ -146,6 +147,11 @@ def correct_start(run_dir, step):
     _write(run_dir, STARTS, "".join([*before, f"{step} loaded\n"]))
     if step > read_saved(run_dir)[0]:
         write_saved(run_dir, step, read_saved(run_dir)[1])
+
+
+def note_snapshot(run_dir, step):
+    """Note that this start has loaded `step` from a snapshot, which a requeued job would lack."""
+    _write(run_dir, SNAPSHOT, f"{step}\n")
 
 
 def note_requeued(run_dir):
