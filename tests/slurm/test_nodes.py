@@ -253,7 +253,7 @@ def test_hosts_outside_of_slurm_are_cleaned_up_and_a_silent_one_ends_the_launch(
         assert old and not old & run.shared_memory(2, 3)
         run.slurm.deafen(3)
         run.undo.callback(run.slurm.heal, 3)
-        run.fail()
+        (run.folder / "timeout").touch()
         errors = launcher.communicate(timeout=220)[1].decode()
     print(errors)
     silent = "node3" if how == "-H" else ".*node3"

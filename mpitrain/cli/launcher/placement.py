@@ -76,10 +76,11 @@ class Placement:
             return self._replace_nodes(self._nodes, program, interrupted)
         names, result = self._run_on_hosts(program, list(ranks), RECOVERY, interrupted)
         problems = _problems(names, result)
-        if result.succeeded and not any(result.codes.values()):
-            return ""  # a launcher of --by may have chosen other hosts this time
+        # A launcher of --by may have chosen other hosts this time.
+        if not problems or (result.succeeded and not any(result.codes.values())):
+            return ""
         text = "; ".join(f"{abbreviate(found)}: {problem}" for problem, found in problems.items())
-        return text and text + (f" ({result.message})" if result.message else "")
+        return f"{text} ({result.message})" if result.message else text
 
     def finish(self, run_dir: Path, job_id: str, failed: Job | None) -> None:
         """Remove the job's snapshots from all nodes, and what the `failed` last attempt left."""
@@ -105,6 +106,7 @@ class Placement:
                 say(f"snapshots may be left on {abbreviate(found)}: {problem}")
 
     def _first_layout(self, nodes: SlurmNodes) -> Layout:
+        """Choose the nodes of the first attempt. If there are too few, set `obstacle`."""
         request = self._request
         if not self._options.print:
             nodes.refresh()  # a node may have been lost since the job began
@@ -145,7 +147,7 @@ class Placement:
             )
             if nodes.is_ending or interrupted():
                 break
-            if result.started and set(result.codes.values()) & {0, node_cleanup.UNKILLABLE}:
+            if set(result.codes.values()) & {0, node_cleanup.UNKILLABLE}:
                 for problem, found in _problems(names, result).items():
                     nodes.leave_out(found, problem)
             else:  # the fault is in the step or in Slurm, and says nothing about a node

@@ -2,7 +2,8 @@
 
 places.py FOLDER    rank 0 appends a line to FOLDER/places.jsonl in every attempt
 
-Rank 0 kills itself at the file `fail`. With --snapshots, each node gets a snapshot directory.
+Rank 0 kills itself at the file `fail`, and raises at `timeout`.
+With --snapshots, each node gets a snapshot directory.
 """
 
 import json
@@ -30,6 +31,8 @@ while not (folder / "finish").exists():
     if (folder / "fail").exists() and comm.rank == 0:
         (folder / "fail").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
+    if (folder / "timeout").exists() and comm.rank == 0:
+        raise TimeoutError("as when a host is cut off")
     time.sleep(0.05)
 os.unlink(f"/dev/shm/sem.mp-{launch.launch_name()}-{comm.rank}")
 launch.finalize()
