@@ -80,6 +80,8 @@ class Placement:
         if not problems or (result.succeeded and not any(result.codes.values())):
             return ""
         text = "; ".join(f"{abbreviate(found)}: {problem}" for problem, found in problems.items())
+        if len(names) > 1 and not result.started:  # Open MPI waits for all before it starts any
+            text += "; at least one of these hosts cannot be reached"
         return f"{text} ({result.message})" if result.message else text
 
     def finish(self, run_dir: Path, job_id: str, failed: Job | None) -> None:
