@@ -235,7 +235,7 @@ class Checkpoints:
             data.follow_scheduler(scheduler)
         index, details = self._find(parts, verify)
         if optimizer is not None or steps.current() is None:
-            steps.note_step(index.step if index else 0)
+            steps.note_loaded(index.step if index else 0)
         if index is None:
             return 0
         load_parts(self._comm, index, parts, self._streams)

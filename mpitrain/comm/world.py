@@ -13,7 +13,7 @@ from mpitrain.collectives.placement import number_by_switch, number_in_order
 from mpitrain.comm import roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import exit_hooks, launch, mpi_lifecycle
+from mpitrain.runtime import exit_hooks, launch, mpi_lifecycle, steps
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 
@@ -308,7 +308,8 @@ def _watch(MPI, world, environment):
         comm = world.mpi.Dup()
         world._engine.owned.append(comm)
     world._engine.witness = Watch(world._engine, comm, world.rank, world.size, directory, run=run,
-                                  run_dir=run_dir, layout=layout, warn_after=environment.warn_after)
+                                  run_dir=run_dir, layout=layout, warn_after=environment.warn_after,
+                                  sample_steps=steps.sample)
 
 
 def _cut(world):

@@ -7,7 +7,9 @@ Two files in the run directory, both written by the launcher only:
 
 Every line has `event`, `time` (Unix time), `job` (MPITRAIN_JOB_ID) and `attempt` (0, 1, ...).
 A `start` adds `ranks`. An `end` adds `code`, and after a failure `cause`, `rank` and `host`; the
-last two are null if no rank can be named. Readers must ignore keys and events they do not know.
+last two are null if no rank can be named. It also has the keys of `steps.sample` that are known.
+If the launcher was lost, the next one writes the `end`, with `code` null and the time at which a
+rank was last seen. Readers must ignore keys and events they do not know.
 """
 
 import contextlib

@@ -12,6 +12,7 @@ A program without such a line writes metrics.jsonl by `mpitrain.record(directory
 Standard library only; local: nothing here communicates.
 """
 
+import contextlib
 import json
 import math
 import os
@@ -20,12 +21,13 @@ import sys
 import time
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
+from mpitrain.runtime import attempts, launch
 from mpitrain.utils import filesystem
 
 __all__ = ["Progress", "duration", "metric", "record"]
 
 CLEAR = "\r\x1b[K"  # go to the beginning of the line and empty it
+_mended = set()     # the files in which this process has looked for a torn line
 
 
 def record(directory, step, **values):
@@ -106,6 +108,8 @@ class Progress:
             finite = {name: None if isinstance(value, float) and not math.isfinite(value) else value
                       for name, value in values.items()}
             row = {"kind": kind, "time": round(time.time(), 3), **finite}
+            if attempts.own is not None:  # a rank of an earlier attempt may wake up and write
+                row["launch"] = attempts.own.id[:8]
             self._file.write(json.dumps(row) + "\n")
 
     @property
@@ -161,8 +165,21 @@ def _append(path):
         os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
         # The user's own link or FIFO is meant, and so is /dev/stdout; another user's is not.
         own = os.path.lexists(path) and os.lstat(path).st_uid in (0, os.geteuid())
-        return open(path, "a", buffering=1, encoding="utf-8",
+        file = open(path, "a", buffering=1, encoding="utf-8",  # noqa: SIM115
                     opener=None if own else filesystem.open_regular)
     except OSError as error:
         raise UsageError(f"cannot write {path!r} ({error.strerror}); "
                          "choose a directory that can be written") from None
+    if path not in _mended:  # `record` opens the file in every step
+        _mended.add(path)
+        _end_torn_line(path, file)
+    return file
+
+
+def _end_torn_line(path, file):
+    """End the line in which an earlier process was killed, or it would spoil the next record."""
+    with contextlib.suppress(OSError):
+        if size := os.fstat(file.fileno()).st_size:  # 0 for a FIFO or a terminal
+            with open(filesystem.open_regular(os.path.realpath(path), os.O_RDONLY), "rb") as reader:
+                if os.pread(reader.fileno(), 1, size - 1) != b"\n":
+                    file.write("\n")

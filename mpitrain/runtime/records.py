@@ -53,6 +53,7 @@ class Failure:
     trace: str        # its traceback, '' where the message says it all
     code: int         # the exit code
     step: int | None = None  # see `steps`
+    steps: dict | None = None  # see `steps.sample`
 
 
 def claim(run_dir):
@@ -76,13 +77,13 @@ def started(run_dir, rank, pid=None):
 def failed(run_dir, rank, kind, message, trace, code):
     """Leave failed.R."""
     failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, code,
-                      steps.current())
+                      steps.current(), steps.sample())
     _write(run_dir, f"failed.{rank}", asdict(failure))
 
 
 def ended(run_dir, rank):
     """Leave ended.R."""
-    _write(run_dir, f"ended.{rank}", {"time": time.time()})
+    _write(run_dir, f"ended.{rank}", {"time": time.time(), "steps": steps.sample()})
 
 
 def watch(run_dir, size):
@@ -191,6 +192,13 @@ def processes(run_dir):
 def failures(run_dir):
     """Return {rank: Failure} of the ranks that said so."""
     return Reader(run_dir).look().failures
+
+
+def steps_at_end(run_dir, rank):
+    """Return `steps.sample` of a rank that has ended regularly, None of any other."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+        return json.loads(filesystem.read_file(Path(run_dir, f"ended.{rank}"), MAX_RECORD))["steps"]
+    return None
 
 
 def count_ended(run_dir):

@@ -8,7 +8,7 @@ import os
 import time
 
 from mpitrain import config
-from mpitrain.cli.launcher import logs, why
+from mpitrain.cli.launcher import history, logs, why
 from mpitrain.errors import UsageError
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
@@ -66,6 +66,8 @@ def status(run, now):
              f"starts    {len(began)}" + f", from step {', '.join(map(str, began))}" * bool(began),
              f"ranks     {len(seen.processes)} started on {', '.join(hosts) or 'no node'}, "
              f"{len(seen.ended)} ended regularly"]
+    if restarts := history.restarted(history.read(run)):
+        lines.append(f"restarts  {len(restarts)}, the last because {restarts[-1].cause}")
     pages = why.pages(run)
     steps = {rank: page["step"] for rank, page in pages.items() if page.get("step") is not None}
     if steps:

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.launcher import command, limit, standby, why
+from mpitrain.cli.launcher import command, history, limit, standby, why
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.cli.launcher.restart import Launch
 from mpitrain.errors import UsageError
@@ -184,6 +184,7 @@ def _run_dir(wanted, allocation, keep_stop, remote=False):
         return
     try:
         folder, claim = _claimed(names)
+        history.end_lost_attempt(folder)
         records.clear(folder, keep_stop)
         silent = why.silent(why.pages(folder))
         if silent:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.launcher import standby, tree, verdict, why
+from mpitrain.cli.launcher import history, standby, tree, verdict, why
 from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.exceptions import Exceptions
 from mpitrain.cli.launcher.job import Job, handled_signals
@@ -141,7 +141,8 @@ class Launch:
         if code:
             rank, host = (job.first.rank, job.first.host) if job.first else (None, None)
             details |= {"cause": verdict.describe(job, code), "rank": rank, "host": host or None}
-        attempts.record(job.run_dir, "end", **details)
+        steps = history.read_steps(job.run_dir, why.pages(job.run_dir), job.records.failures)
+        attempts.record(job.run_dir, "end", **details, **steps)
 
     def _wants_restart(self, job: Job, number: int, code: int) -> bool:
         """Say whether the ended `job` has failed in a way that another attempt may overcome."""

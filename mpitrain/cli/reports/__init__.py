@@ -6,5 +6,7 @@
     picture    one step, drawn
     steps      where the time of a step went
     traffic    how many bytes, how fast
+    restarts   the attempts of a run, and the share of its time that went into training
+    repeats    the rows of metrics.jsonl that a restart has not undone
     report     all of it in a page: the command `mpitrain report`
 """

@@ -3,18 +3,20 @@
     mpitrain report runs/a                  its metrics.jsonl, and the trace that it names
     mpitrain report runs/a --run-dir DIR    and what its launcher kept: failures, last activity
 
-RUN is the directory with metrics.jsonl, or with a trace alone. Nothing is asked of the ranks.
+RUN is the directory with metrics.jsonl, or with a trace alone, or the run directory of a launch.
+Nothing is asked of the ranks.
 """
 
 import json
 import os
 import statistics
+import time
 from pathlib import Path
 
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.common.format import format_table
-from mpitrain.cli.launcher import why
-from mpitrain.cli.reports import curve, read
+from mpitrain.cli.launcher import history, why
+from mpitrain.cli.reports import curve, read, repeats, restarts
 from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
 from mpitrain.cli.reports.traffic import traffic
 from mpitrain.compressors.stats import Traffic
@@ -38,8 +40,9 @@ NOT_MEASURED = {
 def main(argv):
     """Print the report; return the exit code. Raises UsageError."""
     parser = Parser(prog="mpitrain report", allow_abbrev=False, usage="%(prog)s RUN [options]",
-                    description="Summarize a run from its metrics and trace.")
-    parser.add_argument("run", help="the directory with its metrics.jsonl, or with its trace")
+                    description="Summarize a run from its metrics, trace and restarts.")
+    parser.add_argument("run", help="the directory with its metrics.jsonl or its trace, or its "
+                        "--run-dir")
     parser.add_argument("--trace", default="", metavar="DIR", help="default: the one that "
                         "metrics.jsonl names, RUN/trace, or RUN itself")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="the --run-dir of the "
@@ -48,24 +51,32 @@ def main(argv):
     if not os.path.isdir(chosen.run):
         raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
     rows = metrics(Path(chosen.run, "metrics.jsonl"))
+    rows, run_dir = repeats.drop(rows), chosen.run_dir or chosen.run
     directory = chosen.trace or trace_directory(chosen.run, rows)
     ranks = read.ranks(directory) if directory else []
-    if not rows and not ranks:
+    attempts, starts = history.read(run_dir, live=True), outcome.starts(run_dir)
+    if not (rows or ranks or attempts or starts):
         raise UsageError(f"{chosen.run!r} holds neither metrics.jsonl nor a trace; a program "
                          f"writes the first by mpitrain.record({chosen.run!r}, step, loss=loss), "
                          f"and the second with MPITRAIN_TRACE={os.path.join(chosen.run, 'trace')}")
-    ended, well = ending(rows, chosen.run_dir or chosen.run)
+    ended, well = ending(rows, run_dir)
+    restarted = restarts.describe(attempts, outcome.read_saved(run_dir)[0], time.time())
+    if ranks and len(attempts) > 1:
+        restarted.append("the figures from the trace cover only the last traced attempt")
+    if not (rows or ranks or attempts):
+        restarted = [f"started {len(starts)} time{'s' * (len(starts) > 1)}; no metrics.jsonl, no "
+                     "trace, and no attempts, which `mpitrain launch --max-restarts` records"]
     lines = [*progress(rows), *sent(rows), *curves(rows), *ddp(ranks),
              *(time_of_steps(ranks) if ranks else exposed(rows)), *layout(ranks), *moved(ranks),
-             *slowest(ranks), *ended, *next_command(rows, directory, well)]
-    print("\n".join(lines))
+             *slowest(ranks), *restarted, *ended, *next_command(rows, directory, well)]
+    print("\n".join(lines).lstrip("\n"))
     return 0
 
 
 def metrics(path):
     """Return the objects in metrics.jsonl, [] without it; torn and others' lines are left out."""
     rows = []
-    for line in path.read_text().splitlines() if path.is_file() else ():
+    for line in path.read_text(errors="replace").splitlines() if path.is_file() else ():
         try:
             row = json.loads(line)
         except ValueError:
@@ -120,10 +131,7 @@ def sent(rows):
 
 
 def curves(rows):
-    """Return a drawing of the loss, and of whatever else the program has recorded by step.
-
-    A run that went on from a checkpoint has some steps twice: the later ones count.
-    """
+    """Return a drawing of the loss, and of whatever else the program has recorded by step."""
     found = {}
     for row in rows:
         if row["kind"] in ("step", "validation"):
@@ -247,6 +255,8 @@ def ending(rows, run_dir):
     if failures:
         return ["", *(f"failed: rank {f.rank} on {f.host}: {f.kind}: {f.message}"
                       for f in failures[:3])], False
+    if last["kind"] == "summary" and "launch" in last:  # it counts the last attempt only
+        return ["", f"ended: done at step {last.get('step', '?')}"], True
     if last["kind"] == "summary":
         return ["", f"ended: done, {last['steps']} steps in {duration(last['seconds'])}"], True
     if last["kind"] == "stopped":

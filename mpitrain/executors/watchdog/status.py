@@ -8,7 +8,7 @@ process's. One rank of a node copies the node's pages for the other nodes: see `
     0        8       version: odd while the page is being written, little-endian
     8        8       length of the text
     16       ...     JSON: run, rank, host, processes, pid, time, step, doing, at, busy, waits,
-                     awaits, call, idle, stalled, asked, lanes; in a copy also fate, interval
+                     awaits, call, idle, stalled, asked, lanes, steps; a copy adds fate, interval
 
 A reader takes the text if the version is even and the same before and after. It is not a log: it
 holds the present only. `watch` fills it; the launcher and `mpitrain jobs why` read it.

@@ -53,11 +53,11 @@ class Watch:
     comm: an mpi4py communicator of its own, or None where MPI allows one thread only.
     run: a name of this run, the same on all ranks. directory: where this node's pages lie.
     run_dir: the run directory, '' if there is none. layout: a Layout; default: one node.
-    warn_after: seconds of one wait until it is told.
+    warn_after: seconds of one wait until it is told. sample_steps: see `runtime.steps.sample`.
     """
 
     def __init__(self, engine, comm, rank, size, directory, *, run="", run_dir="", layout=None,
-                 warn_after=60.0):
+                 warn_after=60.0, sample_steps=dict):
         self.engine = engine
         self.rank = rank
         self.size = size
@@ -72,6 +72,7 @@ class Watch:
         self._run = run
         self._directory = directory
         self._warn_after = warn_after
+        self._sample_steps = sample_steps
         self._host, self._processes = socket.gethostname(), process_space()
         self._page = Page(page_path(directory, rank))
         self._writing = threading.Lock()
@@ -266,6 +267,7 @@ class Watch:
         awaited, (at, call) = engine.seat.awaited, self._place()
         return {"run": self._run, "rank": self.rank, "host": self._host, "pid": os.getpid(),
                 "processes": self._processes, "time": time.time(), "step": self.step,
+                "steps": self._sample_steps(),
                 "busy": busy, "waits": engine.seat.wanted,
                 "awaits": awaited and [awaited.lane.name, awaited.place],
                 "doing": f"in {call}" if call else busy or "in no call", "call": call, "at": at,
