@@ -21,6 +21,7 @@ run_dir=runs/$SLURM_JOB_NAME-$SLURM_JOB_ID
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
 nodes=2  # that train; any further nodes of #SBATCH --nodes are spares
 max_restarts=0  # how often the ranks are restarted inside the job after one is lost
+standby=''  # with restarts: modules that the next ranks import ahead, such as torch,torch._dynamo
 min_nodes=$nodes  # with restarts: continue on as few as these once the spare nodes are used up
 max_requeues=1000
 preflight=yes
@@ -60,7 +61,7 @@ trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TER
 
 # With --no-kill, Slurm keeps a job running that has lost the node of this script. So the other
 # nodes take turns to check, with one query every 30 s in all.
-standby() {
+watch_batch_host() {
     trap "" USR1
     trap "exit 0" TERM
     sleep "$((SLURM_PROCID * 30))"
@@ -76,6 +77,7 @@ standby() {
 restart_options=()
 if ((max_restarts > 0)); then
     restart_options=(--max-restarts "$max_restarts")
+    [[ -z $standby ]] || restart_options+=(--standby "$standby")
     # Lost nodes are listed for this allocation only: a later one may get them back, repaired.
     restart_options+=(--min-nodes "$min_nodes" --exclude "$run_dir/exclude.current")
     rm -f "$run_dir/exclude.current"
@@ -83,10 +85,15 @@ if ((max_restarts > 0)); then
         log=$SLURM_JOB_NAME-$SLURM_JOB_ID.log
         remedy=(scancel)
         ((${SLURM_RESTART_COUNT:-0} >= max_requeues)) || remedy=(scontrol requeue)
-        srun --job-name=standby --nodes="$others" --ntasks="$others" --ntasks-per-node=1 \
-            --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none --no-kill --wait=0 \
-            --kill-on-bad-exit=0 --quiet --input=none --output=none bash -c \
-            "$(declare -f standby; declare -p job log); standby \"\$@\"" - "$SLURMD_NODENAME" "${remedy[@]}" &
+        (
+            unset "${!SLURM_GPUS@}" "${!SLURM_NTASKS_PER_@}" "${!SLURM_CPU_BIND@}" "${!SQUEUE_@}" \
+                SLURM_DISTRIBUTION SLURM_HOSTFILE
+            exec srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
+                --ntasks-per-node=1 --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none \
+                --no-kill --wait=0 --kill-on-bad-exit=0 --quiet --input=none --output=none \
+                bash -c "$(declare -f watch_batch_host; declare -p job log); \"\$@\"" - \
+                watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}"
+        ) &
     fi
 fi
 

@@ -8,6 +8,7 @@ run_dir=runs/train_text
 program=(jobs/train_text.py --steps 20000 --out "$run_dir")
 ranks=2
 max_restarts=0  # how often the ranks are restarted inside the job after one is lost
+standby=''  # with restarts: modules that the next ranks import ahead, such as torch,torch._dynamo
 max_requeues=1000
 # ------------------------------------------------------------------------------------------------
 
@@ -21,6 +22,7 @@ trap 'ask stop cancelled' INT TERM
 restart_options=()
 if ((max_restarts > 0)); then
     restart_options=(--max-restarts "$max_restarts")
+    [[ -z $standby ]] || restart_options+=(--standby "$standby")
 fi
 
 restarts=0

@@ -183,3 +183,21 @@ def test_a_program_that_ignores_the_warning_continues_after_its_time_limit(slurm
     job.wait("COMPLETED")
     assert "outcome: requeue: ended just before the time limit" in job.text()
     assert job.outcome()[0] == "done" and job.restarts() == 1
+
+
+@pytest.mark.rare
+def test_a_job_with_restarts_is_requeued_when_its_batch_host_is_lost(slurm, tmp_path):
+    """With --no-kill Slurm would leave it running, idle, until its time limit."""
+    program = ["--", "bash", "-c", "echo began; [[ $SLURM_RESTART_COUNT ]] || sleep 600"]
+    keys = {"program": program, "max_restarts": 1, "directives": ["--nodelist=node[2-3]"]}
+    job = slurm.submit(tmp_path, 0, **keys)
+    job.until_said("began")
+    slurm.lose(2)
+    try:
+        job.until_said("the batch host node2 is lost")
+    finally:
+        slurm.find(2)
+    job.wait("COMPLETED")
+    assert job.restarts() == 1
+    told = slurm.run(sys.executable, "-m", "mpitrain", "report", job.out)
+    assert "0 restarts in 2 launches" in told and "the launcher was lost" in told

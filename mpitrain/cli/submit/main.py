@@ -151,6 +151,8 @@ def _options(argv):
         "bad and lost ones (default: CONFIG's spare_nodes, or 0)")
     add("--min-nodes", type=int, metavar="M", help="in Slurm: without a spare, restart on as few "
         "as M nodes (default: CONFIG's min_nodes, or --nodes)")
+    add("--standby", metavar="MODULES", help="for faster restarts, keep the next ranks waiting "
+        "with these modules imported, such as torch,torch._dynamo (default: CONFIG's standby)")
     add("--chain", type=int, default=1, metavar="K", help="submit K jobs, each resuming the one "
         "before: for sites without requeue")
     add("--array", default="", metavar="TASKS", help="a job array: 0-9, 1,3,5, or 0-9%%2 for two "

@@ -78,6 +78,7 @@ class Run:
     time: str = ""           # as Slurm reads it; unless --time is given
     max_restarts: int = 0    # of the ranks, inside one job
     min_nodes: int = 0       # on which restarted ranks may go on; 0: as many as `nodes`
+    standby: str = ""        # modules that the next attempt's ranks import ahead
 
 
 class Quoted(str):

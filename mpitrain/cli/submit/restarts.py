@@ -1,4 +1,4 @@
-"""Checks `max_restarts`, `spare_nodes` and `min_nodes` against the site and the kind of job."""
+"""Checks the options of restarts and spare nodes against the site and the kind of job."""
 
 import re
 from collections.abc import Mapping
@@ -11,9 +11,10 @@ from mpitrain.errors import UsageError
 if TYPE_CHECKING:
     from mpitrain.cli.submit.plan import Run, Site
 
-KEYS = ("max_restarts", "spare_nodes", "min_nodes")
+KEYS = ("max_restarts", "spare_nodes", "min_nodes", "standby")
 KINDS = ("train", "chain")  # that train under `mpitrain launch`
 MEASURING = ("preflight", "bench", "scaling")  # these ignore the keys of the configuration
+NEEDS_RESTARTS = "it has no effect without restarts; give --max-restarts too"
 
 
 def with_flags(
@@ -25,10 +26,10 @@ def with_flags(
     """
     given = {key: flags[key] for key in KEYS if flags[key] is not None}
     for key, value in given.items():
-        if value < (least := int(key == "min_nodes")):
+        if key != "standby" and value < (least := int(key == "min_nodes")):
             raise UsageError(f"{_flag(key)}={value}: give at least {least}")
         if value and kind in MEASURING:
-            raise UsageError(f"{_flag(key)}={value}: --kind={kind} does not train; leave it out")
+            raise UsageError(f"{_flag(key)}={value!r}: --kind={kind} does not train; leave it out")
     run = replace(run, **given)
     heeded = site.scheduler == "slurm" and (
         kind == "train" or (kind == "chain" and run.max_restarts > 0)
@@ -38,26 +39,32 @@ def with_flags(
     return run
 
 
-def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> dict[str, int]:
+def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> dict[str, Any]:
     """Return what the templates need to know of restarts. Raises UsageError."""
     found = {key: 0 if kind in MEASURING else getattr(run, key) for key in KEYS}
     if found["min_nodes"] == nodes:
         found["min_nodes"] = 0
     for key, value in found.items():
         if value and (problem := _problem(key, run, site, site_name, nodes, kind)):
-            raise UsageError(f"{key}={value} ({_flag(key)}): {problem}")
+            raise UsageError(f"{key}={value!r} ({_flag(key)}): {problem}")
     replaces_nodes = kind in KINDS and site.scheduler == "slurm" and not site.launch_by
     return {**found, "replaces_nodes": replaces_nodes}
 
 
 def _problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> str:
     """Return why this job cannot use the value of `key`, with the remedy; '' if it can."""
-    if getattr(run, key) < 0:
+    if key != "standby" and getattr(run, key) < 0:
         return "give a number that is not negative"
     if kind not in KINDS:
         return f"--kind={kind} runs without `mpitrain launch`, so it can only requeue; leave it out"
     if key == "max_restarts":
         return ""
+    if key == "standby":
+        if not all(part.isidentifier() for part in re.split("[,.]", run.standby)):
+            return "give module names with commas between them, such as torch,torch._dynamo"
+        if site.launch_by:
+            return f"it does not work with the launch_by of {site_name}; remove one of the two"
+        return "" if run.max_restarts else NEEDS_RESTARTS
     if site.scheduler != "slurm":
         return (
             f"nodes are replaced only under Slurm, and {site_name} has {site.scheduler}; leave it "
@@ -68,7 +75,7 @@ def _problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kin
     if key == "min_nodes" and run.min_nodes > nodes:
         return f"only {nodes} nodes train; give at most {nodes}, or raise --nodes"
     if not run.max_restarts and (key == "min_nodes" or kind == "chain"):
-        return "it has no effect without restarts; give --max-restarts too"
+        return NEEDS_RESTARTS
     return ""
 
 

@@ -380,13 +380,15 @@ def test_restarts_keep_a_slurm_job_alive_and_flags_win_over_keys(capsys, project
 def test_without_slurm_the_launcher_gets_only_the_number_of_restarts(capsys, project, site):
     out, _ = printed(capsys, PROGRAM + "spares = 1", "--max-restarts", "5", site=site)
     assert "\nmax_restarts=5 " in out and '(--max-restarts "$max_restarts")' in out
-    assert "--min-nodes" not in out and "standby" not in out
+    assert "--min-nodes" not in out and "srun" not in out
 
 
 @pytest.mark.parametrize(
     "keys, options, site, said",
     [
         ("", "--max-restarts=-1", "lumi", "--max-restarts=-1: give at least 0"),
+        ("", "--standby=torch", "lumi", "standby='torch' (--standby): it has no effect without"),
+        ("standby = 'a b'", "--max-restarts=1", "lumi", "give module names"),
         ("spare_nodes = -1", "", "lumi", "spare_nodes=-1 (--spare-nodes): give a number that"),
         ("", "--max-restarts=1 --min-nodes=0", "lumi", "--min-nodes=0: give at least 1"),
         ("nodes = 2", "--max-restarts=1 --min-nodes=3", "lumi", "give at most 2"),

@@ -220,6 +220,7 @@ echo "$* after $(wc -l < asked)" >> requeued
 def edited(tmp_path):
     """The script as its comments say to edit it: two restarts, on as few as one node."""
     text = SCRIPT.read_text().replace("max_restarts=0", "max_restarts=2")
+    text = text.replace("standby=''", "standby=torch")
     (tmp_path / "edited").write_text(text.replace("min_nodes=$nodes", "min_nodes=1"))
     (tmp_path / "srun").symlink_to("/bin/true")
     return {"script": tmp_path / "edited", "SLURMD_NODENAME": "node1"}
@@ -230,7 +231,7 @@ def test_with_restarts_fewer_good_nodes_are_enough(tmp_path, start, edited):
     run.mkdir(parents=True)
     (run / "exclude.current").write_text("node1\n")  # lost in the allocation before
     assert start(BAD="node2\n", OUTCOME="done", **edited).wait(PATIENCE) == 0
-    flags = "--max-restarts 2 --min-nodes 1 --exclude runs/train_text-7/exclude.current --keep"
+    flags = f"restarts 2 --standby torch --min-nodes 1 --exclude runs/{run.name}/exclude.current"
     assert flags in (tmp_path / "words").read_text()
     assert (run / "exclude.current").read_text() == "node2\n"
 
