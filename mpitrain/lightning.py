@@ -24,6 +24,7 @@ from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
+from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.utils.filesystem import revalidate
@@ -140,6 +141,7 @@ class MPITrainStrategy(DDPStrategy):
         if self._monitor is None and self._trainer.state.fn == "fit":
             self._monitor = StopMonitor(dist.group.WORLD)
             self._step = self._trainer.global_step
+            steps.note_loaded(self._step)
             if self._loaded is not None:
                 self._monitor.resumed(self._step)
 

@@ -24,7 +24,7 @@ from mpitrain.checkpoint import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import Damaged, SaveFailed, UsageError
 from mpitrain.optim.ddp import DDPState, register_synchronizer
-from mpitrain.runtime import launch
+from mpitrain.runtime import launch, steps
 from mpitrain.utils import filesystem
 from mpitrain.utils.user_code import warn
 
@@ -248,6 +248,7 @@ class _Callback(TrainerCallback):
             raise UsageError("resume with train(trainer, ...): trainer.train() omits method state")
         self._stopping, self._final_buffers = False, None
         self._monitor = self._monitor or StopMonitor()  # auto_find_batch_size begins again
+        steps.note_loaded(state.global_step)
         if state.global_step:
             self._monitor.resumed(state.global_step)
         if state.global_step >= state.max_steps:
