@@ -46,7 +46,8 @@ order. Attribute `dtype` holds torch's name of the element type. float16, bfloat
 types are HDF5 float types with the right fields and bias; bool is an enumeration of int8, complex a
 compound (r, i), as h5py has them. Text is one string of fixed length.
 
-**Documents** are ASCII JSON. An object with a single key that begins with "$" stands for what JSON
+**Documents** are ASCII JSON, which a snapshot pads with spaces.
+An object with a single key that begins with "$" stands for what JSON
 lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict": [[key, value],
 ...]} where a key is no string, {"$counter": ...} likewise, {"$bytes": base64}, {"$float": "nan"},
 {"$dtype": "float32"}; a dictionary that could be mistaken for one of these is written as "$dict".
@@ -80,7 +81,8 @@ of version 1 do not miss.
 
 **The directory** holds, besides: `latest`, the name of the newest file, a hint for people which the
 loader does not trust; `history.jsonl`, a line for each commit, load, failure and removal;
-`step-00001200.pin` beside a file that pruning must not remove; `.tmp-*`, saves under way or dead.
+`step-00001200.pin` beside a file that pruning must not remove; `.tmp-*`, saves under way or dead;
+`snapshots.json`, which says what node-local snapshots belong to the run, see `snapshots`.
 """
 
 import re

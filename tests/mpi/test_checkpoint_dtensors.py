@@ -1,5 +1,7 @@
 """Checkpoints of DTensors, against `full_tensor()`, h5py and plain torch in one process."""
 
+import contextlib
+import copy
 import functools
 import os
 
@@ -128,6 +130,29 @@ def test_fsdp_resumes_on_other_numbers_of_ranks_as_if_uninterrupted(comm, shared
         train(plain, plain_optimizer, range(len(sizes)))
         # Only the order of float64 sums differs.
         assert_equal(whole(model, optimizer), whole(plain, plain_optimizer), atol=1e-10)
+
+
+@pytest.mark.long
+def test_the_shards_of_a_lost_node_come_from_its_partner(comm, shared_path):
+    nodes = copy.copy(comm)  # each rank pretends to be a node
+    nodes.nodes, nodes.node, nodes.node_count = tuple(range(comm.size)), comm.rank, comm.size
+    nodes.local_rank, nodes.local_size = 0, 1
+    (model, optimizer, expected), shared = trained(), os.path.join(shared_path, "shared")
+    local = os.path.join(shared_path, f"node{comm.rank}")
+    with contextlib.suppress(KeyError), mt.Checkpoints(shared, comm=nodes, local=local) as killed:
+        path = killed.snapshot(1, model=model, optimizer=optimizer)
+        raise KeyError
+    if comm.size > 2:
+        with h5py.File(path, locking=False) as file:
+            assert (file["integrity/crc32"][()] == 0).any()  # no node holds the whole model
+    if comm.rank == 0 and comm.size > 1:
+        os.unlink(path)
+    model = fsdp(Net(seed=1))
+    optimizer = adam(model)
+    with mt.Checkpoints(shared, comm=nodes, local=local) as checkpoints:
+        assert checkpoints.load(model=model, optimizer=optimizer) == 1
+    assert_equal(whole(model, optimizer), expected)
+    assert_file_holds(os.path.join(shared, "step-00000001.h5"), expected)
 
 
 @pytest.mark.parametrize(

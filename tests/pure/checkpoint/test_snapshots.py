@@ -18,6 +18,9 @@ from mpitrain.checkpoint.verify import read_back
 from mpitrain.comm import threaded
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.runtime import attempts, launch
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.ending import Ending
+from mpitrain.runtime.preemption.signals import polling
 
 
 class Killed(Exception):
@@ -122,7 +125,7 @@ def test_a_snapshot_is_a_checkpoint_and_a_node_keeps_two(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "after", ["xxbcc", "xbbbc", pytest.param("aabxx", marks=pytest.mark.long), "cab", "bc"]
+    "after", ["xbbbc", "bc", *(pytest.param(x, marks=pytest.mark.long) for x in ("aaxcc", "cab"))]
 )
 def test_one_lost_node_is_replaced_from_the_copies_of_the_others(cluster, caplog, after):
     cluster.write("aabcc", 1, 2)
@@ -131,6 +134,7 @@ def test_one_lost_node_is_replaced_from_the_copies_of_the_others(cluster, caplog
     assert cluster.last_load()["source"] == "snapshot"
 
 
+@pytest.mark.long
 def test_the_loss_of_a_node_and_its_partner_falls_back_to_the_checkpoint(cluster, caplog):
     cluster.write("abc", 1, 2, saved=[1])
     assert cluster.load("axy") == 1
@@ -181,6 +185,7 @@ def test_a_kill_in_a_snapshot_leaves_the_one_before(cluster, monkeypatch, call):
 
 
 @pytest.mark.parametrize("full, step", [("b", 4), ("bc", 1)])
+@pytest.mark.long
 def test_a_full_node_warns_once_and_loses_nothing(cluster, monkeypatch, caplog, full, step):
     def write_at(descriptor, *arguments, original=files.write_at):
         if os.readlink(f"/proc/self/fd/{descriptor}").split("/")[-3] in full:
@@ -211,6 +216,7 @@ def test_a_snapshot_is_outdated_once_the_run_has_gone_on_elsewhere(cluster):
     assert cluster.load("a") == 0
 
 
+@pytest.mark.long
 def test_nodes_that_share_the_local_directory_do_not_mix(cluster):
     for host in "abc":
         (cluster.path / host).symlink_to(cluster.path)
@@ -227,6 +233,7 @@ def test_close_saves_a_newer_snapshot_and_removes_all(cluster):
     assert cluster.load("yyyy") == 2
 
 
+@pytest.mark.long
 def test_snapshots_stay_if_close_cannot_save_them(cluster, monkeypatch):
     def sync(_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -238,6 +245,7 @@ def test_snapshots_stay_if_close_cannot_save_them(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [[0, 0, 0], [0, 1, 2]])
+@pytest.mark.long
 def test_an_exit_without_close_saves_and_removes_them_too(cluster, at_exit, nodes):
     def program(comm):
         local = cluster.path / "local" / str(comm.node)
@@ -274,6 +282,15 @@ def test_a_superseded_attempt_changes_no_snapshot(cluster, monkeypatch):
         woken.snapshot(4, extra={})
     woken.close()
     assert cluster.files("a") == before and steps_in(cluster.shared) == []
+
+
+def test_a_snapshot_is_not_a_saved_step_for_a_requeue(cluster, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_RUN_DIR", str(cluster.path))
+    monkeypatch.setattr(polling, "active", polling.active)
+    cluster.write("a", 1, 2, saved=[1])
+    cluster.run("a", lambda rank: Ending(rank.comm, first=rank.load(), signals=False))
+    assert cluster.last_load()["source"] == "snapshot"
+    assert outcome.read_saved(cluster.path)[0] == 1
 
 
 def test_bad_arguments_are_refused_on_all_ranks(cluster):
