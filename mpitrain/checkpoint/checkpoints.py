@@ -103,7 +103,7 @@ class Checkpoints:
         self._snapshots = None if local is None else Snapshots(
             self._comm, self._directory, self._pruner, local, self._finish, self._background.close)
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
-        if there:
+        if there and not (self._snapshots and self._snapshots.exist()):
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
 
     @trace.spanned("checkpoint")
@@ -279,7 +279,7 @@ class Checkpoints:
             return newest_sound(*arguments), {}
         self._snapshots.begin_load()
         index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
-        return index, self._snapshots.end_load(index)
+        return index, self._snapshots.end_load(index, self.skipped)
 
     def _note_load(self, index, details, resumes, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""

@@ -65,9 +65,9 @@ class SnapshotDirectory:
         if self._owner is not None and os.fstat(self._owner.fileno()).st_nlink:
             return
         self.release()
-        self._owner = open(self.file("owner"), "a", opener=filesystem.open_regular)  # noqa: SIM115
+        self._owner = open(self.file("owner"), "a+", opener=filesystem.open_regular)
         with contextlib.suppress(OSError):  # a file system without locks, or a full one
-            fcntl.flock(self._owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(self._owner, fcntl.LOCK_SH)
             if not self._owner.tell():
                 # Locks may be local to a node. If this one is seen, its absence means something.
                 seen = bool(self._run_dir) and _is_locked(os.path.join(self._run_dir, ".launch"))

@@ -77,7 +77,8 @@ class Snapshot:
         self._comm, self._channel, self._directory, self._name = comm, channel, directory, name
         self._nodes, self.file_name = ranks_by_node(comm), file_name(name.step)
         self._copy: Copy | None = None
-        problem = None if str(name) in directory.names() else "missing"
+        self._files = directory.names()  # listed before the fence, so none is a later attempt's
+        problem = None if str(name) in self._files else "missing"
         if problem is None:
             try:
                 with comm.announce("a checkpoint"):
@@ -88,7 +89,8 @@ class Snapshot:
         problems, self._hosts = zip(
             *comm.all_gather_object((problem, socket.gethostname())), strict=True
         )
-        sound, failed = [], {}
+        sound: list[int] = []
+        failed: dict[str, list[int]] = {}
         for ranks in self._nodes:
             if problem := next(filter(None, (problems[rank] for rank in ranks)), None):
                 failed.setdefault(problem, []).append(ranks[0])
@@ -124,7 +126,7 @@ class Snapshot:
                 offsets = on_all(comm, lambda: self._prepare(path, wanted), SaveFailed)[comm.rank]
                 with BlockFile(path, self._blocks, offsets) as file:
                     self._send(wanted, holders, file)
-                    on_all(comm, lambda: offsets and _commit(file, final), SaveFailed)
+                    on_all(comm, lambda: _commit(file, final) if offsets else None, SaveFailed)
             finally:
                 if comm.rank in wanted and path != final:
                     files.clean_up(path)
@@ -211,9 +213,8 @@ class Snapshot:
             return self._copy.offsets
         directory, step = self._directory, self._name.step
         directory.claim()
-        there = directory.names()
-        older = [name for name in map(parse, there) if name is not None and name.step < step]
-        directory.remove({*there} - {str(max(older, default=None))})
+        older = [name for name in map(parse, self._files) if name is not None and name.step < step]
+        directory.remove({*self._files} - {str(max(older, default=None))})
         nbytes = sum(hi - lo for _, lo, hi in self._blocks.spans(wanted[self._comm.rank]))
         return self._blocks.create(path, step, nbytes)
 

@@ -103,7 +103,7 @@ class SnapshotWriter:
             error = error or self._commit(plan, temporary, name)
             if error:
                 directory.remove([temporary])
-        errors = comm.all_gather_object(error)
+        errors = comm.all_gather_object(error and f"{os.uname().nodename}: {error}")
         return [errors[ranks[0]] for ranks in self._nodes]
 
     def _complete(

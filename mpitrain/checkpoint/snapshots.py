@@ -15,7 +15,7 @@ import secrets
 import sys
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 import torch
@@ -23,6 +23,7 @@ import torch
 from mpitrain.checkpoint import fence
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.directory import LOG, Directory
+from mpitrain.checkpoint.layout import file_name
 from mpitrain.checkpoint.opening import Index, open_index
 from mpitrain.checkpoint.prune import Pruner
 from mpitrain.checkpoint.snapshot_directory import Name, SnapshotDirectory, parse
@@ -46,7 +47,9 @@ def is_failure(error: BaseException | None) -> bool:
 
 
 class Snapshots:
-    """The snapshots of one Checkpoints object. `saved`, `end_load` and `leave` are local.
+    """The snapshots of one Checkpoints object.
+
+    The constructor, `take`, `begin_load`, `load_newer` and `close` are collective.
 
     Args:
         finish: Waits for a background save. Collective.
@@ -70,6 +73,7 @@ class Snapshots:
         self._loaded: Name | None = None
         self._newest: Name | None = None  # that is complete, and was written or loaded here
         self._saved = -1  # the newest step that this object has saved
+        self._damaged: set[str] = set()  # checkpoints that the last load has skipped
         self._candidates: list[Name] = []
         self._notes: list[str] = []
         self._failed: list[bool] = []
@@ -100,16 +104,9 @@ class Snapshots:
         if any(failed) and failed != self._failed and self._comm.rank == 0:
             result = "the next node has a copy" if is_complete else "it is dropped"
             LOG.warning(
-                "the snapshot of step %d failed on %d of %d nodes (node %d: %s); %s and training "
-                "continues. Free some space there, or give another local=",
-                *(
-                    step,
-                    sum(failed),
-                    len(failed),
-                    failed.index(True),
-                    max(errors, key=bool),
-                    result,
-                ),
+                f"the snapshot of step {step} failed on {sum(failed)} of {len(failed)} nodes (%s); "
+                f"{result} and training continues. Free some space there, or give another local=",
+                next(filter(None, errors)),
             )
         self._failed = failed
         is_here = is_complete and not failed[self._writer.node]
@@ -118,9 +115,14 @@ class Snapshots:
     def saved(self, step: int) -> None:
         """Note that the shared directory has a checkpoint of `step`."""
         self._saved = step
+        self._damaged.discard(file_name(step))
         if self._comm.rank == 0 and not fence.is_superseded():
             with contextlib.suppress(OSError):  # the record before it still holds
                 self._record(step)
+
+    def exist(self) -> bool:
+        """Return whether this node has any."""
+        return bool(self._directory.names())
 
     def begin_load(self) -> None:
         """List the snapshots that `load_newer` tries."""
@@ -152,12 +154,13 @@ class Snapshots:
             return index
         return None
 
-    def end_load(self, index: Index | None) -> dict[str, Any]:
+    def end_load(self, index: Index | None, skipped: list[tuple[str, str]]) -> dict[str, Any]:
         """Say on rank 0 what was loaded and why; return the same for the history."""
+        self._damaged = {name for name, _ in skipped}
         if self._comm.rank or (index is None and not self._notes):
             return {}
         if self._loaded is not None:
-            saved = self._newest_shared(below=self._loaded.step)
+            saved = self._newest_shared(self._damaged)
             why = [f"the last checkpoint is of step {saved}" if saved >= 0 else "no checkpoint yet"]
             details = {"source": "snapshot", "why": "; ".join(why + self._notes)}
             what = f"step {self._loaded.step} from the snapshot in {self._directory.path}"
@@ -206,7 +209,7 @@ class Snapshots:
             return
         files = self._directory.names() if comm.local_rank == 0 else []
         names = self._list(comm, (self._token,))
-        saved = on_root(comm, self._newest_shared, Unreadable)
+        saved = on_root(comm, lambda: self._newest_shared(self._damaged), Unreadable)
         if on_root(comm, fence.is_superseded, SaveFailed):
             return
         for name in (name for name in names if name.step > saved):
@@ -277,8 +280,8 @@ class Snapshots:
         valid = (name for name in names if name.token in (token, *tokens) or str(name) == loaded)
         return sorted(valid, key=lambda name: (name.step, name.token == token, name), reverse=True)
 
-    def _newest_shared(self, below: float = float("inf")) -> int:
-        return next((step for step, _ in self._shared.checkpoints() if step < below), -1)
+    def _newest_shared(self, but: Container[str] = ()) -> int:
+        return next((step for step, name in self._shared.checkpoints() if name not in but), -1)
 
     def _record(self, saved: int) -> None:
         loaded = self._loaded and str(self._loaded)

@@ -5,7 +5,9 @@ import errno
 import json
 import os
 import random
+import re
 import shutil
+from pathlib import Path
 
 import h5py
 import pytest
@@ -13,6 +15,7 @@ import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import flip, offset_of, small_blocks, steps_in  # noqa: F401
 
+import mpitrain as mt
 from mpitrain.checkpoint import Checkpoints, blocks, files, hdf5
 from mpitrain.checkpoint.verify import read_back
 from mpitrain.comm import threaded
@@ -160,7 +163,8 @@ def test_a_newer_checkpoint_wins_and_a_damaged_one_does_not(cluster):
     path = cluster.write("a", 1, 2, saved=[2])[0][1]
     assert cluster.load("a") == 2
     flip(path, offset_of(path, "/model/weight"))
-    assert cluster.load("a") == 1
+    assert cluster.run("a", Rank.load, killed=False) == [1]
+    assert steps_in(cluster.shared) == [1, 2]  # the damaged one is no reason to drop the snapshot
 
 
 @pytest.mark.parametrize("call", ["write_at", "rename"])
@@ -291,6 +295,15 @@ def test_a_snapshot_is_not_a_saved_step_for_a_requeue(cluster, monkeypatch):
     cluster.run("a", lambda rank: Ending(rank.comm, first=rank.load(), signals=False))
     assert cluster.last_load()["source"] == "snapshot"
     assert outcome.read_saved(cluster.path)[0] == 1
+
+
+def test_the_example_of_the_manual_ends_with_a_checkpoint(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "checkpoints.md").read_text()
+    code = re.search(r"## Node-local snapshots.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    monkeypatch.chdir(tmp_path)
+    model = torch.nn.Linear(2, 2)
+    exec(code, {"mt": mt, "model": model, "optimizer": torch.optim.SGD(model.parameters())})
+    assert steps_in("runs/mine") == [30]
 
 
 def test_bad_arguments_are_refused_on_all_ranks(cluster):
