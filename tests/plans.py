@@ -27,7 +27,7 @@ class Suite(NamedTuple):
     mpi: str = ""  # mpich or openmpi: that environment; else the caller's
     variables: tuple = ()  # ("NAME", "value") of the environment
     part: int = 0  # of pure: 1 for the folders of FIRST, 2 for the others, 0 for all
-    after: int = 0  # it starts when so many suites of its turn have ended
+    after: int = 0  # it starts when so many suites of its turn have ended; -2: all others but one
 
     @property
     def title(self):
@@ -46,7 +46,8 @@ THREE = f"{ROUNDS} or clipping_equals_the_reference or local_steps_equal_the_ref
 # of ROUNDS, what an odd number of ranks changes
 ODD = "test_verbs or test_slots or test_joining or test_swap or twenty_steps"
 FAILURES = "test_faults or test_harness"  # they wait for deadlines
-ENDS = f"test_launch or test_exits or {FAILURES}"
+EXITS = "test_launch or test_exits"
+ENDS = f"{EXITS} or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
 FAULTS = (
@@ -62,7 +63,7 @@ TEST = [
         Suite("pure", marks="not long", part=1, note="(part 1)"),
         Suite("pure", marks="not long", part=2, note="(part 2)"),
         Suite("system", f"not ({ENDS})", "not long", note="(the commands)"),
-        Suite("system", "test_launch or test_exits", "not long", note="(how jobs start and end)"),
+        Suite("system", EXITS, "not long", note="(how jobs start and end)"),
         Suite("system", FAILURES, "not long", note="(how jobs fail)"),
     ],
     [Suite("2", marks="not long")],
@@ -75,13 +76,14 @@ REST = [  # of a landing; what finds most comes first
         Suite("slurm", FAULTS, "not rare", note="(faults)"),
         Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
         Suite("3", THREE, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
+        Suite("rdma", marks="not rare", after=-2),  # at first it unpacks and boots, on one core
     ],
-    [Suite("rdma", marks="not rare")],
     [Suite("cluster", marks="not rare")],
     [
         Suite("2", marks=LONG, note="(the long ones)"),
         Suite("pure", marks=LONG, note="(the long ones)"),
-        Suite("system", ENDS, LONG, note="(how jobs end, the long ones)"),
+        Suite("system", EXITS, LONG, note="(how jobs end, the long ones)"),
+        Suite("system", FAILURES, LONG, note="(how jobs fail, the long ones)"),
         Suite(
             "3",
             "test_verbs or twenty_steps",

@@ -88,7 +88,7 @@ def turn(suites, options, quiet):
         try:
             while waiting or running:
                 ended = len(suites) - len(waiting) - len(running)
-                for place in [place for place, suite in waiting.items() if suite.after <= ended]:
+                for place in [key for key in waiting if suites[key].after % len(suites) <= ended]:
                     running.append(
                         Running(
                             waiting.pop(place),
