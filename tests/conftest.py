@@ -5,6 +5,7 @@ others are `rare`. A number without a factor in common with those of the paramet
 each value in a case.
 """
 
+import gc
 import os
 import sys
 from collections import Counter
@@ -12,6 +13,16 @@ from collections import Counter
 import pytest
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Import the tests without garbage collections, which take a fifth of torch's import."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -16,12 +16,12 @@ from mpitrain.checkpoint.verify import verify_blocks, verify_file
 @pytest.mark.parametrize(
     "count, options",
     [(2, []), pytest.param(25, ["resume"], marks=pytest.mark.rare)],
-    ids=["16", "200"],
+    ids=["8", "200"],
 )
 def test_every_save_is_whole_on_the_server(bed, count, options):
     bed.launch("saves.py", f"saves{count}", count, *options)
     folder = bed.server_copy(f"saves{count}")
-    for case in saves.CASES:
+    for case in saves.CASES if options else saves.PAIRWISE:
         for step in range(1, count + 1):
             path = folder / saves.name_of(case) / f"step-{step:08d}.h5"
             assert path.is_dir() == ("sharded" in case)

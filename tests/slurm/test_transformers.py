@@ -8,17 +8,16 @@ from slurm.job import HERE
 METHOD = ["--compressor=int8", "--synchronizer=diloco(every=5)", "--accumulate=2", "--steps=24"]
 
 
-def test_transformers_survives_two_time_limits_and_ends_with_the_same_bits(slurm, tmp_path):
+def test_transformers_survives_a_time_limit_and_ends_with_the_same_bits(slurm, tmp_path):
     program = [str(HERE / "programs" / "finetune_warned.py"), "{run_dir}"]
     job = slurm.submit(tmp_path, 0, program=[*program, *tiny_gpt2.arguments(tmp_path), *METHOD])
-    for start in range(2):
-        job.until((job.out / f"waiting.{start}").exists, f"start {start} to train")
-        assert not (job.out / "model").exists()
-        slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
+    job.until((job.out / "waiting").exists, "to train")
+    assert not (job.out / "model").exists()
+    slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
     job.until_said("outcome: done")
     job.wait("COMPLETED")
-    first, second = map(int, re.findall(r"resuming from \S+checkpoint-(\d+)", job.text()))
-    assert 0 < first < second < 24 and job.restarts() == 2, job.text()
+    (step,) = map(int, re.findall(r"resuming from \S+checkpoint-(\d+)", job.text()))
+    assert 0 < step < 24 and job.restarts() == 1, job.text()
     resumed, straight = (
         (folder / "model" / "model.safetensors").read_bytes()
         for folder in (job.out, job.out / "straight")

@@ -52,7 +52,7 @@ ENDS = {
 @pytest.mark.parametrize(
     "fault, count",
     [
-        *((fault, 1000) for fault in ("kill", "stop", "raise", "busy-kill")),
+        *((fault, 1000) for fault in ("kill", "raise", "busy-kill")),
         *(
             pytest.param(*case, marks=pytest.mark.long)
             for case in (
@@ -73,10 +73,11 @@ def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
     assert seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
 
 
-def test_a_long_wait_is_told_with_the_words_of_its_deadline(monkeypatch):
+def test_a_stopped_rank_is_named_in_the_same_words_by_a_warning_and_at_the_deadline(monkeypatch):
     monkeypatch.setenv("MPITRAIN_WARN_AFTER", "2")
-    code, output, _ = launch("stop", 1000)
-    assert code != 0
+    code, output, seconds = launch("stop", 1000)
+    assert code != 0 and "is through" not in output and seconds < 60
+    assert re.search(ENDS["stop"], last_line(output)), output[-3000:]
     warned = re.findall(
         r"mpitrain: rank (\d): (.*) \(a warning: the call times out after 10 s", output
     )
@@ -96,7 +97,8 @@ ABSENT = PROGRAM.with_name("absent.py")
 
 
 @pytest.mark.parametrize(
-    "absent", [*(pytest.param(one, marks=pytest.mark.long) for one in ("0", "1")), "0 2"]
+    "absent",
+    [pytest.param("0", marks=pytest.mark.long), pytest.param("1", marks=pytest.mark.rare), "0 2"],
 )
 def test_the_ranks_that_never_come_to_init_are_named(absent):
     done = subprocess.run(

@@ -8,28 +8,36 @@ import json
 import sys
 import time
 
-import torch
+import numpy
 
 import mpitrain
 
 
+def empty(nbytes, name):
+    """Return a flat buffer. Importing torch takes longer than most runs."""
+    if name in numpy.sctypeDict:
+        return numpy.empty(max(1, nbytes // numpy.dtype(name).itemsize), name)
+    import torch
+
+    dtype = getattr(torch, name)
+    return torch.empty(max(1, nbytes // dtype.itemsize), dtype=dtype)
+
+
 def main():
-    nbytes, times, dtype = int(sys.argv[1]), int(sys.argv[2]), getattr(torch, sys.argv[3])
-    algorithms = sys.argv[4:]
+    x, times, algorithms = empty(int(sys.argv[1]), sys.argv[3]), int(sys.argv[2]), sys.argv[4:]
     comm = mpitrain.init(timeout=100)
-    x = torch.empty(max(1, nbytes // dtype.itemsize), dtype=dtype)
     seconds = {algorithm: [] for algorithm in algorithms}
     for number in range(times + 1):
         for algorithm in algorithms:
-            x.fill_(comm.rank + 1)
+            x[:] = comm.rank + 1
             comm.barrier()
             begun = time.perf_counter()
             comm.all_reduce(x, algorithm=algorithm)
-            took = torch.tensor([time.perf_counter() - begun], dtype=torch.float64)
+            took = numpy.array([time.perf_counter() - begun])
             assert (x == comm.size * (comm.size + 1) // 2).all(), algorithm
             comm.all_reduce(took, "max")
             if number:
-                seconds[algorithm].append(float(took))
+                seconds[algorithm].append(float(took[0]))
     if comm.rank == 0:
         print(json.dumps(seconds))
     mpitrain.shutdown()

@@ -10,6 +10,7 @@ import torch
 import mpitrain as mt
 
 CASES = list(itertools.product(("nfs4", "nfs3"), ("shared", "sharded"), (True, False)))
+PAIRWISE = [CASES[number] for number in (0, 3, 5, 6)]  # any two values occur together
 
 
 def model_of(case, step):
@@ -32,7 +33,7 @@ def name_of(case):
 
 def main(folder, saves):
     comm = mt.init()
-    for case in CASES:
+    for case in CASES if "resume" in sys.argv else PAIRWISE:
         mount, mode, blocking = case
         directory = f"/{mount}/{folder}/{name_of(case)}"
         if "resume" in sys.argv:

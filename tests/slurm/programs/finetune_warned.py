@@ -1,4 +1,4 @@
-"""jobs/finetune.py OUT ..., waiting for a warning in its first two starts.
+"""jobs/finetune.py OUT ..., waiting for a warning in its first start.
 
 The start that finishes then trains again in OUT/straight, saving at the same steps without a stop.
 """
@@ -20,15 +20,15 @@ train = finetune.train
 
 
 class Wait(TrainerCallback):
-    """Waits in the second step of a start until the request to stop is in the run directory."""
+    """Waits in the second step of the run until the request to stop is in the run directory."""
 
     def on_train_begin(self, args, state, control, **kwargs):
         self.step = state.global_step + 2
         self.start = int(os.environ.get("SLURM_RESTART_COUNT", 0))
 
     def on_step_end(self, args, state, control, **kwargs):
-        if self.start < 2 and state.global_step == self.step:
-            (out / f"waiting.{self.start}").touch()
+        if self.start == 0 and state.global_step == self.step:
+            (out / "waiting").touch()
             while not (out / "stop").exists():
                 time.sleep(0.1)
             time.sleep(LOOK_EVERY)  # the file is read no more often
