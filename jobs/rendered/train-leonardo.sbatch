@@ -72,6 +72,10 @@ watch_batch_host() {
         if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
             hosts=$(scontrol show hostnames "$hosts") && ! grep -qxF "$1" <<< "$hosts"; then
             echo "$(date +%FT%T) the batch host $1 is lost" >> "$log"
+            left=$(wc -l <<< "$hosts")
+            timeout 60 srun --nodes="$left" --ntasks="$left" --ntasks-per-node=1 --overlap \
+                --nodelist="$(paste -sd, <<< "$hosts")" --mem=0 --mpi=none \
+                "$python" -m mpitrain.cli.launcher.node_cleanup "$run_dir" - last
             "${@:2}" "$job"
         fi
         sleep "$(((SLURM_NTASKS - 1) * 30))"
@@ -94,8 +98,8 @@ if ((max_restarts > 0)); then
             exec srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
                 --ntasks-per-node=1 --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none \
                 --no-kill --wait=0 --kill-on-bad-exit=0 --quiet --input=none --output=none \
-                bash -c "$(declare -f watch_batch_host; declare -p job log); \"\$@\"" - \
-                watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}"
+                bash -c "$(declare -f watch_batch_host; declare -p job log python run_dir); \"\$@\"" \
+                - watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}"
         ) &
     fi
 fi

@@ -3,8 +3,9 @@
     python -m mpitrain.cli.launcher.node_cleanup RUN_DIR LAUNCH JOB [HOST=FIRST-LAST ...]
 
 LAUNCH is the attempt whose processes and files are removed, and JOB the job whose snapshots are
-removed; either may be `-`. The other words say which ranks each host had, so that a node reads only
-its own ranks' records. This is on the path from a failure to the next step, so it imports little.
+removed; either may be `-`. A batch script that has lost its launcher gives the JOB `last`. The
+other words say which ranks each host had, so that a node reads only its own ranks' records. This is
+on the path from a failure to the next step, so it imports little.
 """
 
 import os
@@ -16,7 +17,7 @@ from mpitrain.cli.launcher import tree
 from mpitrain.runtime import arguments, attempts, cleanup
 from mpitrain.utils import filesystem, node_state
 
-NONE = "-"
+NONE, LAST = "-", "last"
 GONE_SECONDS = 20.0  # that killed processes get to vanish
 UNKILLABLE = 3  # exit code
 
@@ -31,6 +32,9 @@ def command_line(run_dir: str, launch: str, job_id: str, ranks: dict[str, range]
 def main(argv: Sequence[str]) -> int:
     run_dir, launch, job_id, *spans = arguments.restore(argv)
     is_gone = launch == NONE or _end_attempt(run_dir, launch, spans)
+    if job_id == LAST:
+        filesystem.LookupCache(run_dir).refresh()
+        job_id = next((str(event.get("job")) for event in attempts.history(run_dir)[-1:]), NONE)
     if job_id != NONE:
         cleanup.remove_snapshots(run_dir, job_id)
     return 0 if is_gone else UNKILLABLE

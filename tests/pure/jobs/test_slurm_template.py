@@ -22,6 +22,7 @@ LAUNCHER = """#!/bin/bash
 run=runs/train_text-7
 case "$*" in
     *jobs*status*) exit 0 ;;
+    *node_cleanup*) echo "$*" > cleaned; exit 0 ;;
     *preflight*) printf '%s' "$BAD" > $run/exclude; exit 0 ;;
 esac
 echo "$SRUN_CPUS_PER_TASK $OMP_NUM_THREADS $*" > words
@@ -245,4 +246,5 @@ def test_another_node_acts_when_the_batch_host_is_lost(tmp_path, start, edited, 
     assert start(BAD="", OUTCOME="done", SLURM_RESTART_COUNT=count, **edited).wait(PATIENCE) == 0
     until(lambda: requeued(tmp_path))
     assert requeued(tmp_path) == [f"{remedy} 7 after 3"]
+    assert (tmp_path / "cleaned").read_text().endswith(" runs/train_text-7 - last\n")
     assert "the batch host node1 is lost" in (tmp_path / "train_text-7.log").read_text()
