@@ -71,7 +71,7 @@ test-stand-in:  ## tests/cuda without a GPU: torch for CUDA (6 GB) on a stand-in
 torture: $(INSTALLED)  ## checkpoints under faults, a hundred kills, late ranks: an hour
 	@$(BIN)/python -m pytest -q tests/torture -o faulthandler_timeout=0 $(ARGS)
 
-soak: $(INSTALLED)  ## every fault of slurm-test 20 times, as a table: an hour; ARGS=3 for 3 times
+soak: $(INSTALLED)  ## 100 seeded faults in Slurm jobs that restart; ARGS="--faults 20 --seed 1"; root
 	@$(BIN)/python tests/slurm/soak.py $(ARGS)
 
 cluster-up:  ## NODES=2 emulated nodes to try things on: see tests/cluster/cluster.sh

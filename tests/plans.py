@@ -50,9 +50,9 @@ EXITS = "test_launch or test_exits"
 ENDS = f"{EXITS} or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
+RECOVERY = "test_recovery"
 FAULTS = (
-    "killed_rank or lost_node or preempted or spare or exception or cancelled or lightning or "
-    "transformers"
+    f"{RECOVERY} or killed_rank or preempted or exception or cancelled or lightning or transformers"
 )
 FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time
 LONG = "long and not rare"
@@ -75,6 +75,7 @@ REST = [  # of a landing; what finds most comes first
         Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
         Suite("slurm", FAULTS, "not rare", note="(faults)"),
         Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
+        Suite("slurm", RECOVERY, "not rare", "(restarts)", mpi="openmpi", after=2),
         Suite("3", THREE, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
         Suite("rdma", marks="not rare", after=-2),  # at first it unpacks and boots, on one core
     ],

@@ -25,6 +25,7 @@ class Slurm:
     def __init__(self, cluster, topology=""):
         self.cluster, self.topology = cluster, topology
         self.environment = {**environment(), "MPITRAIN_CLUSTER": cluster.name}
+        self.logs = Path(os.environ.get("TMPDIR", "/tmp"), f"mpitrain-slurm-{cluster.name}", "log")
 
     def __enter__(self):
         for home in Path(os.environ.get("TMPDIR", "/tmp")).glob("mpitrain-slurm-mt*"):
@@ -80,6 +81,13 @@ class Slurm:
             lambda: "idle" in self.run("sinfo", "-h", "-n", f"node{node}", "-o", "%T"),
             f"node{node} to come back",
         )
+
+    def files(self, node, directory):
+        """Return the paths below a directory of the node's /dev/shm, which may be missing."""
+        found = self._switch(
+            "exec", node, "find", "/dev/shm", "-path", f"{directory}/*", "-type", "f"
+        )
+        return found.splitlines()
 
     def deafen(self, node):
         """Drop what arrives at the node, except Slurm's own messages."""

@@ -27,11 +27,11 @@ def straight(slurm, tmp_path_factory):
     return bits(job)
 
 
-@pytest.fixture
-def record():
-    """Return a function that notes what a fault cost: `soak` makes a table of it."""
+def pytest_addoption(parser):
+    parser.addoption("--repeat", type=int, default=1, help="run each test so many times")
 
-    def record(fault, named, again, steps):
-        print({"fault": fault, "named": named, "again": again, "steps": steps})
 
-    return record
+def pytest_generate_tests(metafunc):
+    if (count := metafunc.config.getoption("repeat", 1)) > 1:
+        metafunc.fixturenames.append("repetition")
+        metafunc.parametrize("repetition", range(count))

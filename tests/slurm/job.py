@@ -132,7 +132,7 @@ class Job:
         state = self.show("JobState")
         assert state in states, f"{state}\n{self.text()}\n{self.outcome()}"
 
-    def until(self, happened, what, every=0.1):
+    def until(self, happened, what, every=0.1, seconds=SECONDS):
         """Return the seconds until `happened()`; fail with the log if it never does."""
         return wait_for(
             happened,
@@ -140,6 +140,7 @@ class Job:
             lambda: f"{self.text()}\n{self.outcome()}",
             lambda: self.show("JobState") in ENDED,
             every,
+            seconds,
         )
 
     def until_said(self, pattern):
@@ -175,11 +176,12 @@ class Job:
 
     def processes(self):
         """Return the ids of all processes of this job, on all nodes."""
-        mark = f"SLURM_JOB_ID={self.number}".encode()
+        # Another Slurm on this machine may have a job of the same number.
+        marks = {f"SLURM_JOB_ID={self.number}", f"SLURM_SUBMIT_DIR={self.folder.resolve()}"}
         found = []
         for folder in Path("/proc").glob("[0-9]*"):
             try:
-                if mark in (folder / "environ").read_bytes().split(b"\0"):
+                if marks.issubset(os.fsdecode((folder / "environ").read_bytes()).split("\0")):
                     found.append(int(folder.name))
             except OSError:
                 continue
@@ -201,7 +203,7 @@ def bits(job):
     return found
 
 
-def wait_for(happened, what, tell=str, ended=lambda: False, every=0.1):
+def wait_for(happened, what, tell=str, ended=lambda: False, every=0.1, seconds=SECONDS):
     """Return the seconds until `happened()`; fail, naming `what`, if it never does.
 
     ended: says that it will not happen any more; asked now and then. every: seconds between looks.
@@ -209,7 +211,7 @@ def wait_for(happened, what, tell=str, ended=lambda: False, every=0.1):
     began = asked = time.monotonic()
     while not happened():
         now = time.monotonic()
-        assert now < began + SECONDS, f"waited {SECONDS} s for {what}\n{tell()}"
+        assert now < began + seconds, f"waited {seconds} s for {what}\n{tell()}"
         if now > asked + 2:
             asked = now
             assert not ended() or happened(), f"the job ended before {what}\n{tell()}"

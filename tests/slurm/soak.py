@@ -1,20 +1,19 @@
-"""Run every fault of test_slurm many times on one Slurm; print what each cost as a table.
+"""Inject seeded faults into Slurm jobs that restart their ranks, and print a table of the results.
 
-    python tests/slurm/soak.py [ROUNDS [MINUTES]]
-
-A round: the faults that hurt one job only, all at once, each in a job of its own; then those that
-hurt a node, at once on different nodes. No round is begun after MINUTES. A row of the table: the
-fault; how often the test passed; seconds until the fault was named and until the run trained again,
-median and range; steps done twice, worst. Root only; a round takes some three minutes on two cores.
+Every kind of fault comes at every moment in turn: see `slurm.recovery`. Several jobs run side by
+side, each on nodes of its own, so that one starts its ranks while others wait for a timeout. The
+exit code is 1 if any check has failed; the folders of such jobs are kept. Root only.
 """
 
+import argparse
+import itertools
+import random
+import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-import traceback
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -23,119 +22,105 @@ sys.path[:0] = [str(HERE.parent), str(HERE.parents[1])]
 
 from cluster.emulated import Cluster  # noqa: E402
 from slurm.batch import Slurm  # noqa: E402
-from slurm.job import STEPS, bits  # noqa: E402
 
 from mpitrain.cli.launcher import command  # noqa: E402
-from slurm import test_slurm  # noqa: E402
+from slurm import recovery  # noqa: E402
 
-# a test of test_slurm.py: the fault as its record names it
-OF_A_JOB = {
-    "warned_of_the_limit": "time limit",
-    "killed_rank": "kill -9 of a rank",
-    "stopped_rank": "SIGSTOP of a rank, timeout 15 s",
-    "cancelled_job": "scancel",
-}
-OF_A_NODE = {"lost_node": "loss of a node", "cut_link": "a link cut for 20 s"}
-FAULTS = {**OF_A_JOB, **OF_A_NODE}
-NODES = 4  # of two cores: room for a job of each fault, and for one whose node is lost
+FAULTS_PER_JOB = 10
+SHAPES = [(2, 2), (3, 0), (2, 1), (2, 3), (2, 1)]  # nodes and spare nodes; at least 2 must train
 
 
-class Soak:
-    """What the rounds have shown so far."""
-
-    def __init__(self, slurm, straight):
-        self.slurm, self.straight = slurm, straight
-        self.rows, self.passed, self.rounds = [], Counter(), 0
-
-    def round(self):
-        """Let every fault happen once."""
-        for faults in (OF_A_JOB, OF_A_NODE):
-            with ThreadPoolExecutor(len(faults)) as pool:
-                list(pool.map(self.run, faults))
-        self.rounds += 1
-
-    def run(self, fault):
-        """Run the test of one fault; note what it cost, or print how it failed."""
-        (test,) = (
-            value
-            for name, value in vars(test_slurm).items()
-            if name.startswith("test_") and fault in name
-        )
-        known = {"slurm": self.slurm, "straight": self.straight, "record": self.record}
-        wanted = test.__code__.co_varnames[: test.__code__.co_argcount]
-        with tempfile.TemporaryDirectory(prefix="soak-") as folder:
-            try:
-                test(**{name: known.get(name) or Path(folder) for name in wanted})
-                self.passed[fault] += 1
-            except Exception:
-                logs = [path.read_text()[-3000:] for path in Path(folder).glob("*.log")]
-                print(
-                    f"round {self.rounds + 1}, {fault}:",
-                    traceback.format_exc(),
-                    *logs,
-                    sep="\n",
-                    file=sys.stderr,
-                    flush=True,
-                )
-
-    def record(self, fault, named, again, steps):
-        """Note what a fault has cost; the tests call it."""
-        self.rows.append({"fault": fault, "named": named, "again": again, "steps": steps})
-
-    def table(self):
-        """Return the table, in Markdown."""
-        lines = [
-            f"{time.strftime('%Y-%m-%d')}, {command.find_mpi()}, {self.rounds} rounds:",
-            "",
-            "| fault | passed | named, s | training again, s | steps done twice |",
-            "| --- | --- | --- | --- | --- |",
-        ]
-        for test, fault in FAULTS.items():
-            of = [row for row in self.rows if row["fault"] == fault]
-            steps = max((row["steps"] for row in of), default="-")
-            lines.append(
-                f"| {fault} | {self.passed[test]} of {self.rounds} | {cost(of, 'named')} "
-                f"| {cost(of, 'again')} | {steps} |"
-            )
-        return "\n".join(lines)
+def draw_plans(seed, count):
+    """Return Plans with `count` faults in all."""
+    generator = random.Random(seed)
+    pairs = list(itertools.islice(recovery.draw_faults(generator), count))
+    jobs, plans = -(-count // FAULTS_PER_JOB), []
+    for job, (nodes, spares) in zip(range(jobs), itertools.cycle(SHAPES)):
+        faults = recovery.place_faults(generator, pairs[job::jobs])
+        plans.append(recovery.Plan(nodes, faults, spares))
+    return plans
 
 
-def cost(rows, key):
-    """Return '5.7 (4.1 .. 9.1)': the median, and the range in brackets; '-' of what costs none."""
-    values = [row[key] for row in rows]
-    if not any(values):
-        return "-"
-    return f"{statistics.median(values):.1f} ({min(values):.1f} .. {max(values):.1f})"
+def nodes_needed(plan):
+    """Return how many nodes a job can use up: a lost one returns only when the job has ended."""
+    return plan.nodes + plan.spare_nodes + sum(f.kind == recovery.LOSS for f in plan.faults)
 
 
-def main(rounds, minutes):
-    """Run the rounds, and print; return the exit code: 1 if a test failed once."""
-    ends = time.monotonic() + 60 * minutes
+def run_jobs(slurm, folder, plans, parallel):
+    """Return the Verdicts of all plans; print each failure when its job has ended."""
+
+    def run(number, plan):
+        trial = recovery.Trial(slurm, folder / f"job{number + 1}", plan)
+        trial.run()
+        verdicts = trial.check(references[plan.nodes].result())
+        failures = [f"{v.fault or 'job'}: {problem}" for v in verdicts for problem in v.problems]
+        status = f"FAILED, see {trial.job.folder}" if failures else "passed"
+        print(f"job {number + 1} of {len(plans)}: {status}", *failures, sep="\n  ", flush=True)
+        if not failures:
+            shutil.rmtree(trial.job.folder)
+        return verdicts
+
+    steps = max(plan.steps for plan in plans)
+    pool = ThreadPoolExecutor(parallel)
+    try:
+        references = {
+            nodes: pool.submit(recovery.undisturbed, slurm, folder / f"plain{nodes}", nodes, steps)
+            for nodes in {plan.nodes for plan in plans}
+        }
+        return list(itertools.chain(*pool.map(run, itertools.count(), plans)))
+    finally:  # after an interrupt, the threads end when Slurm is taken down
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def table(verdicts):
+    """Return the results in Markdown: by fault and moment, by remedy, and of the whole jobs."""
+    faults = [verdict for verdict in verdicts if verdict.fault]
+    rows = {
+        (kind, moment): [v for v in faults if (v.fault.kind, v.fault.moment) == (kind, moment)]
+        for kind, moment in itertools.product(recovery.KINDS, recovery.MOMENTS)
+    }
+    for remedy in sorted({verdict.remedy for verdict in faults} - {""}):
+        rows[f"all with {remedy}", "any"] = [v for v in faults if v.remedy == remedy]
+    rows["all", "any"] = faults
+    rows["jobs: samples, parameters, cleanup", "end"] = [v for v in verdicts if not v.fault]
+    lines = ["| fault | moment | passed | seconds to the next step |", "| --- " * 4 + "|"]
+    for (kind, moment), group in rows.items():
+        seconds = sorted(verdict.seconds for verdict in group if verdict.seconds)
+        cost = "-"
+        if seconds:
+            cost = f"{statistics.median(seconds):.0f} ({seconds[0]:.0f} to {seconds[-1]:.0f})"
+        if group:
+            passed = sum(not verdict.problems for verdict in group)
+            lines.append(f"| {kind} | {moment} | {passed} of {len(group)} | {cost} |")
+    return "\n".join(lines)
+
+
+def main():
+    """Return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--faults", type=int, default=100, help="how many (default: 100)")
+    parser.add_argument("--seed", type=int, default=0, help="of the plan (default: 0)")
+    parser.add_argument("--parallel", type=int, default=5, help="jobs side by side (default: 5)")
+    options = parser.parse_args()
+    if min(options.faults, options.parallel) < 1:
+        parser.error("--faults and --parallel must be at least 1")
+    plans, began = draw_plans(options.seed, options.faults), time.monotonic()
+    nodes = 1 + sum(sorted(map(nodes_needed, plans))[-options.parallel :])
     subprocess.run([str(HERE / "install.sh")], check=True)
-    with (
-        Cluster(NODES) as cluster,
-        Slurm(cluster) as slurm,
-        tempfile.TemporaryDirectory(prefix="soak-") as folder,
-    ):
-        job = slurm.submit(Path(folder), STEPS)
-        job.wait("COMPLETED")
-        soak = Soak(slurm, bits(job))
-        while soak.rounds < rounds and time.monotonic() < ends:
-            began = time.monotonic()
-            soak.round()
-            print(
-                f"round {soak.rounds}: {time.monotonic() - began:.0f} s",
-                file=sys.stderr,
-                flush=True,
-            )
-    print(soak.table())
-    return int(any(soak.passed[fault] < soak.rounds for fault in FAULTS))
+    folder = Path(tempfile.mkdtemp(prefix="soak-"))
+    print(f"{len(plans)} jobs on {nodes} nodes, in {folder}", flush=True)
+    with Cluster(nodes) as cluster, Slurm(cluster) as slurm:
+        # No batch host may be the controller's node, which is never lost.
+        slurm.run("scontrol", "update", "NodeName=node1", "State=DRAIN", "Reason=controller")
+        verdicts = run_jobs(slurm, folder, plans, options.parallel)
+        failed = any(verdict.problems for verdict in verdicts)
+        shutil.copytree(slurm.logs, folder / "slurm")
+    if not failed:
+        shutil.rmtree(folder)
+    print(f"\n{command.find_mpi()}, seed {options.seed}, {time.monotonic() - began:.0f} s:\n")
+    print(table(verdicts))
+    return int(failed)
 
 
 if __name__ == "__main__":
-    sys.exit(
-        main(
-            int(sys.argv[1]) if len(sys.argv) > 1 else 20,
-            float(sys.argv[2]) if len(sys.argv) > 2 else float("inf"),
-        )
-    )
+    sys.exit(main())

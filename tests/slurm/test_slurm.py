@@ -1,14 +1,15 @@
 """Jobs on a real Slurm, on emulated nodes: each fault is named, nothing saved is lost, all ends.
 
 The final parameters of every run that was interrupted are those of one that was not, bit for bit.
-Seconds are told to `record`; `make soak` makes a table of them. What is asserted of them is loose:
-these machines are busy.
+What is asserted of seconds is loose: these machines are busy. These jobs have no `max_restarts`;
+for restarts inside a job, see test_recovery.
 """
 
 import re
 import signal
 import time
 
+import pytest
 from slurm.job import STEPS, bits
 
 NAMED = 60  # seconds until a dead rank is named: 10 on a machine that has cores for its ranks
@@ -36,18 +37,17 @@ def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
 
 
 def test_warned_of_the_limit_a_job_saves_is_requeued_and_ends_with_the_same_bits(
-    slurm, tmp_path, straight, record
+    slurm, tmp_path, straight
 ):
     job = slurm.submit(tmp_path, STEPS, minutes=3, pace=2, warn_seconds=130)  # after 20 to 50 s
     job.until_said("outcome: requeue")
     at = job.rows("stopped")[-1]["step"]
-    again = job.until(lambda: job.show("Restarts") != "0" and len(job.rows("start")) > 1, "again")
+    job.until(lambda: job.show("Restarts") != "0" and len(job.rows("start")) > 1, "again")
     slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
     job.wait("COMPLETED")
     assert 0 < at < STEPS, "it must have been interrupted"
     assert "saved after step" in job.text() and job.rows("start")[1]["step"] == at
     assert bits(job) == straight
-    record("time limit", 0.0, again, 0)
 
 
 def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
@@ -59,9 +59,7 @@ def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
     assert "max_requeues=0 is reached" in job.text() and job.show("ExitCode") == "76:0"
 
 
-def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(
-    slurm, tmp_path, straight, record
-):
+def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(slurm, tmp_path, straight):
     job = slurm.submit(tmp_path, STEPS, pace=1.5)  # the other rank, which MPICH lets crash when it
     job.until(lambda: job.saved() >= 5, "a checkpoint")  # next sends, must not be heard of first
     (job.out / "exclude").write_text("node3\n")  # as a preflight names a bad node
@@ -69,46 +67,43 @@ def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(
     at = job.rows("step")[-1]["step"]
     host = culprit["host"]
     named = job.until_said(rf"mpitrain launch: rank 1 of 2 on {host} .*(SIGKILL|exited silently)")
-    again = job.until(lambda: len(job.rows("start")) > 1, "to train again")
+    job.until(lambda: len(job.rows("start")) > 1, "to train again")
     job.wait("COMPLETED")
     assert re.fullmatch(r"node\d", host) and named < NAMED
     assert f"outcome: requeue: rank 1 on {host}" in job.text() and job.restarts() == 1
     assert job.show("ExcNodeList") == "node3"
     assert lost(job, at, resumed(job)) <= 5 and bits(job) == straight
-    record("kill -9 of a rank", named, named + again, lost(job, at, resumed(job)))
 
 
-def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path, straight, record):
+def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path, straight):
     job = slurm.submit(tmp_path, STEPS, pace=0.5, env={"MPITRAIN_TIMEOUT": "15"})
     job.until(lambda: job.saved() >= 5, "a checkpoint")
     culprit = job.hurt(1, signal.SIGSTOP)
-    at = job.rows("step")[-1]["step"]
     named = job.until_said(r"not arrived: rank 1")
-    again = job.until(lambda: len(job.rows("start")) > 1, "to train again")
+    job.until(lambda: len(job.rows("start")) > 1, "to train again")
     assert culprit["pid"] not in job.processes(), "it must not be left behind"
     job.wait("COMPLETED")
     assert named < 15 + NAMED
     assert "outcome: requeue" in job.text() and bits(job) == straight
-    record("SIGSTOP of a rank, timeout 15 s", named, named + again, lost(job, at, resumed(job)))
 
 
-def test_a_lost_node_is_replaced_by_another(slurm, tmp_path, straight, record):
+@pytest.mark.rare
+def test_a_lost_node_is_replaced_by_another(slurm, tmp_path, straight):
     job = slurm.submit(tmp_path, STEPS, pace=0.5)
     job.until(lambda: job.saved() >= 5, "a checkpoint")
     at = job.rows("step")[-1]["step"]
     slurm.lose(2)
     try:
-        named = job.until_said("launch: node2 is lost, with 1 of 2 ranks; last seen: rank 1")
-        again = job.until(lambda: len(job.rows("start")) > 1, "to train again")
+        job.until_said("launch: node2 is lost, with 1 of 2 ranks; last seen: rank 1")
+        job.until(lambda: len(job.rows("start")) > 1, "to train again")
         job.wait("COMPLETED")
         assert "node2" not in job.show("NodeList") and job.restarts() == 1
     finally:
         slurm.find(2)
     assert lost(job, at, resumed(job)) <= 5 and bits(job) == straight
-    record("loss of a node", named, named + again, lost(job, at, resumed(job)))
 
 
-def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight, record):
+def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight):
     last = slurm.cluster.nodes
     job = slurm.submit(
         tmp_path, STEPS, pace=0.5, directives=[f"--nodelist=node[{last - 1}-{last}]"]
@@ -120,14 +115,13 @@ def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight, r
         at = job.rows("step")[-1]["step"]
     finally:
         slurm.heal(last)
-    again = job.until(lambda: job.rows("step")[-1]["step"] > at, "to train again")
+    job.until(lambda: job.rows("step")[-1]["step"] > at, "to train again")
     job.wait("COMPLETED")
     assert at < STEPS, "the link must have been cut in the middle"
     assert job.restarts() == 0 and len(job.rows("start")) == 1 and bits(job) == straight
-    record("a link cut for 20 s", 0.0, again, 0)
 
 
-def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path, record):
+def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     job = slurm.submit(tmp_path, 100_000, pace=0.1)
     job.until(lambda: job.saved() >= 5, "a checkpoint")
     slurm.run("scancel", job.number)
@@ -136,7 +130,6 @@ def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path, record
     assert job.restarts() == 0
     assert gone < 5 + NAMED  # Slurm's KillWait is 5 s here
     assert job.outcome()[:1] != ["requeue"]
-    record("scancel", gone, 0.0, 0)
 
 
 def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, tmp_path, straight):

@@ -51,6 +51,7 @@ def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(slurm, tmp_path,
     assert bits(links[1]) == straight
 
 
+@pytest.mark.rare
 def test_a_spare_node_trains_instead_of_one_with_a_slow_link(slurm, tmp_path, straight):
     slurm.slow(2, "100mbit")
     try:
