@@ -22,6 +22,7 @@ for model in mlp resnet50; do
         --peers ddp,ddp_mpitrain --rounds 10 --steps 2
 done
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
+run .venv/bin/mpitrain bench recovery -n 2
 
 if [ "$(id -u)" != 0 ]; then
     echo "not root: the benchmarks on emulated nodes are left out"

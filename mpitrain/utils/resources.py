@@ -12,6 +12,11 @@ def templates() -> Path | None:
     return next((folder for folder in (Path(JOBS), *COPIES) if (folder / "parts").is_dir()), None)
 
 
+def example_folder() -> Path | None:
+    """Return the packaged jobs/ folder that holds the example job, or None."""
+    return next((folder for folder in COPIES if (folder / "train_text.py").is_file()), None)
+
+
 def find(path: str) -> str | None:
     """Return `path` if it is a file, else the packaged copy of a path in jobs/, else None."""
     if Path(path).is_file():

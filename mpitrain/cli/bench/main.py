@@ -19,10 +19,12 @@ BENCHMARKS = {
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
              "communication"),
     "finetune": ("mpitrain.cli.bench.finetune", "time to a held-out loss, against DDP's hooks"),
+    "recovery": ("mpitrain.cli.bench.recovery", "restart after a killed rank, against torchrun; "
+                 "cost of snapshots"),
     "memory": ("mpitrain.cli.bench.memory", "peak memory of a rank with each method"),
     "codes": ("mpitrain.cli.bench.compressors", "throughput of the compressors, in one process"),
 }
-WITHOUT_RANKS = {"codes"}
+WITHOUT_RANKS = {"codes", "recovery"}
 
 
 def main(argv):

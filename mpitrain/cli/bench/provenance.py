@@ -12,13 +12,22 @@ def provenance(comm, command):
 
     command: the words that repeat the measurement.
     """
+    hosts = sorted(set(comm.all_gather_object(platform.node())))
+    load = max(comm.all_gather_object(os.getloadavg()[0]))  # of others: this has only just begun
+    return _describe(comm.size, comm.node_count, hosts, load, command)
+
+
+def local_provenance(size, command):
+    """Return the same for `size` ranks that this process will start on its own host."""
+    return _describe(size, 1, [platform.node()], os.getloadavg()[0], command)
+
+
+def _describe(size, nodes, hosts, load, command):
     from mpi4py import MPI
 
-    hosts = sorted(set(comm.all_gather_object(platform.node())))
     vendor, version = MPI.get_vendor()
     shown = ", ".join(hosts[:4]) + (", ..." if len(hosts) > 4 else "")
-    load = max(comm.all_gather_object(os.getloadavg()[0]))  # of others: this has only just begun
-    where = (f"{_count(comm.size, 'rank')} on {_count(comm.node_count, 'node')} ({shown}), "
+    where = (f"{_count(size, 'rank')} on {_count(nodes, 'node')} ({shown}), "
              f"{os.cpu_count()} CPUs each, load {load:.1f}, {platform.system()} "
              f"{platform.machine()}, {vendor} {'.'.join(map(str, version))}, Python "
              f"{platform.python_version()}, mpitrain {mpitrain.__version__}")
