@@ -10,6 +10,7 @@ from mpitrain.runtime import attempts, records
 
 STEP_KEYS = ("from_step", "first_step", "first_time", "last_step", "last_time")
 LOST = "the launcher was lost"
+UNRECORDED = "its end was not recorded"
 
 
 class Entry(NamedTuple):
@@ -35,7 +36,7 @@ def read(run_dir: str | Path, live: bool = False) -> list[Entry]:
         last = entries[-1] if entries and entries[-1].is_open else None
         if event.get("event") == "start":
             if last:
-                entries[-1] = last._replace(cause="its end was not recorded", is_open=False)
+                entries[-1] = last._replace(cause=UNRECORDED, is_open=False)
             ranks = event["ranks"] if isinstance(event.get("ranks"), int) else 0
             entries.append(Entry(job, number, ranks, time, time, "", {}, True))
         elif event.get("event") == "end" and last and (last.job, last.number) == (job, number):

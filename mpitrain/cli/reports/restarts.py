@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from mpitrain.cli.common.format import format_table
-from mpitrain.cli.launcher.history import Entry, restarted
+from mpitrain.cli.launcher.history import LOST, UNRECORDED, Entry, restarted
 from mpitrain.runtime.progress import duration
 
 SHOWN = 20  # attempts, the newest
@@ -65,7 +65,10 @@ def _shares(entries: Sequence[Entry], saved: int) -> list[str]:
         share = "an unknown share"
     lines = ["", f"time spent training: {share} of {_seconds(total)}", format_table(rows)]
     if queued := sum(max(b.start - a.end, 0) for a, b in pairwise(entries) if a.job != b.job):
-        lines.append(f"not counted: {_seconds(queued)} between launches, such as in the queue")
+        where = "between launches, such as in the queue"
+        if any(entry.cause in (LOST, UNRECORDED) for entry in entries):
+            where += ", and after the ranks of a lost launcher were last seen"
+        lines.append(f"not counted: {_seconds(queued)} {where}")
     return lines + [UNKNOWN] * bool(parts.unknown)
 
 

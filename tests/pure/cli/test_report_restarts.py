@@ -81,6 +81,8 @@ def test_an_attempt_without_an_end_lasts_until_a_rank_was_last_seen(tmp_path, ca
 
     assert len(attempts.history(tmp_path)) == 2
     assert history.read(tmp_path) == [("a", 0, 3, 0, 50, history.LOST, sample(0, 10, 20), False)]
+    attempt(tmp_path, "b", 0, 90)
+    assert "after the ranks of a lost launcher were last seen" in printed(tmp_path, capsys)
 
 
 def test_a_rank_leaves_its_first_and_last_step_at_its_end(tmp_path, monkeypatch):
