@@ -141,7 +141,8 @@ if [[ $preflight == yes ]] && ((SLURM_JOB_NUM_NODES > 1)); then
         again
     fi
 fi
-((max_restarts == 0)) || cp "$run_dir/exclude" "$run_dir/exclude.current"
+# never through a link
+((max_restarts == 0)) || cp --remove-destination "$run_dir/exclude" "$run_dir/exclude.current"
 
 rm -f "$run_dir/outcome"
     # in the background: a shell that waits in the foreground hears no signal

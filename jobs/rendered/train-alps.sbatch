@@ -117,7 +117,7 @@ if [[ $preflight == yes ]] && ((SLURM_JOB_NUM_NODES > 1)); then
         again
     fi
 fi
-((max_restarts == 0)) || cp "$run_dir/exclude" "$run_dir/exclude.current"
+((max_restarts == 0)) || cp --remove-destination "$run_dir/exclude" "$run_dir/exclude.current"
 
 rm -f "$run_dir/outcome"
 "$python" -m mpitrain launch -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" \
