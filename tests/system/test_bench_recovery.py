@@ -12,10 +12,9 @@ from launched import mpitrain
 def test_all_contenders_resume_alike_and_leave_nothing(environ, tmp_path):
     storage, results = tmp_path / "storage", tmp_path / "results.json"
     storage.mkdir()
-    sizes = "-n 3 --kills 1 --every 2 --width 16 --pairs 2 --block 1".split()
-    ended = mpitrain(
-        "bench", "recovery", *sizes, "--dir", storage, "--json", results, environ=environ, code=0
-    )
+    sizes = "-n 3 --kills 1 --every 2 --width 16 --pairs 2 --block 1"
+    paths = "--dir", storage, "--json", results
+    ended = mpitrain("bench", "recovery", *sizes.split(), *paths, environ=environ, code=0)
     report = json.loads(results.read_text())
     losses = report["losses"]
     assert losses["torchrun"][0] < math.log(256) - 1e-3  # which is the loss of the new model

@@ -47,9 +47,9 @@ def test_the_ratio_is_the_median_over_pairs_of_kills():
     ours = [by_phase(1, 0, imports, 0, 0, 1) for imports in (1, 2, 7)]  # 3, 4 and 9 seconds
     theirs = [by_phase(0, 0, imports, 0, 0, 0) for imports in (12, 5, 10)]
     table = recovery.format_recoveries({"mpitrain": ours, "torchrun": theirs}).splitlines()
-    assert table[2].split()[:7] == "mpitrain 4.00 3.50 6.50 0.80 0.25 0.90".split()
-    assert table[2].split()[7:] == "1.00 0.00 2.00 0.00 0.00 1.00".split()
-    assert table[3].split()[:6] == "torchrun 10.00 7.50 11.00 - -".split()
+    assert " ".join(table[2].split()[:7]) == "mpitrain 4.00 3.50 6.50 0.80 0.25 0.90"
+    assert " ".join(table[2].split()[7:]) == "1.00 0.00 2.00 0.00 0.00 1.00"
+    assert " ".join(table[3].split()[:6]) == "torchrun 10.00 7.50 11.00 - -"
     assert recovery.format_recoveries({"mpitrain": ours}).splitlines()[2].split()[4] == "-"
 
 
