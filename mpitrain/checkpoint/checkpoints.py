@@ -167,9 +167,10 @@ class Checkpoints:
                  extra=None, state=None):
         """Write the training state to `local` on every node, for a restart within this job.
 
-        The arguments are those of `save`. Like it, this ends a round of local steps. A node keeps
-        two snapshots, and the next node a copy of its per-rank state and DTensor shards. If a node
-        cannot write, rank 0 warns and training continues.
+        `step`, `model`, `optimizer`, `scheduler`, `scaler`, `data`, `extra` and `state` are as in
+        `save`. Like it, this ends a round of local steps. A node keeps two snapshots, and the next
+        node a copy of its per-rank state and DTensor shards. If a node cannot write, rank 0 warns
+        and training continues.
 
         Returns:
             The path of this node's file, or None if it was not written or the snapshot is dropped.
