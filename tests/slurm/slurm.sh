@@ -52,6 +52,8 @@ MinJobAge=600
 SlurmctldTimeout=10
 SlurmdTimeout=10
 MessageTimeout=10
+# no node forwards messages: a lost one would make others seem lost too
+TreeWidth=250
 UnkillableStepTimeout=10
 NodeName=node[1-$count] NodeAddr=10.77.0.[1-$count] CPUs=2 RealMemory=1000 State=UNKNOWN
 PreemptType=preempt/partition_prio

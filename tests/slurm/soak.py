@@ -26,7 +26,7 @@ from slurm.batch import Slurm  # noqa: E402
 from mpitrain.cli.launcher import command  # noqa: E402
 from slurm import recovery  # noqa: E402
 
-FAULTS_PER_JOB = 10
+FAULTS_PER_JOB = 13  # 100 faults: 8 jobs, which run at once beside the 2 undisturbed ones
 SHAPES = [(2, 2), (3, 0), (2, 1), (2, 3), (2, 1)]  # nodes and spare nodes; at least 2 must train
 
 
@@ -100,7 +100,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=100, help="how many (default: 100)")
     parser.add_argument("--seed", type=int, default=0, help="of the plan (default: 0)")
-    parser.add_argument("--parallel", type=int, default=5, help="jobs side by side (default: 5)")
+    parser.add_argument("--parallel", type=int, default=10, help="jobs at once (default: 10)")
     options = parser.parse_args()
     if min(options.faults, options.parallel) < 1:
         parser.error("--faults and --parallel must be at least 1")
@@ -108,7 +108,7 @@ def main():
     nodes = 1 + sum(sorted(map(nodes_needed, plans))[-options.parallel :])
     subprocess.run([str(HERE / "install.sh")], check=True)
     folder = Path(tempfile.mkdtemp(prefix="soak-"))
-    print(f"{len(plans)} jobs on {nodes} nodes, in {folder}", flush=True)
+    print(f"{options.faults} faults on {nodes} nodes; the logs are in {folder}", flush=True)
     with Cluster(nodes) as cluster, Slurm(cluster) as slurm:
         # No batch host may be the controller's node, which is never lost.
         slurm.run("scontrol", "update", "NodeName=node1", "State=DRAIN", "Reason=controller")
