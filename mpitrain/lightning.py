@@ -183,6 +183,7 @@ class MPITrainStrategy(DDPStrategy):
         if monitor is None or trainer.global_step == self._step:
             return
         self._step = trainer.global_step
+        steps.note_step(self._step)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if 0 <= trainer.max_steps <= self._step or (ends_epoch and last_epoch):

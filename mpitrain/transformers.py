@@ -274,6 +274,7 @@ class _Callback(TrainerCallback):
         if self._final_buffers is not None:
             self._undo_step(state, control, kwargs["model"])
             return
+        steps.note_step(state.global_step)
         if self._stopping and args.save_strategy == "best":
             control.should_evaluate = False  # an evaluation has cancelled the last step's save
         self._stopping = not control.should_training_stop and self._monitor.should_stop()
