@@ -5,6 +5,7 @@ and returns its output. Every job is what `mpitrain submit` makes of a small con
 here knows the script.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -153,9 +154,11 @@ class Job:
         return path.read_text().splitlines() if path.exists() else []
 
     def rows(self, kind):
-        """Return the records of one kind of metrics.jsonl."""
-        path = self.out / "metrics.jsonl"
-        rows = map(json.loads, path.read_text().splitlines()) if path.exists() else ()
+        """Return the records of one kind of metrics.jsonl, without torn lines."""
+        path, rows = self.out / "metrics.jsonl", []
+        for line in path.read_text().splitlines() if path.exists() else ():
+            with contextlib.suppress(ValueError):  # its writer was killed, or is still at it
+                rows.append(json.loads(line))
         return [row for row in rows if row["kind"] == kind]
 
     def saved(self):
