@@ -38,7 +38,7 @@ def _without_late_rows(rows: list[Row]) -> list[Row]:
     """Leave out what a rank has written after the first row of a later attempt."""
     seen, newest, kept = set(), "", []
     for row in rows:
-        launch = str(row.get("launch", ""))
+        launch = row["launch"] if isinstance(row.get("launch"), str) else ""  # else a user's metric
         if launch and launch not in seen:
             seen.add(newest := launch)
         if launch in ("", newest):

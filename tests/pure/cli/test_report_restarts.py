@@ -127,3 +127,8 @@ def test_a_torn_line_does_not_spoil_the_next_record(tmp_path):
     record(os.fspath(tmp_path), 6, loss=1.0)
     record(os.fspath(tmp_path), 7, loss=1.0)
     assert [json.loads(line)["step"] for line in path.read_text().splitlines()[1:]] == [6, 7]
+
+
+def test_a_metric_named_launch_is_not_taken_for_an_attempt():
+    rows = [{"kind": "step", "step": step, "launch": step % 2} for step in (1, 2, 3)]
+    assert repeats.drop(rows) == rows
