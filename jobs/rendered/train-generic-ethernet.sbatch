@@ -66,8 +66,10 @@ watch_batch_host() {
     trap "exit 0" TERM
     sleep "$((SLURM_PROCID * 30))"
     while sleep 30; do
+        # On a lost node this step can outlive its allocation, and must leave the next one alone.
         if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
-            hosts=$(scontrol show hostnames "$hosts") && ! grep -qxF "$1" <<< "$hosts"; then
+            hosts=$(scontrol show hostnames "$hosts") && grep -qxF "$SLURMD_NODENAME" <<< "$hosts" &&
+            ! grep -qxF "$1" <<< "$hosts"; then
             echo "$(date +%FT%T) the batch host $1 is lost" >> "$log"
             left=$(wc -l <<< "$hosts")
             timeout 60 srun --nodes="$left" --ntasks="$left" --ntasks-per-node=1 --overlap \

@@ -198,16 +198,18 @@ def test_with_spare_nodes_it_trains_on_the_good_ones(tmp_path, start):
     assert " -n 8 --nodes 2 " in (tmp_path / "words").read_text()
 
 
-# The batch host node1 is in the job for two queries. `sleep` notes its seconds and does not wait.
+# The batch host node1 is in the job for the first query. The second is answered as to a step that
+# a requeued job has left behind on node2. `sleep` notes its seconds and does not wait.
 STANDBY = {
     "srun": """#!/bin/bash
 while [[ $1 == --* ]]; do shift; done
-SLURM_PROCID=1 SLURM_NTASKS=2 exec "$@" > /dev/null
+SLURM_PROCID=1 SLURM_NTASKS=2 SLURMD_NODENAME=node2 exec "$@" > /dev/null
 """,
     "sleep": '#!/bin/bash\necho "$1" >> slept\n(($(wc -l < slept) < 8))\n',
     "squeue": """#!/bin/bash
 echo >> asked
-(($(wc -l < asked) > 2)) && echo node11,node2 || echo node1,node11,node2
+answers=(- node1,node11,node2 node3,node22 node11,node2)
+echo "${answers[$(wc -l < asked)]}"
 """,
     "scontrol": """#!/bin/bash
 [[ $2 != hostnames ]] || exec tr , '\\n' <<< "$3"
