@@ -9,7 +9,8 @@ Every line has `event`, `time` (Unix time), `job` (MPITRAIN_JOB_ID) and `attempt
 A `start` adds `ranks`. An `end` adds `code`, and after a failure `cause`, `rank` and `host`; the
 last two are null if no rank can be named. It also has the keys of `steps.sample` that are known.
 If the launcher was lost, the next one writes the `end`, with `code` null and the time at which a
-rank was last seen. Readers must ignore keys and events they do not know.
+rank was last seen. A `left-out` may follow an `end`: it adds the `nodes` that only the cleanup has
+found to be lost. Readers must ignore keys and events they do not know.
 """
 
 import contextlib

@@ -5,7 +5,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.cli.launcher import why
+from mpitrain.cli.launcher import layout, why
 from mpitrain.runtime import attempts, records
 
 STEP_KEYS = ("from_step", "first_step", "first_time", "last_step", "last_time")
@@ -44,6 +44,10 @@ def read(run_dir: str | Path, live: bool = False) -> list[Entry]:
             entries[-1] = last._replace(
                 end=max(time, last.start), cause=cause, steps=_checked(event), is_open=False
             )
+        elif event.get("event") == "left-out" and entries and entries[-1][:2] == (job, number):
+            nodes = event["nodes"] if isinstance(event.get("nodes"), list) else []
+            names = " ".join(layout.abbreviate(list(map(str, nodes))).split())
+            entries[-1] = entries[-1]._replace(cause=f"{entries[-1].cause}; left out: {names}")
     if live and entries and entries[-1].is_open:
         pages = why.pages(run_dir)
         steps = read_steps(run_dir, pages, records.failures(run_dir))

@@ -102,6 +102,7 @@ class Job:
         """End a Job that was spawned and never entered."""
         self.process.terminate()
         self._kill()
+        tree.kill_all(self.id, GONE_SECONDS)  # mpiexec may have been starting the ranks
         for resource in (self.process.stdout, self.process.stderr, self.selector, self.terminal):
             resource.close()
 

@@ -67,6 +67,10 @@ class Placement:
             return command.on_hosts(mpiexec, library, self._hosts, program, root=root)
         return command.local(mpiexec, library, ranks, launch.cores(), program, root, allocation)
 
+    def lost_nodes(self) -> set[str]:
+        """Return the nodes that have been left out so far."""
+        return set(self._nodes.lost) if self._nodes else set()
+
     def recover(self, job: Job, interrupted: Callable[[], bool]) -> str:
         """Prepare for the attempt after the failed `job`; return why there can be none, or ''."""
         ranks = _ranks_by_host(job)

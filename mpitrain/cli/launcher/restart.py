@@ -16,7 +16,7 @@ from mpitrain import config
 from mpitrain.cli.launcher import history, standby, tree, verdict, why
 from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.exceptions import Exceptions
-from mpitrain.cli.launcher.job import Job, handled_signals
+from mpitrain.cli.launcher.job import TIMED_OUT, Job, handled_signals
 from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.runtime import attempts, launch, records
@@ -51,9 +51,7 @@ class Launch:
         """
         verdict.begin(run_dir)
         if obstacle := self._placement.obstacle:
-            say(f"not started: {obstacle}")
-            outcome.write(run_dir, Outcome(REQUEUE, f"not started: {obstacle}"))
-            return outcome.CODES[REQUEUE]
+            return _not_started(run_dir, obstacle)
         variables = {**variables, "MPITRAIN_JOB_ID": self._job_id}
         with _deferring(self._signals):
             try:
@@ -68,7 +66,12 @@ class Launch:
         while True:
             ready = self._standby and self._standby.take(self.command, lambda: bool(self._signals))
             job = ready or self._make_job(run_dir, variables, number)
-            self._announce(job, number)
+            try:
+                self._announce(job, number)
+            except OSError as error:
+                if ready:
+                    job.discard()
+                return _not_started(run_dir, _unwritable(run_dir, error))
             with job:
                 while self._signals:
                     signal.raise_signal(self._signals.pop(0))
@@ -82,10 +85,9 @@ class Launch:
                 if not self._wants_restart(job, number, code):
                     self._failed = job if code and self._options.max_restarts else None
                     return verdict.settle(job, code, restarted=number > 0)
-            if obstacle := self._clean_up(job):
+            if obstacle := self._clean_up(job, number):
                 say(f"not restarted: {obstacle}")
-                outcome.write(run_dir, self._given_up(job, obstacle))
-                return verdict.settle(job, code, restarted=True)
+                return self._give_up(job, code, obstacle)
             number += 1
             self.command = self._placement.command(self._program, self._wrapped)
             ranks = self._placement.ranks
@@ -147,7 +149,7 @@ class Launch:
     def _wants_restart(self, job: Job, number: int, code: int) -> bool:
         """Say whether the ended `job` has failed in a way that another attempt may overcome."""
         limit = self._options.max_restarts
-        if not (limit and code) or job.was_ended or outcome.asked(job.run_dir) is not None:
+        if not (limit and code) or job.was_ended or self._is_asked_to_stop(job):
             return False
         left = outcome.read(job.run_dir)
         if left is not None and left.verdict != DONE and not job.lost_nodes:
@@ -162,27 +164,52 @@ class Launch:
             say(f"not restarted: --max-restarts {limit} is reached")
         return number < limit
 
-    def _clean_up(self, job: Job) -> str:
+    def _clean_up(self, job: Job, number: int) -> str:
         """Make sure that the ranks of `job` are gone; return why no attempt can follow, or ''."""
         try:
             attempts.Attempt(str(job.run_dir), "", 0).make_current()
         except OSError as error:
-            return f"{str(job.run_dir)!r} cannot be written: {error.strerror}"
+            return _unwritable(job.run_dir, error)
         if not tree.kill_all(job.id, 5.0) and (survivors := tree.members(job.id)):
             return f"process {survivors[0]} of the old ranks cannot be killed"
+        known = self._placement.lost_nodes().union(job.lost_nodes)
         obstacle = self._placement.recover(job, lambda: bool(self._signals))
-        if self._signals or outcome.asked(job.run_dir) is not None:
+        if nodes := sorted(self._placement.lost_nodes() - known):
+            attempts.record(job.run_dir, "left-out", job=self._job_id, attempt=number, nodes=nodes)
+        if self._is_asked_to_stop(job):
             return "asked to stop"
-        if self._deadline and time.monotonic() > self._deadline:
+        if self._has_timed_out():
             return f"--timeout {self._options.timeout:g} s have passed"
         return obstacle
 
-    def _given_up(self, job: Job, obstacle: str) -> Outcome:
-        """Return the outcome of a failed launch that `obstacle` keeps from restarting."""
-        asked = outcome.asked(job.run_dir)
+    def _is_asked_to_stop(self, job: Job) -> bool:
+        # On a full disk a signal leaves no request in the run directory.
+        return bool(self._signals or job.signals) or outcome.asked(job.run_dir) is not None
+
+    def _has_timed_out(self) -> bool:
+        return 0 < self._deadline < time.monotonic()
+
+    def _give_up(self, job: Job, code: int, obstacle: str) -> int:
+        """Leave the outcome of a launch that `obstacle` keeps from restarting; return its code."""
+        asked, timed_out = outcome.asked(job.run_dir), self._has_timed_out()
         interrupted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP} & set(self._signals)
-        result = asked.verdict if asked else outcome.STOP if interrupted else REQUEUE
-        return Outcome(result, f"{verdict.describe(job, 1)}; not restarted: {obstacle}")
+        result = asked.verdict if asked else outcome.STOP if interrupted or timed_out else REQUEUE
+        text = f"{verdict.describe(job, code)}; not restarted: {obstacle}"
+        outcome.write(job.run_dir, Outcome(result, text))
+        return verdict.settle(job, TIMED_OUT if timed_out else code, restarted=True)
+
+
+def _not_started(run_dir: Path, obstacle: str) -> int:
+    """Leave the outcome of a launch whose next attempt cannot start; return its exit code."""
+    starts, step = outcome.counted_starts(run_dir), outcome.read_saved(run_dir)[0]
+    result = outcome.worth_another(Outcome(REQUEUE, f"not started: {obstacle}"), starts, step)
+    say(result.why)
+    outcome.write(run_dir, result)
+    return result.code
+
+
+def _unwritable(run_dir: Path, error: OSError) -> str:
+    return f"{str(run_dir)!r} cannot be written: {error.strerror}"
 
 
 @contextlib.contextmanager

@@ -1,11 +1,16 @@
 """When the launcher restarts the ranks, and what a rank of an earlier attempt may still do."""
 
+import errno
+import os
+import signal
+import time
 from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.cli.launcher import health, main, tree
+from mpitrain.cli.launcher import command, health, history, main, restart, tree
 from mpitrain.cli.launcher.exceptions import Exceptions
+from mpitrain.cli.launcher.placement import Placement
 from mpitrain.errors import UsageError
 from mpitrain.runtime import attempts, cause, launch, records, steps
 from mpitrain.runtime.preemption import outcome
@@ -62,6 +67,47 @@ def test_only_the_same_exception_of_the_program_at_the_same_step_is_a_bug(failur
 def test_unusable_options_are_refused_before_anything_starts(words, message):
     with pytest.raises(UsageError, match=message):
         main.main(["-n", "1", *words, "-m", "json"])
+
+
+@pytest.fixture
+def launch_failing(tmp_path, monkeypatch):
+    """A function that launches `exit 3` in place of an mpiexec, with one restart."""
+    failing = command.Command(("sh", "-c", "exit 3"), {}, None)
+    monkeypatch.setattr(Placement, "command", lambda *_: failing)
+    words = ["-n", "1", "--max-restarts", "1", "--run-dir", str(tmp_path)]
+    return lambda *more: main.main([*words, *more, "-m", "json"])
+
+
+def test_a_signal_between_attempts_stops_the_launch(launch_failing, tmp_path, monkeypatch):
+    monkeypatch.setattr(Placement, "recover", lambda *_: signal.raise_signal(signal.SIGINT) or "")
+    assert launch_failing() == 3
+    verdict, why = outcome.read(tmp_path)
+    assert verdict == outcome.STOP and "exit code 3" in why
+
+
+def test_the_timeout_between_attempts_ends_as_within_one(launch_failing, tmp_path, monkeypatch):
+    monkeypatch.setattr(restart, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 1000))
+    assert launch_failing("--timeout", "999") == 124
+    assert outcome.read(tmp_path).verdict == outcome.STOP
+
+
+def test_a_full_disk_ends_the_restarts_with_a_message(launch_failing, monkeypatch, capfd):
+    def make_current(attempt):
+        if attempt.number:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(attempts.Attempt, "make_current", make_current)
+    assert launch_failing() == 75
+    assert capfd.readouterr().err.endswith("cannot be written: No space left on device\n")
+
+
+def test_the_history_names_a_node_that_the_cleanup_left_out(launch_failing, tmp_path, monkeypatch):
+    lost = {"n1"}
+    monkeypatch.setattr(Placement, "lost_nodes", lambda _: set(lost))
+    monkeypatch.setattr(Placement, "recover", lambda *_: lost.add("n2") or "")
+    assert launch_failing() == 3
+    first, second = history.read(tmp_path)
+    assert first.cause == f"{second.cause}; left out: n2"
 
 
 def test_a_rank_of_an_earlier_attempt_leaves_the_run_directory_alone(tmp_path, monkeypatch):

@@ -122,6 +122,11 @@ def test_options_that_cannot_work_are_refused(printed, flags, message):
         printed(f"--max-restarts 1 {flags}")
 
 
+def test_a_job_that_never_has_enough_nodes_is_not_requeued_for_ever(printed):
+    words = ["--max-restarts", "1", "--min-nodes", "3", "--exclude", "bad", "train.py"]
+    assert [main.main(["--run-dir", "run", *words]) for _ in range(3)] == [75, 75, 76]
+
+
 def test_spare_nodes_need_a_slurm_job(printed, monkeypatch):
     monkeypatch.delenv("SLURM_JOB_ID")
     with pytest.raises(UsageError, match="needs a Slurm job"):
