@@ -20,12 +20,11 @@ _SIGNALLED = (
     re.compile(r"srun: error: (?P<host>\S+): tasks? (?P<rank>\d+)[-,\d]*: "
                rf"(?P<name>{'|'.join(map(re.escape, _SRUN_SIGNALS))})"),
 )
-_SRUN_EXITED = re.compile(r"srun: error: (?P<host>\S+): tasks? (?P<rank>\d+)[-,\d]*: Exited with "
-                          r"exit code (?P<code>\d+)")
 _EXITED = (
     re.compile(r"Process name: \[\S*,(?P<rank>\d+)\] Exit code: (?P<code>\d+)"),
     re.compile(r"PID (?P<pid>\d+) RUNNING AT (?P<host>\S+) = EXIT CODE: (?P<code>\d+)"),
-    _SRUN_EXITED,
+    re.compile(r"srun: error: (?P<host>\S+): tasks? (?P<rank>\d+)[-,\d]*: Exited with exit code "
+               r"(?P<code>\d+)"),
     re.compile(r"process rank (?P<rank>\d+) with PID (?P<pid>\d+) on node (?P<host>\S+) exiting "
                r"improperly"),
 )
@@ -97,9 +96,6 @@ def said(text, processes):
     processes: {rank: Process}; an mpiexec that names only a process id is understood through it.
     """
     text = " ".join(text.split())
-    if exited := _SRUN_EXITED.search(text):  # after that, the SIGTERM for the others is srun's own
-        later = text[exited.end():].replace(f": {signal.strsignal(signal.SIGTERM)}", "")
-        text = text[:exited.end()] + later
     for pattern in (*_SIGNALLED, *_EXITED):
         match = pattern.search(text)
         if not match:

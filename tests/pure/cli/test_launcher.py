@@ -54,17 +54,6 @@ def failure(rank, time, kind="ValueError", message="bad", code=1):
         ("srun: error: n1: task 2: Out Of Memory\nsrun: error: n0: task 0: Killed", 9, 0),
         ("srun: error: n1: task 2: Exited with exit code 3", 0, 3),
         ("srun: error: n1: tasks 2-3: Exited with exit code 3", 0, 3),
-        (
-            "srun: error: n1: task 2: Exited with exit code 3\nsrun: error: n0: task 0: Terminated",
-            0,
-            3,
-        ),
-        (
-            "srun: error: n1: task 2: Terminated\nsrun: error: n0: task 0: Exited with exit code 1",
-            15,
-            0,
-        ),
-        ("srun: error: n0: task 0: Exited with exit code 1\nsrun: error: n1: task 2: Killed", 9, 0),
     ],
 )
 def test_an_mpiexecs_words_name_rank_signal_and_code(text, signalled, code):
