@@ -115,6 +115,12 @@ class BlockFile:
                     data = numpy.array(sums, "<u4").tobytes()
                     files.write_at(self._descriptor, data, self.offsets.sums + 4 * first)
 
+    def clear_sums(self) -> None:
+        """Mark every block as a hole."""
+        if self.offsets is not None and not self.error:
+            with self._recording():
+                files.write_at(self._descriptor, bytes(4 * self.blocks.count), self.offsets.sums)
+
     def seal(self, durable: bool = False) -> None:
         """Make the file valid, once all ranks have written their checksums."""
         if self.offsets is not None and not self.error:

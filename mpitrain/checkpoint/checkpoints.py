@@ -251,8 +251,8 @@ class Checkpoints:
     def close(self):
         """Wait for a background save, and remove the snapshots.
 
-        A snapshot that is newer than every checkpoint is first saved as one. An exception or a
-        failing exit that leaves a `with` block keeps the snapshots for a restart.
+        A snapshot that is newer than every checkpoint is first saved as one. During an exception or
+        a failing exit, in a `with`, `finally` or `except` block, the snapshots stay for a restart.
 
         Raises:
             SaveFailed: If either save fails. The snapshots then stay.

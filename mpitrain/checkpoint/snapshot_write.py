@@ -155,7 +155,9 @@ class SnapshotWriter:
             hdf5.set_step(directory.file(temporary), name.step)
         except Exception as error:  # noqa: BLE001 - h5py raises many kinds
             return described(error)
-        return None
+        with BlockFile(directory.file(temporary), plan.blocks, plan.offsets) as file:
+            file.clear_sums()  # a load may have added blocks that this snapshot does not overwrite
+        return file.error or None
 
     def _fill(self, channel: Any, plan: Plan, sources: list[Any], file: BlockFile) -> None:
         """Write this rank's Spans and its partner's. It sends from memory: its file may fail."""

@@ -80,6 +80,7 @@ class Snapshots:
         self._reported = ""
         self._channel: Any = None
         self._is_open = False
+        self._earlier_error = sys.exc_info()[1]  # the whole run may be inside an `except` block
         self._awaits_shutdown = not isinstance(comm, (Alone, ProcessGroupComm))
         if self._awaits_shutdown:
             exit_hooks.on_shutdown(weakref.WeakMethod(self._at_shutdown))
@@ -177,8 +178,11 @@ class Snapshots:
         """Save the newest snapshot if no checkpoint is as new, and remove all.
 
         No node removes any before that checkpoint exists, so a kill meanwhile loses nothing.
+        During an exception they stay: it may be this rank's only, and the others would not come.
         """
-        if self._is_open:
+        if self._is_failing():
+            self.leave()
+        elif self._is_open:
             try:
                 self._close(self._comm if self._can_communicate() else Alone())
             finally:
@@ -192,6 +196,10 @@ class Snapshots:
         if self._channel is not None and self._awaits_shutdown:
             self._comm.retire(self._channel, lambda: None)
         self._channel = None
+
+    def _is_failing(self) -> bool:
+        error = sys.exc_info()[1]
+        return error is not self._earlier_error and is_failure(error)
 
     def _new_token(self) -> str:
         return self._comm.broadcast_object(secrets.token_hex(6))
@@ -242,7 +250,7 @@ class Snapshots:
 
     def _at_shutdown(self) -> None:
         """Close before MPI ends, if saving the newest snapshot may need other nodes."""
-        if is_failure(sys.exc_info()[1]):
+        if self._is_failing():
             self.leave()
         elif self._needs_other_nodes():
             # A rank that exits early must not join a collective of the others' training loop.

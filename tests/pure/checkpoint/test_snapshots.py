@@ -1,6 +1,7 @@
 """Node-local snapshots, on ranks that are threads. A node is a directory of its own."""
 
 import atexit
+import contextlib
 import errno
 import json
 import os
@@ -167,6 +168,26 @@ def test_a_newer_checkpoint_wins_and_a_damaged_one_does_not(cluster):
     assert steps_in(cluster.shared) == [1, 2]  # the damaged one is no reason to drop the snapshot
 
 
+def test_blocks_that_a_load_has_fetched_do_not_enter_a_later_snapshot(cluster):
+    def program(rank):
+        comm, path = rank.comm, Path(rank.write(1))
+        if comm.rank == 2:
+            path.unlink()
+        moved = comm.split(0, key=(comm.rank + 1) % 3)  # each node lacks the rows of its new rank
+        with (
+            contextlib.suppress(Killed),
+            Checkpoints(cluster.shared, comm=moved, local=path.parents[1]) as other,
+        ):
+            assert Rank(moved, other).load() == 1
+            raise Killed
+        rank.write(2)
+        with h5py.File(rank.write(3), locking=False) as file:  # the file of step 1, overwritten
+            assert file.attrs["step"] == 3
+
+    cluster.run("abc", program, killed=False)
+    assert cluster.load("xxx") == 3
+
+
 @pytest.mark.parametrize("call", ["write_at", "rename"])
 def test_a_kill_in_a_snapshot_leaves_the_one_before(cluster, monkeypatch, call):
     class Kill(BaseException):
@@ -269,6 +290,31 @@ def test_only_a_failing_exit_keeps_them(cluster, code, kept):
         opened.snapshot(1, extra={})
         raise SystemExit(code)
     assert len(cluster.files("a")) == kept and len(steps_in(cluster.shared)) == 1 - kept
+
+
+def test_close_in_a_finally_block_does_not_wait_for_the_other_ranks(cluster):
+    def program(comm):
+        checkpoints = Checkpoints(cluster.shared, comm=comm, local=cluster.path / "a")
+        checkpoints.snapshot(1, extra={})
+        try:
+            if comm.rank == 1:
+                raise Killed
+            comm.barrier()
+        finally:
+            checkpoints.close()
+
+    with pytest.raises(Killed):
+        threaded.run(3, program)
+    assert len(cluster.files("a")) == 1 and steps_in(cluster.shared) == []
+
+
+def test_a_run_inside_an_exception_handler_ends_with_a_checkpoint(cluster):
+    try:
+        raise MemoryError
+    except MemoryError:
+        with Checkpoints(cluster.shared, local=cluster.path / "a") as checkpoints:
+            checkpoints.snapshot(1, extra={})
+    assert cluster.files("a") == [] and steps_in(cluster.shared) == [1]
 
 
 def test_a_superseded_attempt_changes_no_snapshot(cluster, monkeypatch):
