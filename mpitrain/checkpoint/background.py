@@ -27,9 +27,9 @@ from mpitrain.utils import memfile
 
 BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]), sys.argv[2])"
 # What makes a process one of the job's: MPI's variables, and the mark by which `mpitrain launch`
-# finds all that it is to kill.
-OF_THE_JOB = ("OMPI_", "PMIX_", "PMI_", "PMI2_", "PRTE_", "MPI_", "HYDRA_", "HYDI_",
-              "MPITRAIN_LAUNCH")
+# finds all that it is to kill. With restarts a writer keeps the mark: it could not commit anyway.
+OF_MPI = ("OMPI_", "PMIX_", "PMI_", "PMI2_", "PRTE_", "MPI_", "HYDRA_", "HYDI_")
+OF_THE_JOB = (*OF_MPI, "MPITRAIN_LAUNCH")
 
 
 class Background:
@@ -44,12 +44,13 @@ class Background:
         """Start the process, unless it runs; return its id."""
         if self._process is None or self._process.poll() is not None:
             mine, theirs = socket.socketpair()
+            attempt = fence.own_attempt()
             with theirs:
                 self._process = subprocess.Popen(
-                    command(BOOT, str(theirs.fileno()), json.dumps(fence.own_attempt())),
+                    command(BOOT, str(theirs.fileno()), json.dumps(attempt)),
                     pass_fds=[theirs.fileno()],
-                    env=child_environment(without=OF_THE_JOB), start_new_session=True,
-                    stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+                    env=child_environment(without=OF_MPI if attempt else OF_THE_JOB),
+                    start_new_session=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL)
             self._socket = mine
             self._end = weakref.finalize(self, _ended, mine, self._process, os.getpid())

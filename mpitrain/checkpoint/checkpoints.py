@@ -124,8 +124,9 @@ class Checkpoints:
             data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
             blocking: If False, return after copying the state, and write in background processes.
-                They outlive killed ranks, but not a killed batch job. The next `save`, `load` or
-                `close` waits for them and raises their errors. Not with `mode="collective"`.
+                They outlive killed ranks, except under `--max-restarts`, but not a killed batch
+                job. The next `save`, `load` or `close` waits for them and raises their errors. Not
+                with `mode="collective"`.
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
                 One with `collective_state = True`, as from `register_compression`, is stored once:
                 all ranks call its `full_state_dict()` before model and optimizer are read.

@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import signal
 import socket
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,7 +14,9 @@ from checkpoint_ranks import together
 from patience import PATIENCE
 
 from mpitrain.checkpoint import Checkpoints, fence, files
+from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.directory import Directory
+from mpitrain.cli.launcher import tree
 from mpitrain.errors import SaveFailed
 from mpitrain.runtime.attempts import Attempt
 
@@ -147,6 +150,21 @@ def test_background_writers_give_up_when_the_next_attempt_begins(tmp_path, begin
     replies = together(3, program)
     assert REFUSED in replies[0] and REFUSED in replies[2]
     assert not os.listdir(tmp_path / "out")
+
+
+def test_the_launcher_finds_a_background_writer_only_with_restarts(begin, monkeypatch):
+    begin(0)
+    with_restarts, without = Background(), Background()
+    writers = [with_restarts.start()]
+    monkeypatch.delenv("MPITRAIN_RESTART_COUNT")
+    writers.append(without.start())
+    for pid in writers:  # the kernel sets it up after Popen has returned
+        while not Path(f"/proc/{pid}/environ").read_bytes():
+            os.sched_yield()
+    found = [tree.is_member(pid, "a1.0") for pid in writers]
+    with_restarts.close()
+    without.close()
+    assert found == [True, False]
 
 
 def test_only_the_temporary_files_of_earlier_attempts_of_this_run_go(tmp_path, begin, monkeypatch):
