@@ -386,6 +386,7 @@ RENAMED = {
     "relay": "LONGEST=MAX_REQUEST PARTS=SPLIT_PREFIX",
     "workers": "UNSENT=PICKLING_ERRORS",
     "failing": "AGAIN=UNGUARDED_EXIT_CODE GUARD=MAIN_GUARD_HINT",
+    "launcher.job": "PR_SET_PDEATHSIG=cli.launcher.tree:PR_SET_PDEATHSIG",
     "leaving": "apart=thread_as_rank at_end=on_shutdown leave=run_shutdown_hooks",
     "leftovers": "note=record",
     # synchronizers

@@ -50,7 +50,7 @@ def elsewhere(path, text):
 
 
 def test_a_writer_hears_of_another_nodes_part(nfs):
-    job = SimpleNamespace(path=str(nfs / "save"), directory=str(nfs))
+    job = SimpleNamespace(name="save", path=str(nfs / "save"), directory=str(nfs))
     late = threading.Timer(0.1, elsewhere, [f"{job.path}.part-0001", json.dumps([1, 2])])
     late.start()
     assert exchange.ask(job, "part-0001") == [1, 2]
