@@ -66,17 +66,20 @@ preempted() { [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]; }
 trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TERM
 
 # With --no-kill, Slurm keeps a job running that has lost the node of this script. So the other
-# nodes take turns to check, with one query every 30 s in all.
+# nodes take turns to check, one of them every 30 s.
 watch_batch_host() {
     trap "" USR1
     trap "exit 0" TERM
+    # After a requeue with a dead node, Slurm 22.05 keeps nodes that fail in the job's node list.
+    down() { sinfo --noheader --all --Node --states=down --format=%N --nodes="$1"; }
     sleep "$((SLURM_PROCID * 30))"
     while sleep 30; do
         # On a lost node this step can outlive its allocation, and must leave the next one alone.
-        if hosts=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $hosts ]] &&
-            hosts=$(scontrol show hostnames "$hosts") && grep -qxF "$SLURMD_NODENAME" <<< "$hosts" &&
-            ! grep -qxF "$1" <<< "$hosts"; then
+        if list=$(squeue --noheader --states=RUNNING --format=%N --jobs="$job") && [[ $list ]] &&
+            hosts=$(scontrol show hostnames "$list") && grep -qxF "$SLURMD_NODENAME" <<< "$hosts" &&
+            { ! grep -qxF "$1" <<< "$hosts" || [[ $(down "$1") ]]; }; then
             echo "$(date +%FT%T) the batch host $1 is lost" >> "$log"
+            hosts=$(grep -vxF "$(down "$list")" <<< "$hosts")
             left=$(wc -l <<< "$hosts")
             timeout 60 srun --nodes="$left" --ntasks="$left" --ntasks-per-node=1 --overlap \
                 --nodelist="$(paste -sd, <<< "$hosts")" --mem=0 --mpi=none \
@@ -99,7 +102,7 @@ if ((max_restarts > 0)); then
         ((${SLURM_RESTART_COUNT:-0} >= max_requeues)) || remedy=(scontrol requeue)
         (
             unset "${!SLURM_GPUS@}" "${!SLURM_NTASKS_PER_@}" "${!SLURM_CPU_BIND@}" "${!SQUEUE_@}" \
-                SLURM_DISTRIBUTION SLURM_HOSTFILE
+                "${!SINFO_@}" SLURM_DISTRIBUTION SLURM_HOSTFILE
             exec srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
                 --ntasks-per-node=1 --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none \
                 --no-kill --wait=0 --kill-on-bad-exit=0 --quiet --input=none --output=none \

@@ -70,6 +70,16 @@ class Run:
             names = ",".join(f"node{node}" for node in nodes)
             self.slurm.run("scontrol", "update", f"NodeName={names}", "State=DOWN", "Reason=test")
 
+    def requeue_with_a_dead_node(self, node):
+        """After this, Slurm 22.05 keeps the nodes that fail in the job's node list."""
+        self.lose(node, noticed=False)
+        self.slurm.run("scontrol", "requeue", self.job.number)
+        wait_for(
+            lambda: self.slurm.run("squeue", "--noheader", "--format=%N") == f"node{node}\n",
+            "the job to end on its other nodes",
+        )
+        self.slurm.run("scontrol", "update", f"NodeName=node{node}", "State=DOWN", "Reason=test")
+
     def revive(self, node):
         self.slurm.run("scancel", self.job.number)
         self.slurm.run("scontrol", "update", f"NodeName=node{node}", "State=DOWN", "Reason=test")
@@ -169,6 +179,30 @@ def test_a_node_is_lost_before_the_start_and_another_during_the_recovery(run):
     run.job.until(lambda: run.places() and "node5" in str(run.places()[-1]), "the second spare")
     assert run.nodes(len(run.places()) - 1) == [1, 1, 5, 5, 3, 3]
     run.finish()
+
+
+def test_lost_nodes_are_left_out_though_the_job_still_lists_them(run):
+    sbatch = ("--no-kill", "--requeue", "--nodelist=node1")
+    run.submit("--max-restarts 1 --nodes 2 --min-nodes 1", 4, sbatch=sbatch)
+    assert run.nodes(0) == [1, 1, 2, 2]
+    run.requeue_with_a_dead_node(4)
+    assert run.nodes(1) == [1, 1, 2, 2]
+    run.lose(3, 2)
+    assert run.nodes(2) == [1, 1, 5, 5]
+    run.finish()
+    assert sorted(run.excluded()) == ["node2", "node3"]
+
+
+def test_the_batch_host_is_found_lost_though_the_job_still_lists_it(run):
+    program = ["--", "bash", "-c", "echo began ${SLURM_RESTART_COUNT:-0}; sleep 600"]
+    keys = {"program": program, "max_restarts": 1, "directives": ["--exclude=node1"]}
+    run.job = run.slurm.submit(run.folder, 0, nodes=3, **keys)
+    run.job.until_said("began 0")
+    run.requeue_with_a_dead_node(4)
+    run.job.until_said("began 1")
+    run.lose(2)
+    run.job.until(lambda: run.job.show("Restarts") == "2", "a requeue", seconds=120)
+    assert "the batch host node2 is lost" in run.job.text()
 
 
 def test_a_node_on_which_python_starts_slowly_stays(run):

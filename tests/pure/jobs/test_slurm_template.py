@@ -199,18 +199,21 @@ def test_with_spare_nodes_it_trains_on_the_good_ones(tmp_path, start):
 
 
 # The batch host node1 is in the job for the first query. The second is answered as to a step that
-# a requeued job has left behind on node2. `sleep` notes its seconds and does not wait.
+# a requeued job has left behind on node2. For the third, node1 is gone, or with STALE listed
+# but down. `sleep` notes its seconds and does not wait.
 STANDBY = {
     "srun": """#!/bin/bash
+printf '%s\\n' "$@" | grep ^--nodelist= >> steps
 while [[ $1 == --* ]]; do shift; done
 SLURM_PROCID=1 SLURM_NTASKS=2 SLURMD_NODENAME=node2 exec "$@" > /dev/null
 """,
     "sleep": '#!/bin/bash\necho "$1" >> slept\n(($(wc -l < slept) < 8))\n',
     "squeue": """#!/bin/bash
 echo >> asked
-answers=(- node1,node11,node2 node3,node22 node11,node2)
+answers=(- node1,node11,node2 node3,node22 "${STALE}node11,node2")
 echo "${answers[$(wc -l < asked)]}"
 """,
+    "sinfo": "#!/bin/bash\n[[ -z $STALE ]] || (($(wc -l < asked) < 3)) || echo node1\n",
     "scontrol": """#!/bin/bash
 [[ $2 != hostnames ]] || exec tr , '\\n' <<< "$3"
 echo "$* after $(wc -l < asked)" >> requeued
@@ -239,14 +242,21 @@ def test_with_restarts_fewer_good_nodes_are_enough(tmp_path, start, edited):
     assert (run / "exclude.current").read_text() == "node2\n"
 
 
-@pytest.mark.parametrize("count, remedy", [("0", "requeue"), ("1000", "cancel")])
-def test_another_node_acts_when_the_batch_host_is_lost(tmp_path, start, edited, count, remedy):
+@pytest.mark.parametrize(
+    "count, stale, remedy",
+    [("0", "", "requeue"), ("0", "node1,", "requeue"), ("1000", "", "cancel")],
+)
+def test_another_node_acts_when_the_batch_host_is_lost(
+    tmp_path, start, edited, count, stale, remedy
+):
     (tmp_path / "srun").unlink()
     for name, text in STANDBY.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
-    assert start(BAD="", OUTCOME="done", SLURM_RESTART_COUNT=count, **edited).wait(PATIENCE) == 0
+    process = start(BAD="", OUTCOME="done", SLURM_RESTART_COUNT=count, STALE=stale, **edited)
+    assert process.wait(PATIENCE) == 0
     until(lambda: requeued(tmp_path))
     assert requeued(tmp_path) == [f"{remedy} 7 after 3"]
+    assert (tmp_path / "steps").read_text() == "--nodelist=node11,node2\n"
     assert (tmp_path / "cleaned").read_text().endswith(" runs/train_text-7 - last\n")
     assert "the batch host node1 is lost" in (tmp_path / "train_text-7.log").read_text()
