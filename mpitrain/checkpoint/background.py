@@ -38,6 +38,7 @@ class Background:
     def __init__(self):
         self.job = None        # what is under way
         self._reply = None     # what the process said of it
+        self._unread = []      # the reply that came while the process was being ended
         self._process = self._socket = self._memory = self._end = None
 
     def start(self):
@@ -52,8 +53,9 @@ class Background:
                     env=child_environment(without=OF_MPI if attempt else OF_THE_JOB),
                     start_new_session=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL)
-            self._socket = mine
-            self._end = weakref.finalize(self, _ended, mine, self._process, os.getpid())
+            self._socket, self._unread = mine, []
+            self._end = weakref.finalize(self, _ended, mine, self._process, os.getpid(),
+                                         self._unread)
         return self._process.pid
 
     def snapshot(self, job, source_of):
@@ -79,6 +81,9 @@ class Background:
 
         Otherwise return what went wrong; that the process died, for one.
         """
+        if self._reply is None and not self._end.alive:
+            died = f"the writer process of rank {self.job.rank} ended without a reply"
+            self._reply = self._unread.pop() if self._unread else died
         if self._reply is None and select.select([self._socket], [], [], seconds)[0]:
             with self._socket.makefile("rb") as replies:
                 try:
@@ -96,7 +101,7 @@ class Background:
         """Forget the save under way; a process that is not done with it is ended."""
         if self._reply is None:
             self._process.kill()
-        if self._reply is None or self._process.poll() is not None:
+        if self._reply is None or not self._end.alive or self._process.poll() is not None:
             self.close()
         self.job = self._reply = None
 
@@ -125,7 +130,7 @@ def _read_reply(line):
     return reply["error"]
 
 
-def _ended(sock, process, owner):
+def _ended(sock, process, owner, unread):
     """No further job will come: wait until the last one is written; say so if it failed."""
     if os.getpid() != owner:  # a forked child would shut the socket down for its parent, too
         return
@@ -134,6 +139,7 @@ def _ended(sock, process, owner):
         with sock.makefile("rb") as replies:
             for line in replies:  # which nobody has asked for
                 error = _read_reply(line)
+                unread.append(error)
                 if error:
                     print(f"mpitrain: a checkpoint was not saved: {error}", file=sys.stderr,
                           flush=True)

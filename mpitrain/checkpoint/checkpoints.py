@@ -45,7 +45,8 @@ SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
 class Checkpoints:
     """Manage a run's checkpoints. The constructor and all methods but `add_stream` are collective.
 
-    Use it in a `with` block, or call `close()`. All ranks raise the same errors.
+    Use it in a `with` block, or call `close()`. All ranks raise the same errors. A rank that leaves
+    the block with an exception waits for its own background writer, and not for the other ranks.
 
     Args:
         directory: A directory that all ranks share. Created if missing.
@@ -270,9 +271,14 @@ class Checkpoints:
         return self
 
     def __exit__(self, _kind=None, error=None, _traceback=None):
-        if self._snapshots and is_failure(error):
+        if not is_failure(error):
+            self.close()
+            return
+        # No collective: the error may be this rank's only, and a mismatch would hide it.
+        if self._snapshots:
             self._snapshots.leave()
-        self.close()
+        self._removal.wait()
+        self._background.close()
 
     def _find(self, parts, verify):
         """Return the Index to load or None, and on rank 0 the details for the history."""
