@@ -47,8 +47,14 @@ class Standby:
     def poll(self) -> None:
         """Start the ranks when it is time, and note how they fare. Does not block."""
         if self._due is not None and time.monotonic() > self._due:
-            self._due, self._job = None, self._make_job()
-            self._job.spawn()
+            self._due = None
+            try:
+                job = self._make_job()
+                job.spawn()
+            except OSError as error:  # such as a limit on processes: the training must go on
+                self._say(f"the standby ranks cannot start, so a restart will be slower: {error}")
+                return
+            self._job = job
         if self._job is None:
             return
         process, was_ready = self._job.process, self._ready == self._job.size

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.cli.launcher import command, health, history, main, restart, tree
+from mpitrain.cli.launcher import command, health, history, main, restart, standby, tree
 from mpitrain.cli.launcher.exceptions import Exceptions
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.errors import UsageError
@@ -172,3 +172,15 @@ def test_time_in_which_the_launcher_was_suspended_is_not_a_hang(monkeypatch):
         clock.now += gap
         found.append(watched.check({}) is not None)
     assert found == [False] * 9 + [True]
+
+
+def test_standby_ranks_that_cannot_start_are_reported_and_do_not_end_the_launch(monkeypatch):
+    def spawn():
+        raise BlockingIOError(errno.EAGAIN, "no more processes")
+
+    monkeypatch.setattr(standby, "DELAY", -1.0)
+    said = []
+    ranks = standby.Standby(lambda: SimpleNamespace(spawn=spawn), said.append)
+    ranks.poll()
+    assert ranks.take(None, lambda: False) is None
+    assert len(said) == 1 and "no more processes" in said[0]
