@@ -22,10 +22,14 @@ def ends(tmp_path):
     return [event for event in attempts.history(tmp_path / "run") if event["event"] == "end"]
 
 
+def starts(tmp_path):
+    return (tmp_path / "starts").read_text().splitlines()
+
+
 def assert_finished(ended, tmp_path, first_steps):
     assert (ended.code, ended.output[-1]) == (0, TOTAL), ended
-    starts = [line.partition(", standby")[0] for line in ended.output if " attempt " in line]
-    assert starts == [f"[0] attempt {n} from {step}, old []" for n, step in enumerate(first_steps)]
+    found = [line.partition(", standby")[0] for line in starts(tmp_path)]
+    assert found == [f"attempt {n} from {step}, old []" for n, step in enumerate(first_steps)]
     assert outcome.read(tmp_path / "run").verdict == outcome.DONE
     assert not processes_with(f"MPITRAIN_RUN_DIR={tmp_path / 'run'}")
 
@@ -125,7 +129,7 @@ def test_standby_ranks_take_over_and_ignore_a_warning_before(start_launch, tmp_p
     os.kill(records.processes(launch.run_dir)[1].pid, signal.SIGKILL)
     ended = launch.finish()
     assert_finished(ended, tmp_path, [0, 2])
-    assert ended.output[0].endswith("standby False") and ended.output[-2].endswith("standby True")
+    assert [line.partition("standby ")[2] for line in starts(tmp_path)] == ["False", "True"]
     assert {process.pid for process in records.processes(launch.run_dir).values()} == ranks
 
 

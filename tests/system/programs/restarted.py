@@ -42,8 +42,9 @@ comm.Barrier()
 saved = folder / "saved"
 first, total = map(int, saved.read_text().split()) if saved.exists() else (0, 0)
 if comm.rank == 0:
-    print(f"attempt {attempt} from {first}, old {old}, standby {'colorsys' in sys.modules}")
-    sys.stdout.flush()
+    with open(folder / "starts", "a") as starts:  # output may be lost when the ranks are killed
+        is_standby = "colorsys" in sys.modules
+        print(f"attempt {attempt} from {first}, old {old}, standby {is_standby}", file=starts)
 for step in range(first, 10):
     if fault != "raise-untold":
         mt.note_step(step)
