@@ -109,7 +109,7 @@ class Progress:
                       for name, value in values.items()}
             row = {"kind": kind, "time": round(time.time(), 3), **finite}
             if attempts.own is not None:  # a rank of an earlier attempt may wake up and write
-                row["launch"] = attempts.own.id[:8]
+                row.setdefault("launch", attempts.own.id[:8])
             self._file.write(json.dumps(row) + "\n")
 
     @property
