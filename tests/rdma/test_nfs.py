@@ -46,6 +46,19 @@ def test_another_node_sees_each_version_of_the_files_of_a_run(bed):
 
 
 @pytest.mark.rare
+def test_a_restart_resumes_from_a_snapshot_and_an_old_process_cannot_commit(bed):
+    program = plans.ROOT / "tests" / "rdma" / "programs" / "restarts.py"
+    output = bed.run(bed.launch_command("--max-restarts=1", program, run_dir="/nfs4/restarted"))
+    assert output.count("loaded step 2 from the snapshot") == 2
+    assert "survivor: superseded True, renamed [False, False]" in output
+    folder = bed.server_copy("restarts")
+    for mount in ("nfs3", "nfs4"):
+        with Reader(verify_file(str(folder / mount / "step-00000002.h5"))) as reader:
+            assert (reader.tensor("/model/weight") == 2).all()
+    assert not [*folder.rglob(".tmp-*"), *folder.rglob("late")]
+
+
+@pytest.mark.rare
 def test_a_killed_training_resumes_to_the_bits_of_an_uninterrupted_one(bed):
     def train(out):
         return bed.launch_command(

@@ -17,6 +17,7 @@ from cluster.emulated import SCRIPT, Cluster
 from slurm.batch import Slurm
 from slurm.job import HERE, Job, wait_for
 
+from mpitrain.runtime import records
 from mpitrain.utils.node_state import page_directory, token_of
 
 pytestmark = pytest.mark.rare
@@ -213,6 +214,18 @@ def test_a_node_on_which_python_starts_slowly_stays(run):
     run.nodes(0)
     run.fail()
     assert run.nodes(1) == [1, 1, 2, 2] and not run.excluded()
+
+
+def test_standby_ranks_take_over_from_a_failed_rank(run):
+    run.submit("--max-restarts 1 --standby json", 3)
+    run.nodes(0)
+    run.job.until_said("standby ranks are ready")
+    waiting = run.job.processes()
+    run.fail()
+    assert run.nodes(1) == [1, 1, 2, 2, 3, 3]
+    ranks = records.processes(run.job.out).values()
+    assert len(ranks) == 6 and {rank.pid for rank in ranks} <= set(waiting)
+    run.finish()
 
 
 def test_standby_ranks_on_a_lost_node_are_discarded(run):
