@@ -1,5 +1,6 @@
 """Checkpoints: the object a training program holds. The work is in `save`, `load` and `prune`."""
 
+import contextlib
 import importlib.util
 import os
 import time
@@ -33,7 +34,7 @@ from mpitrain.checkpoint.training_state import TrainingState
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.config import check_choice, environment
-from mpitrain.errors import SaveFailed, UsageError
+from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeout, UsageError
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
@@ -45,8 +46,7 @@ SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
 class Checkpoints:
     """Manage a run's checkpoints. The constructor and all methods but `add_stream` are collective.
 
-    Use it in a `with` block, or call `close()`. All ranks raise the same errors. A rank that leaves
-    the block with an exception waits for its own background writer, and not for the other ranks.
+    Use it in a `with` block, or call `close()`. All ranks raise the same errors.
 
     Args:
         directory: A directory that all ranks share. Created if missing.
@@ -274,11 +274,11 @@ class Checkpoints:
         if not is_failure(error):
             self.close()
             return
-        # No collective: the error may be this rank's only, and a mismatch would hide it.
         if self._snapshots:
             self._snapshots.leave()
-        self._removal.wait()
-        self._background.close()
+        # If the error is this rank's only, the others do not come. That must not hide the error.
+        with contextlib.suppress(Disagreement, Timeout, PeerFailed, Broken):
+            self.close()
 
     def _find(self, parts, verify):
         """Return the Index to load or None, and on rank 0 the details for the history."""

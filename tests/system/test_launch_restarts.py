@@ -56,6 +56,13 @@ def test_the_same_exception_twice_ends_the_launch(run_launch, tmp_path, fault, w
 
 
 @pytest.mark.long
+def test_an_exception_after_a_background_save_is_reported_as_the_cause(run_launch, tmp_path):
+    ended = run_launch(3, "raises_after_save.py", tmp_path / "checkpoints", "1")
+    assert ended.code == 1 and "rank 1 of 3" in ended.errors[-1], ended
+    assert ended.errors[-1].endswith("failed: ValueError: bad batch")
+
+
+@pytest.mark.long
 def test_a_stopped_rank_is_named_and_replaced(run_launch, tmp_path):
     variables = {"MPITRAIN_TIMEOUT": "1"}  # plain mpi4py does not read it; the launcher does
     ended = run_launch(

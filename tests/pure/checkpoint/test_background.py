@@ -1,5 +1,6 @@
 """Saves that do not wait: what was true at the call is what is saved, whoever dies after it."""
 
+import contextlib
 import json
 import os
 import signal
@@ -201,20 +202,26 @@ def test_waiting_for_an_earlier_save_is_counted_and_warned_of(tmp_path, caplog):
     assert "the save of step 3 waited" in caplog.text
 
 
-def test_an_exception_of_one_rank_leaves_the_block_without_the_others(tmp_path):
+def test_a_rank_may_leave_the_block_by_an_exception_while_the_others_end_it(tmp_path):
     def program(comm):
-        checkpoints = Checkpoints(tmp_path, comm=comm)
-        checkpoints.save(1, model=model(1.0), blocking=False)
-        if comm.rank == 1:
-            with pytest.raises(ValueError, match="bad batch"), checkpoints:
-                raise ValueError("bad batch")
-        ranks = comm.all_gather_object(comm.rank)
-        checkpoints.save(2, model=model(2.0), blocking=False)  # with a new writer on rank 1
-        with checkpoints:
-            return ranks, checkpoints.load(model=model(0.0))
+        with contextlib.suppress(ValueError), Checkpoints(tmp_path, comm=comm) as checkpoints:
+            checkpoints.save(1, model=model(1.0), blocking=False)
+            if comm.rank == 1:
+                raise ValueError("no display")
+        return comm.all_gather_object(checkpoints.load(model=model(0.0)))
 
-    assert together(3, program) == [([0, 1, 2], 2)] * 3
-    assert verify_file(str(tmp_path / "step-00000001.h5")).step == 1
+    assert together(3, program) == [[1, 1, 1]] * 3
+
+
+def test_a_save_can_be_waited_for_after_its_writer_was_ended(tmp_path):
+    def program(comm):
+        with Checkpoints(tmp_path, comm=comm) as checkpoints:
+            for step in (1, 2):
+                checkpoints.save(step, model=model(1.0), blocking=False)
+                checkpoints._background.close()  # as an exit handler does
+            return checkpoints.load(model=model(0.0))
+
+    assert together(1, program) == [2]
 
 
 def test_a_process_that_is_not_needed_is_not_started(tmp_path):
