@@ -52,7 +52,10 @@ class Standby:
                 job = self._make_job()
                 job.spawn()
             except OSError as error:  # such as a limit on processes: the training must go on
-                self._say(f"the standby ranks cannot start, so a restart will be slower: {error}")
+                self._say(
+                    f"the standby ranks cannot start, so a restart will be slower: {error}; raise "
+                    "the limits on processes, open files or memory, or leave out --standby"
+                )
                 return
             self._job = job
         if self._job is None:

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from mpitrain.errors import UsageError
+from mpitrain.runtime import attempts
 from mpitrain.runtime.progress import Progress, duration, metric
 
 
@@ -110,3 +111,13 @@ def test_metric_has_three_digits(number, text):
 )
 def test_duration_is_minutes_and_seconds(seconds, text):
     assert duration(seconds) == text
+
+
+def test_rows_name_their_attempt_unless_a_metric_has_that_name(tmp_path, monkeypatch):
+    monkeypatch.setattr(attempts, "own", attempts.Attempt(str(tmp_path), "0123456789", 1))
+    path = tmp_path / "metrics.jsonl"
+    with Progress(2, path, live=False) as progress:
+        progress.record("step", step=1)
+        progress.record("step", step=2, launch=0.5)
+    rows = map(json.loads, path.read_text().splitlines())
+    assert [row["launch"] for row in rows] == ["01234567", 0.5]
