@@ -17,6 +17,9 @@ also if that number changes in mid-epoch, save for the tail: fewer samples than 
 the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
 would make the mean over ranks differ from the mean over samples.
 
+**Weights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
+function of seed, epoch and its position in the epoch. Ranks divide the positions in the same way.
+
 **Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
 included, however far workers or a prefetcher have read ahead: see `resume`.
 
@@ -45,6 +48,7 @@ from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.data import checks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
+from mpitrain.data.weights import Weights, check_digest
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils.user_code import warn
@@ -82,12 +86,15 @@ class Sampler(torch.utils.data.Sampler):
         seed: Seed of the permutations, the same on all ranks.
         comm: A Communicator or a torch process group. Default: the Communicator of
             `mpitrain.init`, or a single process.
+        weights: One non-negative number per sample (list, array or tensor), the same on all ranks.
+            An epoch is then `length` draws with replacement, in proportion to the weights.
     """
 
     drop_last = True
     replicated = True   # for checkpoints: ranks that step together have the same state
 
     # Class-level defaults, since pickles of earlier versions lack these attributes.
+    _weights = None     # the distribution of the draws, or None for a permutation
     _explicit = False   # whether the position is `_marked`; all below is for the fallback
     _pending = False    # whether a loop without a batch comes first, to end an epoch
     _numbers = False    # whether the program has asked which epoch is to come
@@ -97,7 +104,7 @@ class Sampler(torch.utils.data.Sampler):
     _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
     _noted = False      # whether `checks` knows the dataset
 
-    def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None):
+    def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None, weights=None):
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
                                      ("seed", seed, 0)):
             if type(value) is not int or not least <= value < 1 << 63:
@@ -110,6 +117,11 @@ class Sampler(torch.utils.data.Sampler):
             raise UsageError(f"length={length}: fewer samples than one global batch "
                              f"({self.size} ranks x batch_size {batch_size} = "
                              f"{self.global_batch}); take a smaller batch_size")
+        if weights is not None:
+            if not shuffle:
+                raise UsageError(f"shuffle={shuffle!r}: weighted draws are random; leave out "
+                                 "shuffle or weights")
+            self._weights = Weights(weights, length)
         self._epoch, self._start, self._pass = 0, 0, None
         self._marked = Position(self.rank)  # which only `epochs` and `batches` move
         self._begun = None      # (epoch, first sample) of the last loop over the marked position
@@ -276,6 +288,8 @@ class Sampler(torch.utils.data.Sampler):
             more = {"then": self._then(epoch)}
             if more["then"] == "follow" and not self._catches_up:
                 more["catch_up"] = False
+        if self._weights is not None:
+            more["weights"] = self._weights.digest
         return {"epoch": epoch, "consumed": consumed, "length": self.length, "seed": self.seed,
                 "shuffle": self.shuffle, "order": ORDER, **more}
 
@@ -286,6 +300,7 @@ class Sampler(torch.utils.data.Sampler):
             if state.get(name) != mine:
                 raise Mismatch(f"the saved position is in a permutation with {name}="
                                f"{state.get(name)!r}, this Sampler has {name}={mine!r}")
+        check_digest(state.get("weights"), self._weights)
         for name, most in (("epoch", 1 << 63), ("consumed", self.length)):
             if type(state.get(name)) is not int or not 0 <= state[name] <= most:
                 raise Mismatch(f"the saved position has {name}={state.get(name)!r}")
@@ -379,6 +394,10 @@ class Sampler(torch.utils.data.Sampler):
                 self._pace.begin()
         lo = first + self.rank * self.batch_size
         indices = numpy.arange(lo, lo + self.batch_size, dtype=numpy.uint64)
+        if self._weights is not None:
+            drawn = self._weights.draw(_random_bits(indices, self.seed, epoch)).tolist()
+            return [Sample(index, self.seed, epoch, position)
+                    for position, index in enumerate(drawn, lo)]
         if self.shuffle:
             indices = permuted(indices, self.length, self.seed, epoch)
         return [Sample(index, self.seed, epoch) for index in indices.tolist()]
@@ -387,19 +406,21 @@ class Sampler(torch.utils.data.Sampler):
 class Sample(int):
     """A sample's index that remembers for which epoch and seed it was drawn: see `Seeded`."""
 
-    def __new__(cls, index, seed, epoch):
+    def __new__(cls, index, seed, epoch, position=None):
         """Return the index, a plain int to everyone else."""
         sample = super().__new__(cls, index)
         sample.seed, sample.epoch = seed, epoch
+        sample.position = position  # in the epoch, if the index can be drawn more than once
         return sample
 
     def __reduce__(self):
-        return Sample, (int(self), self.seed, self.epoch)
+        return Sample, (int(self), self.seed, self.epoch, self.position)
 
     def generator_seed(self):
-        """Return 63 bits that depend on seed, epoch and index alone."""
+        """Return 63 bits that depend on seed, epoch, index and position alone."""
         mixed = numpy.array([self.seed], numpy.uint64)
-        for number in (self.epoch, int(self)):
+        position = () if self.position is None else (self.position,)
+        for number in (self.epoch, int(self), *position):
             mixed = _mixed(mixed + numpy.uint64(0x9E3779B97F4A7C15)) + numpy.uint64(number)
         return int(_mixed(mixed)[0] >> numpy.uint64(1))
 
@@ -411,6 +432,9 @@ class Seeded(torch.utils.data.Dataset):
     seeded by these; afterwards they are as before. So a sample looks the same whichever rank and
     worker reads it, and after any number of restarts; in the next epoch it looks different. Give it
     indices of a Sampler, through torch's DataLoader. Costs some 30 us a sample. Local.
+
+    With `Sampler(weights=...)` the position in the epoch counts too, so repeated draws of one
+    sample look different.
     """
 
     def __init__(self, dataset):
@@ -454,6 +478,12 @@ def permuted(indices, length, seed, epoch):
         out[outside] = _feistel(out[outside], low, numpy.uint64(bits) - low, keys)
         outside = outside[out[outside] >= length]
     return out
+
+
+def _random_bits(positions, seed, epoch):
+    """Return the outputs at `positions` (uint64) of a splitmix64 stream given by seed and epoch."""
+    key = _mixed(_mixed(numpy.array([seed], numpy.uint64)) + numpy.uint64(epoch))
+    return _mixed(key + (positions + numpy.uint64(1)) * numpy.uint64(0x9E3779B97F4A7C15))
 
 
 def _feistel(x, low, high, keys):

@@ -26,6 +26,7 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
     Subset,
+    WeightedRandomSampler,
 )
 
 from mpitrain.comm.alone import communicator_or_alone
@@ -43,7 +44,7 @@ def check_data(loader: Any, comm: Group | None = None) -> None:
     Subset indices and the dataset's own tensors and arrays.
 
     Args:
-        loader: A torch DataLoader, with DistributedSampler or without a sampler.
+        loader: A torch DataLoader, with DistributedSampler, WeightedRandomSampler or no sampler.
         comm: The Communicator; by default that of `mpitrain.init`, or a single process.
     """
     group: Group = communicator_or_alone(comm)
@@ -53,11 +54,17 @@ def check_data(loader: Any, comm: Group | None = None) -> None:
     if type(sampler) is SequentialSampler:
         _compare(group, "", data and f"{data} in order")
     elif type(sampler) is RandomSampler:
-        state = (sampler.generator or torch.default_generator).get_state()
-        _compare(group, "", data and f"{data} {crc32(state.numpy().tobytes())}")
+        _compare(group, "", data and f"{data} {_generator_checksum(sampler)}")
+    elif type(sampler) is WeightedRandomSampler:  # zero weights may select each rank's shard
+        weights = crc32(sampler.weights.detach().cpu().numpy().tobytes())
+        _compare(group, "", data and f"{data} {_generator_checksum(sampler)} {weights}")
     else:  # with any other sampler, each rank may hold a shard of its own
         divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
         _compare(group, data if divides else "", "")
+
+
+def _generator_checksum(sampler: RandomSampler | WeightedRandomSampler) -> int:
+    return crc32((sampler.generator or torch.default_generator).get_state().numpy().tobytes())
 
 
 def note(dataset: Any, rank: int, size: int) -> None:
@@ -78,7 +85,8 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
     if comm.rank == 0 and comm.size > 1 and whole and len(set(all_whole)) == 1:
         warn(
             f"all {comm.size} ranks train on the same batches: divide the data with "
-            "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size))"
+            "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size)); "
+            "its weights= replaces a WeightedRandomSampler"
         )
     first = all_divided[0]
     differing = (rank for rank, data in enumerate(all_divided) if data and first and data != first)

@@ -5,7 +5,13 @@ import warnings
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, TensorDataset, random_split
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    TensorDataset,
+    WeightedRandomSampler,
+    random_split,
+)
 from torch.utils.data.distributed import DistributedSampler
 
 import mpitrain as mt
@@ -91,6 +97,18 @@ def test_ranks_that_read_the_same_batches_are_told(comm, seed, shuffle, alike):
         mt.check_data(DataLoader(subset(comm, True), 4, shuffle=shuffle), comm)
     told = ["the same batches" in str(one.message) for one in said]
     assert sum(told) == (alike and comm.rank == 0)
+
+
+@pytest.mark.parametrize("differs", [None, "seed", "weights"])
+def test_a_weighted_sampler_with_the_same_draws_on_all_ranks_is_reported(comm, differs):
+    weights = torch.arange(LENGTH) % comm.size == (comm.rank if differs == "weights" else 0)
+    sampler = WeightedRandomSampler(weights, LENGTH, generator=generator(comm, differs != "seed"))
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        mt.check_data(DataLoader(subset(comm, True), 4, sampler=sampler), comm)
+    told = [str(one.message) for one in said if "the same batches" in str(one.message)]
+    assert len(told) == (differs is None and comm.rank == 0)
+    assert all("weights=" in text for text in told)
 
 
 def test_the_loader_given_to_batches_is_checked(comm):

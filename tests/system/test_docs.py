@@ -27,7 +27,7 @@ def snippets(page):
 SCHEDULES = (DOCS / "schedules.md").read_text()
 MIGRATION = (DOCS / "from-ddp-and-horovod.md").read_text()
 VALIDATION = re.search("```python\n(.*?)```", (DOCS / "validation.md").read_text(), re.DOTALL)[1]
-RESUME, WRONG_RESUME, _ = snippets("resume.md")
+RESUME, WRONG_RESUME, *_ = snippets("resume.md")
 SETUP, *VERSIONS, ACCUMULATION = snippets("from-ddp-and-horovod.md")
 DDP, HOROVOD, OURS = (SETUP + version for version in VERSIONS)
 
