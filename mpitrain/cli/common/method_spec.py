@@ -1,9 +1,11 @@
 """Parses methods as users type them: int8, local_sgd(every=16), local_sgd+int8."""
 
 import ast
+from collections.abc import Iterable
 from typing import Any
 
 from mpitrain import compressors, synchronizers
+from mpitrain.cli.common import optimizers
 from mpitrain.config import nearest
 from mpitrain.errors import UsageError
 
@@ -23,29 +25,42 @@ def lookup(name: str) -> tuple[str, Any]:
     return "synchronizer", synchronizers.TABLE[name]
 
 
-def options(method: str) -> Options:
-    """Return the DistributedOptimizer arguments for `method`, or raise UsageError."""
+def options(method: str, other_names: Iterable[str] = ()) -> Options:
+    """Return the DistributedOptimizer arguments for `method`, or raise UsageError.
+
+    The error for an unknown name also considers `other_names`, which the caller handles itself.
+    """
     result: Options = {}
-    for part in method.split("+"):
-        name, _, arguments = part.strip().partition("(")
+    for name, part in zip(part_names(method), method.split("+"), strict=True):
+        if name in optimizers.TABLE:
+            raise UsageError(
+                f"method {method!r}: {name} is an optimizer, which only mpitrain compare takes; "
+                "give a compressor or a synchronizer"
+            )
         if name not in known():
-            raise UsageError(f"method {part!r}: {nearest(name, known())}")
+            raise UsageError(f"method {part!r}: {nearest(name, [*known(), *other_names])}")
         if name == DENSE:
             continue
         option, cls = lookup(name)
         if option in result:
             raise UsageError(f"method {method!r} has two {option}s; give one")
-        try:
-            call: Any = ast.parse(f"f({arguments or ')'}", mode="eval").body
-            args = [ast.literal_eval(value) for value in call.args]
-            kwargs = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
-        except (SyntaxError, ValueError, AttributeError):
-            raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
+        args, kwargs = arguments(part)
         try:
             result[option] = cls(*args, **kwargs)
         except TypeError as error:
             raise UsageError(f"method {part!r}: {error}") from None
     return result
+
+
+def arguments(part: str) -> tuple[list[Any], dict[str, Any]]:
+    """Return ([], {"every": 16}) for "local_sgd(every=16)"."""
+    text = part.strip().partition("(")[2]
+    try:
+        call: Any = ast.parse(f"f({text or ')'}", mode="eval").body
+        args = [ast.literal_eval(value) for value in call.args]
+        return args, {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
+    except (SyntaxError, ValueError, AttributeError):
+        raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
 
 
 def part_names(method: str) -> list[str]:

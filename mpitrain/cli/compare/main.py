@@ -12,13 +12,15 @@ from math import inf
 from statistics import mean
 
 from mpitrain import config
-from mpitrain.cli.common import method_spec
+from mpitrain.cli.common import method_spec, optimizers
 from mpitrain.cli.common.args import add_options
 from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.plotting import pyplot
 from mpitrain.cli.compare import plots, step_time, tables, time_to_loss
+from mpitrain.cli.compare.methods import check_method, default_methods, parse_method
 from mpitrain.cli.compare.plots import Results
 from mpitrain.cli.compare.pool import RunCache, RunSpec, TrainingPool
+from mpitrain.cli.compare.rate_search import Rate, best_rates
 from mpitrain.cli.compare.tasks import TASKS, make_task
 from mpitrain.cli.compare.train import Run, train_ranks
 from mpitrain.cli.describe.step import sizes
@@ -29,12 +31,17 @@ DESCRIPTION = "Train a small model with each method; compare loss, accuracy, byt
 HELP = {
     "--task": "text: next-byte prediction on Python's language reference (default); digits: "
     "scikit-learn's handwritten digits, faster",
-    "--methods": "a list such as 'int8,local_sgd(every=16)+int8'; default: %(default)s",
+    "--methods": "a list such as 'int8,local_sgd(every=16)+int8,sgd(lr=0.3)+top_k'; each joins a "
+    f"compressor, a synchronizer and an optimizer ({', '.join(optimizers.TABLE)}); "
+    "default: %(default)s",
     "-n --ranks": "4, or 2..32 for powers of two; default %(default)s",
     "--steps": "default %(default)s",
     "--batch": "samples per rank and step; default %(default)s",
     "--seeds": "runs of each method; default %(default)s",
-    "--rate": "peak learning rate; default 0.004, for digits 0.01",
+    "--rate": "peak learning rate; default: the optimizer's usual one, which for adamw is 0.004, "
+    "and 0.01 for digits",
+    "--tune": "give each method its best of 1, 3 and 9 times that rate, by the first seed; up to "
+    "three more are tried while the best is the highest or lowest",
     "--width": "of the model; default %(default)s, which is 0.1 M parameters for text",
     "--context": "bytes per text sample; default %(default)s",
     "--links LINK": "predict the time on a network such as '10 Gbit/s, 50 us'; may be repeated",
@@ -47,7 +54,10 @@ HELP = {
     "--runs FILE": "cache the runs in this file, and train only those that are missing",
     "--plot FILE": "plot the loss against steps, bytes and, if known, time",
 }
-ROW = "{:<28} {:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
+ROW = "{:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
+NAME_WIDTH = 28  # at least
+EDGE = "*"  # marks a tuned rate that is the highest or lowest tried
+Rates = dict[tuple[int, str], Rate]  # by number of ranks and method
 
 
 def main(argv: Sequence[str]) -> int:
@@ -65,17 +75,18 @@ def main(argv: Sequence[str]) -> int:
 
 def make_parser() -> ArgumentParser:
     parser = ArgumentParser("mpitrain compare", description=DESCRIPTION)
-    defaults = {"task": "text", "methods": ",".join(method_spec.known()), "ranks": "4"}
+    defaults = {"task": "text", "methods": ",".join(default_methods()), "ranks": "4"}
     training = {"steps": 300, "batch": 8, "seeds": 3, "rate": 0.0, "width": 64, "context": 64}
     timing = {"links": [], "per_node": 1, "slow": 1.0, "as_good": False, "seconds": []}
-    add_options(parser, HELP, **defaults, **training, **timing)
+    add_options(parser, HELP, **defaults, **training, **timing, tune=False)
     return parser
 
 
 def parse(argv: Sequence[str]) -> Namespace:
     """Parse and validate the options before anything is trained."""
     args = make_parser().parse_args(argv)
-    args.options = {name: method_spec.options(name) for name in method_spec.split(args.methods)}
+    args.methods = {name: parse_method(name) for name in method_spec.split(args.methods)}
+    args.options = {name: method.options for name, method in args.methods.items()}
     args.sizes = sizes(args.ranks)
     if not args.options or min(args.steps, args.seeds, args.batch, args.per_node) < 1:
         raise UsageError("give at least one method, rank, step, seed and sample")
@@ -85,7 +96,6 @@ def parse(argv: Sequence[str]) -> Namespace:
     if not 0 <= args.rate < inf:
         raise UsageError(f"--rate={args.rate}: give a learning rate above 0, such as 0.004")
     config.check_choice("--task", args.task, TASKS)
-    args.rate = args.rate or TASKS[args.task].rate
     if args.plot:
         pyplot("--plot", args.plot)
     args.timed = time_to_loss.parse_seconds(args.seconds, len(args.options))
@@ -103,6 +113,8 @@ def parse(argv: Sequence[str]) -> Namespace:
         raise UsageError(
             "--as-good reports a time, so it needs --links, such as '10 Gbit/s, 50 us'"
         )
+    for name, method in args.methods.items():
+        check_method(name, method)
     return args
 
 
@@ -110,9 +122,10 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
     task = TASKS[args.task](args.batch, args.sizes[0], args.width, args.context)
     if args.links:  # time the model before the workers fill the cores
         args.step = step_time.get_profile(args.profile, task)
-    cases = product(args.sizes, args.options, [args.steps], range(args.seeds))
-    pool.submit([run_spec(args, *case) for case in cases])
-    results = {size: compare_at(size, pool, args) for size in args.sizes}
+    rates = choose_rates(pool, args)
+    cases = product(rates.items(), range(args.seeds))
+    pool.submit([run_spec(args, *key, rate.value, args.steps, seed) for (key, rate), seed in cases])
+    results = {size: compare_at(size, pool, args, rates) for size in args.sizes}
     runs = {size: result.runs for size, result in results.items()}
     seconds = {size: result.seconds for size, result in results.items()}
     if len(results) > 1:
@@ -127,37 +140,67 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
         plots.draw_curves(runs, results[args.sizes[-1]], task, args)
 
 
-def run_spec(args: Namespace, size: int, method: str, steps: int, seed: int) -> RunSpec:
+def choose_rates(pool: TrainingPool, args: Namespace) -> Rates:
+    """Return the peak learning rates. With --tune, train the first seed at several."""
+
+    def final_losses(trials: list[tuple[tuple[int, str], float]]) -> list[float]:
+        specs = [run_spec(args, *key, rate, args.steps, 0) for key, rate in trials]
+        pool.submit(specs)
+        return [pool.result(spec).final_loss for spec in specs]
+
+    rates, to_tune = {}, {}
+    for size, (name, method) in product(args.sizes, args.methods.items()):
+        rate = method.fixed_rate or args.rate or method.usual_rate or TASKS[args.task].rate
+        rates[size, name] = Rate(rate)
+        if args.tune and not method.fixed_rate:
+            to_tune[size, name] = rate
+    return rates | best_rates(to_tune, final_losses)
+
+
+def run_spec(
+    args: Namespace, size: int, method: str, rate: float, steps: int, seed: int
+) -> RunSpec:
     spec = {"method": method, "steps": steps, "seed": seed, "ranks": size}
-    spec |= {name: getattr(args, name) for name in ("batch", "width", "context", "rate")}
+    spec |= {name: getattr(args, name) for name in ("batch", "width", "context")} | {"rate": rate}
     # Omitted at their defaults, so that --runs files without these keys still match.
     spec |= {"task": args.task} if args.task != "text" else {}
     return spec | ({"slow": args.slow} if args.slow > 1 else {})
 
 
 def train(spec: RunSpec) -> Run:
-    ranks, options, slow = spec["ranks"], method_spec.options(spec["method"]), spec.get("slow", 1.0)
+    ranks, method, slow = spec["ranks"], parse_method(spec["method"]), spec.get("slow", 1.0)
     task = make_task(spec.get("task", "text"), spec["batch"], ranks, spec["width"], spec["context"])
-    return train_ranks(task, options, ranks, spec["steps"], spec["seed"], spec["rate"], slow)
+    steps, seed, rate = spec["steps"], spec["seed"], spec["rate"]
+    return train_ranks(task, method.options, ranks, steps, seed, rate, slow, method.make_optimizer)
 
 
-def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
+def compare_at(size: int, pool: TrainingPool, args: Namespace, rates: Rates) -> Results:
     """Train each method on `size` ranks, and print its row."""
 
     def get_runs(name: str, steps: int) -> list[Run]:
-        specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
+        rate = rates[size, name].value
+        specs = [run_spec(args, size, name, rate, steps, seed) for seed in range(args.seeds)]
         if steps != args.steps:
             pool.submit(specs)
         return [pool.result(spec) for spec in specs]
 
+    def print_row(name: str, cells: Sequence[str], rate: str) -> None:
+        width = max(NAME_WIDTH, *map(len, args.methods))
+        pool.print(f"{name:<{width}} {ROW.format(*cells)}" + f"  {rate}" * args.tune)
+
     methods, seeds = args.options, f"{args.seeds} seed{'s' * (args.seeds > 1)}"
     setup = f"{size} ranks in one process, {args.steps} steps of {args.batch} samples each, {seeds}"
     pool.print(f"# {setup}; {TASKS[args.task].unit} on held-out samples, min .. max")
-    pool.print(ROW.format("method", "loss", "", "vs. first", "accuracy", "bytes/step", "of dense"))
+    print_row("method", ["loss", "", "vs. first", "accuracy", "bytes/step", "of dense"], "rate")
     runs, first = {}, next(iter(methods))
     for name in methods:
         runs[name] = get_runs(name, args.steps)
-        pool.print(format_row(name, runs[name], runs[first], args.steps))
+        rate = f"{rates[size, name].value:g}" + EDGE * rates[size, name].at_edge
+        print_row(name, row_cells(runs[name], runs[first], args.steps), rate)
+    if any(rates[size, name].at_edge for name in methods):
+        pool.print(
+            f"# {EDGE} the highest or lowest rate tried; to search further, give it as --rate"
+        )
     for name, options in methods.items():
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
@@ -174,10 +217,10 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     return Results(runs, seconds, {name: result.runs for name, result in reached.items()})
 
 
-def format_row(name: str, runs: list[Run], baseline: list[Run], steps: int) -> str:
+def row_cells(runs: list[Run], baseline: list[Run], steps: int) -> list[str]:
     losses = [run.final_loss for run in runs]
     gap = mean(run.final_loss - other.final_loss for run, other in zip(runs, baseline, strict=True))
     loss = f"{mean(losses):.3f}", f"{min(losses):.3f} .. {max(losses):.3f}", f"{gap:+.3f}"
     sent, dense = runs[0].sent[-1], runs[0].dense
     traffic = format_size(int(sent / steps)), f"{100 * sent / dense:.1f} %" if dense else "-"
-    return ROW.format(name, *loss, tables.percent([run.accuracy for run in runs]), *traffic)
+    return [*loss, tables.percent([run.accuracy for run in runs]), *traffic]

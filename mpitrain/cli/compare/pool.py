@@ -88,6 +88,7 @@ class TrainingPool:
 
     def submit(self, specs: Sequence[RunSpec]) -> None:
         missing = [spec for spec in specs if self._cache.get(spec) is None]
+        missing = [spec for spec in missing if cache_key(spec) not in self._futures]
         work, cores = sum(map(work_of, missing)), min(launch.cores(), len(missing))
         self._total += work
         if self._workers is None:

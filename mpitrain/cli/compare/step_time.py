@@ -9,6 +9,7 @@ import torch
 from mpitrain.cli.advise.calibration import Speeds
 from mpitrain.cli.advise.trace_profile import load_profile
 from mpitrain.cli.common.method_spec import Options
+from mpitrain.cli.compare.methods import split_optimizer
 from mpitrain.cli.compare.tasks import Task
 from mpitrain.cli.describe.measure import WARMUP, Profiler, layers
 from mpitrain.cli.perfmodel.message_cost import encoders
@@ -54,7 +55,7 @@ def predict(
             return nan
         step = partial(dense_step, schedule="wait_free", cluster=cluster)
         if options:
-            speed = Speeds().rate(name, *encoders(options, cluster))
+            speed = Speeds().rate(split_optimizer(name)[1], *encoders(options, cluster))
             step = partial(method_step, options=options, cluster=cluster, speed=speed)
         return with_straggler(step, profile, options.get("synchronizer"), size, slow).seconds
 

@@ -4,20 +4,23 @@ import copy
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from mpitrain.cli.common import optimizers
 from mpitrain.cli.common.method_spec import Options
+from mpitrain.cli.common.optimizers import MakeOptimizer
 from mpitrain.cli.compare.tasks import Task
 from mpitrain.comm import threaded
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.synchronizers.ssp import SSP
 
 TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
+ADAMW = optimizers.TABLE["adamw"].make
 History = tuple[list[float], list[float], float]  # a rank's `losses`, `sent` and `dense`
 
 
@@ -34,7 +37,7 @@ class Run(NamedTuple):
 class SharedUpdate:
     """Computes each update once for all ranks with equal gradients, saving a third of a step."""
 
-    def __init__(self, model: nn.Module, make_optimizer: Callable[..., Optimizer]) -> None:
+    def __init__(self, model: nn.Module, make_optimizer: MakeOptimizer) -> None:
         self.params = list(copy.deepcopy(model).parameters())
         self._optimizer, self._lock, self._steps = make_optimizer(self.params), threading.Lock(), 0
 
@@ -67,23 +70,28 @@ class SharedOptimizer(Optimizer):
             param.copy_(shared)
 
 
-def adamw(params: Iterable[Tensor]) -> Optimizer:
-    return torch.optim.AdamW(params, betas=(0.9, 0.95), weight_decay=0.1)
-
-
 def train_ranks(
-    task: Task, options: Options, ranks: int, steps: int, seed: int, rate: float, slow: float = 1.0
+    task: Task,
+    options: Options,
+    ranks: int,
+    steps: int,
+    seed: int,
+    rate: float,
+    slow: float = 1.0,
+    make_optimizer: MakeOptimizer = ADAMW,
 ) -> Run:
     """Train on `ranks` threads. The last rank takes `slow` times as long for a step."""
     initial = task.model(seed)
     models = [copy.deepcopy(initial) for _ in range(ranks)]  # the threads share one generator
     synchronizer = options.get("synchronizer", "bsp")
-    shared = SharedUpdate(initial, adamw) if synchronizer == "bsp" else None
+    shared = SharedUpdate(initial, make_optimizer) if synchronizer == "bsp" else None
     timing_matters = isinstance(synchronizer, SSP) or getattr(synchronizer, "own_pace", False)
     slow = slow if timing_matters else 1.0
 
     def program(comm: threaded.Comm) -> History:
-        return train_rank(comm, models[comm.rank], task, options, steps, seed, rate, slow, shared)
+        model = models[comm.rank]
+        inner = SharedOptimizer(model, shared) if shared else make_optimizer(model.parameters())
+        return train_rank(comm, model, task, options, steps, seed, rate, slow, inner)
 
     results = threaded.run(ranks, program, seconds=TIMEOUT, turns=not timing_matters)
     losses, sent, dense = zip(*results, strict=True)
@@ -101,10 +109,10 @@ def train_rank(
     seed: int,
     rate: float,
     slow: float = 1.0,
-    shared: SharedUpdate | None = None,
+    inner: Optimizer | None = None,
 ) -> History:
     """Train one rank. The history is by global step: asynchronous ranks take more or fewer."""
-    inner = SharedOptimizer(model, shared) if shared else adamw(model.parameters())
+    inner = inner or ADAMW(model.parameters())
     options = {"bucket_bytes": 1 << 20, "schedule": "at_end", **options}
     optimizer = DistributedOptimizer(inner, model, comm, **options)
     losses: list[float] = []

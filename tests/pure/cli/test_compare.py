@@ -1,6 +1,8 @@
 """`mpitrain compare`: pictures that are told, times against closed forms, what it refuses."""
 
+import json
 import sys
+from math import log, nan
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -12,14 +14,15 @@ import torch  # noqa: E402
 from patience import until  # noqa: E402
 
 from mpitrain.cli import main  # noqa: E402
-from mpitrain.cli.common import method_spec  # noqa: E402
+from mpitrain.cli.common import method_spec, optimizers  # noqa: E402
 from mpitrain.cli.compare import main as command  # noqa: E402
-from mpitrain.cli.compare import plots, pool, step_time  # noqa: E402
+from mpitrain.cli.compare import methods, plots, pool, step_time  # noqa: E402
 from mpitrain.cli.compare.tasks import Digits  # noqa: E402
-from mpitrain.cli.compare.train import train_rank, train_ranks  # noqa: E402
+from mpitrain.cli.compare.train import Run, train_rank, train_ranks  # noqa: E402
 from mpitrain.cli.perfmodel import constants  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.comm import threaded  # noqa: E402
+from mpitrain.errors import UsageError  # noqa: E402
 from mpitrain.synchronizers.asp import ASP  # noqa: E402
 
 
@@ -32,7 +35,6 @@ def pictures(monkeypatch):
     images = np.clip(patterns[digits] + draw.normal(0, 2, (600, 8, 8)), 0, 16)
     module = ModuleType("sklearn.datasets")
     module.load_digits = lambda: SimpleNamespace(images=images, target=digits)
-    monkeypatch.setitem(sys.modules, "sklearn", ModuleType("sklearn"))
     monkeypatch.setitem(sys.modules, "sklearn.datasets", module)
 
 
@@ -193,6 +195,55 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
     assert len((tmp_path / "runs").read_text().splitlines()) == 2
 
 
+@pytest.mark.parametrize("rest", ["dense", "local_sgd(every=1)"])
+def test_a_named_optimizer_trains_as_in_plain_torch(rest):
+    spec = {"method": f"sgd(momentum=0.5)+{rest}", "task": "digits", "ranks": 3, "steps": 4}
+    run = command.train(spec | {"seed": 0, "batch": 8, "width": 8, "context": 1, "rate": 0.3})
+    task = Digits(8, 3, width=8)
+    model = task.model(0)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.5)
+    for step in range(4):
+        optimizer.param_groups[0]["lr"] = 0.3 * (1.05 - step / 4)
+        optimizer.zero_grad()
+        (sum(task.loss(model, 0, step, rank) for rank in range(3)) / 3).backward()
+        optimizer.step()
+    assert run.final_loss == pytest.approx(task.evaluate(model)[0], rel=1e-5)
+
+
+def test_a_method_gets_the_optimizer_that_it_needs_unless_it_names_one(monkeypatch):
+    monkeypatch.setitem(
+        optimizers.TABLE, "other", optimizers.Entry(torch.optim.SGD, 1.0, ("int4",))
+    )
+    assert methods.split_optimizer("gossip+int4") == ("other", "gossip+int4")
+    assert methods.split_optimizer("int4+sgd") == ("sgd", "int4")
+    assert "other" in methods.default_methods() and "adamw" not in methods.default_methods()
+
+
+def test_other_commands_refuse_an_optimizer():
+    with pytest.raises(UsageError, match="sgd is an optimizer, which only mpitrain compare takes"):
+        method_spec.options("sgd+int8")
+
+
+def test_tuning_finds_each_best_rate_with_the_first_seed(monkeypatch, tmp_path, capsys):
+    best = {"dense": 0.012, "int8": 0.108, "int4": 0.00133, "top_k": 100, "sgd+int8": 0.036}
+    best["adamw(lr=0.05)"] = 0.012
+
+    def train(spec):  # diverges far above the best rate
+        distance = log(spec["rate"] / best[spec["method"]])
+        return Run([1.0] * spec["steps"], [8.0], 1 + abs(distance) if distance < 1 else nan, 8.0)
+
+    monkeypatch.setattr(command, "train", train)
+    words = "compare --task digits --rate 0.004 --steps 4 --tune -n 2..4".split()
+    words += ["--methods", ",".join(best), "--runs", str(tmp_path / "runs"), "--as-good"]
+    assert main([*words, "--links", "1 Gbit/s, 50 us", "--profile", "resnet50"]) == 0
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()[2:8]]
+    assert [row[-1] for row in rows] == ["0.012", "0.108", "0.00133", "0.972*", "0.036", "0.05"]
+    specs = [json.loads(line)[0] for line in (tmp_path / "runs").read_text().splitlines()]
+    dense = [(s["seed"], s["rate"]) for s in specs if (s["method"], s["ranks"]) == ("dense", 4)]
+    assert dense == [(0, 0.004), (0, 0.012), (0, 0.036), (1, 0.012), (2, 0.012)]
+    assert {s["rate"] for s in specs if s["method"] == "top_k" and s["steps"] > 4} == {0.972}
+
+
 def test_many_methods_are_drawn_as_a_table(tmp_path):
     pytest.importorskip("matplotlib")
     methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.COLORS))
@@ -237,6 +288,12 @@ def test_names_beside_lines_do_not_overlap():
         (["--slow", "0.5"], "--slow=0.5"),
         (["--steps", "0"], "at least one"),
         (["--methods", "int9"], "int8"),
+        (["--methods", "adam+int8"], "adamw"),
+        (["--methods", "sgd+adamw"], "two optimizers"),
+        (["--methods", "sgd(0.1)"], "name the options"),
+        (["--methods", "sgd(lr=0)"], "above 0"),
+        (["--methods", "sgd(beta=0.9)"], "'beta'"),
+        (["--methods", "sgd(momentum=0.9)+dgc"], "count twice"),
         (["--context", "0"], "--context=0"),
         (["--rate", "-1"], "--rate=-1"),
         (["--slow", "1000"], "below 1000"),

@@ -1,0 +1,22 @@
+"""The optimizers that a method of `mpitrain compare` can name, as in sgd(momentum=0.9)+int8."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+import torch
+
+MakeOptimizer = Callable[..., torch.optim.Optimizer]  # takes the parameters, `lr` and options
+
+
+class Entry(NamedTuple):
+    make: MakeOptimizer
+    rate: float | None  # the usual peak learning rate, or None for the task's; --tune starts here
+    default_for: tuple[str, ...] = ()  # the synchronizers and compressors that need this optimizer
+
+
+DEFAULT = "adamw"
+TABLE = {
+    "adamw": Entry(partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1), None),
+    "sgd": Entry(torch.optim.SGD, 0.1),
+}
