@@ -233,7 +233,7 @@ def test_tuning_finds_each_best_rate_with_the_first_seed(monkeypatch, tmp_path, 
         return Run([1.0] * spec["steps"], [8.0], 1 + abs(distance) if distance < 1 else nan, 8.0)
 
     monkeypatch.setattr(command, "train", train)
-    words = "compare --task digits --rate 0.004 --steps 4 --tune -n 2..4".split()
+    words = ["compare", "--task=digits", "--rate=0.004", "--steps=4", "--tune", "--ranks=2..4"]
     words += ["--methods", ",".join(best), "--runs", str(tmp_path / "runs"), "--as-good"]
     assert main([*words, "--links", "1 Gbit/s, 50 us", "--profile", "resnet50"]) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[2:8]]
