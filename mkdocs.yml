@@ -66,6 +66,7 @@ nav:
       - jobs.md
       - checkpoints.md
       - resume.md
+      - data.md
       - validation.md
       - choosing.md
       - schedules.md

@@ -42,6 +42,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     )
     from mpitrain.data import Sampler
     from mpitrain.data.checks import check_data
+    from mpitrain.data.hdf5 import HDF5Dataset
     from mpitrain.data.resume import Loop
     from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
     from mpitrain.optim.optimizer import DistributedOptimizer
@@ -72,6 +73,7 @@ _HOMES = {
                    "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
     "data": "Sampler",
     "data.checks": "check_data",
+    "data.hdf5": "HDF5Dataset",
     "data.resume": "Loop",
     "optim.ddp": "DDPState register_compression register_synchronizer",
     "optim.optimizer": "DistributedOptimizer",
@@ -87,7 +89,7 @@ __all__ = [
     "LocalSGD", "Loop", "Natural", "OneBit", "PowerSGD", "Progress", "QSGD", "RandomK", "SSP",
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
-    "DDPState", "register_compression", "register_synchronizer",
+    "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

@@ -1,0 +1,239 @@
+"""HDF5Dataset: a map-style torch dataset over the first axis of arrays in HDF5 files."""
+
+from __future__ import annotations
+
+import glob
+import operator
+import os
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
+from typing import Any
+from zlib import crc32
+
+import numpy
+import torch
+
+from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
+from mpitrain.errors import UsageError
+from mpitrain.utils.protocols import Group
+from mpitrain.utils.user_code import warn
+
+Path = str | os.PathLike[str]
+
+
+class HDF5Dataset(torch.utils.data.Dataset[Any]):
+    """A dataset whose samples are the rows of arrays in one or more HDF5 files.
+
+    Numbers are returned as tensors of the stored dtype, strings as `str`, and compound types as
+    dicts. Each process opens the files itself, read-only and without locks, so DataLoader workers
+    of any start method can use it. Local, unless `comm` is given.
+
+    Args:
+        paths: A file, a pattern such as `"train/*.h5"`, or a list of these. The samples follow
+            the order of the list; the matches of a pattern, a set or an iterator such as
+            `Path.glob` are sorted by name.
+        keys: The name of an array in every file, or a list of names. With a list, a sample is a
+            tuple. The arrays of one file must have the same length.
+        transform: A function that takes a sample and returns the sample to use.
+        comm: A Communicator whose ranks divide the checking of the files among themselves. All its
+            ranks must then call this with the same files. By default each rank checks every file.
+
+    Attributes:
+        paths: The absolute paths of the files.
+        chunks: `(samples, samples per chunk)` of each file, for `Sampler(chunks=...)`.
+
+    Raises:
+        UsageError: A file cannot be opened, lacks a key, or differs from the first in dtype or
+            sample shape. With `comm`, on all ranks.
+
+    Example:
+        ```python
+        dataset = mt.HDF5Dataset("train/*.h5", ["images", "labels"])
+        image, label = dataset[0]
+        ```
+    """
+
+    def __init__(
+        self,
+        paths: Path | Iterable[Path],
+        keys: str | Sequence[str],
+        transform: Callable[[Any], Any] | None = None,
+        *,
+        comm: Group | None = None,
+    ) -> None:
+        self._owner = object()  # identifies this dataset's files in OPEN_FILES
+        names = [keys] if isinstance(keys, str) else keys
+        if not (isinstance(names, list | tuple) and names) or not all(
+            isinstance(name, str) and name for name in names
+        ):
+            raise UsageError(f"keys={keys!r:.80}: give the name of an array, or a list of names")
+        if transform is not None and not callable(transform):
+            raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
+        self.keys, self.transform = tuple(names), transform
+        self._single = isinstance(keys, str)
+        self.paths, self._layouts = _scan(_as_list(paths), self.keys, comm)
+        _check_layouts(self.paths, self.keys, self._layouts)
+        self.chunks = [(layout.length, layout.chunk_length) for layout in self._layouts]
+        self._starts = [0, *accumulate(layout.length for layout in self._layouts)]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, index: int) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        """Return the samples of a batch. Reading them in file order decodes each chunk once."""
+        checked = [self._check_index(index) for index in indices]
+        order = sorted(range(len(checked)), key=checked.__getitem__)
+        samples: list[Any] = [None] * len(order)
+        for place, sample in zip(order, self._read(sorted(checked)), strict=True):
+            samples[place] = sample[0] if self._single else sample
+        return samples if self.transform is None else [self.transform(item) for item in samples]
+
+    def close(self) -> None:
+        """Close the files that this process has open. The next read opens them again."""
+        OPEN_FILES.close(self._owner)
+
+    def __del__(self) -> None:
+        if OPEN_FILES is not None and "_owner" in vars(self):  # None while Python shuts down
+            OPEN_FILES.close(self._owner)
+
+    def _check_index(self, index: int) -> int:
+        try:
+            number, length = operator.index(index), self._starts[-1]
+        except TypeError:
+            raise TypeError(
+                f"index {index!r:.60}: give one integer; for batches, use "
+                "DataLoader(dataset, batch_sampler=sampler)"
+            ) from None
+        if not -length <= number < length:
+            raise IndexError(f"index {number} is out of range for {length} samples")
+        return number % length
+
+    def _read(self, indices: list[int]) -> Iterator[tuple[Any, ...]]:
+        """Yield the samples of sorted `indices`, reading adjacent rows in one call."""
+        # Slices, because HDF5 handles a list of rows of a chunked array element by element.
+        done = 0
+        while done < len(indices):
+            first = indices[done]
+            number = bisect_right(self._starts, first) - 1
+            most, count = min(len(indices) - done, self._starts[number + 1] - first), 1
+            while count < most and indices[done + count] == first + count:
+                count += 1
+            row = first - self._starts[number]
+            datasets = OPEN_FILES.get(self._owner, number, self._open).datasets
+            yield from zip(*(_rows(read(data, row, row + count)) for data in datasets), strict=True)
+            done += count
+
+    def _open(self, number: int) -> OpenFile:
+        file, expected = open_file(self.paths[number], self.keys), self._layouts[number]
+        found = file.layout
+        if found.length < expected.length or found.types != expected.types:
+            raise OSError(
+                f"{self.paths[number]!r} changed after the dataset was created: it had "
+                f"{expected.length} samples of {expected.types}, and has {found.length} of "
+                f"{found.types}"
+            )
+        return file
+
+
+def _rows(array: Any) -> list[Any]:
+    """Split an array along its first axis into values that torch's default collate takes."""
+    if array.dtype.names:
+        columns = [_rows(array[name]) for name in array.dtype.names]
+        return [
+            dict(zip(array.dtype.names, row, strict=True)) for row in zip(*columns, strict=True)
+        ]
+    if array.dtype.kind in "biufc":
+        # The type string also turns C's `long long`, which torch may refuse, into a sized type.
+        native = numpy.dtype(array.dtype.str).newbyteorder("=")
+        array = numpy.require(array, native, "CA").view(native)
+        return [torch.from_numpy(array[row, ...]) for row in range(len(array))]
+    return [_rows(row) if array.ndim > 1 else _element(row) for row in array]
+
+
+def _element(value: Any) -> Any:
+    """Convert a string, a variable-length array or an opaque value."""
+    if isinstance(value, bytes):
+        return value.decode(errors="surrogateescape")
+    return _rows(value[None])[0] if isinstance(value, numpy.ndarray) else value.tobytes()
+
+
+def _as_list(paths: Path | Iterable[Path]) -> list[str]:
+    given: Any = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
+    try:
+        names = [os.fsdecode(path) for path in given]
+    except TypeError:
+        names = []
+    if not names:
+        raise UsageError(f"paths={paths!r:.80}: give a file name, a pattern, or a list of these")
+    return sorted(names) if isinstance(paths, set | frozenset | Iterator) else names
+
+
+def _expand(names: list[str]) -> list[str]:
+    """Return absolute paths. A name is a pattern if it has a wildcard and no file has that name."""
+    paths = []
+    for name in map(os.path.expanduser, names):
+        is_pattern = glob.escape(name) != name and not os.path.lexists(name)
+        matches = sorted(glob.glob(name, recursive=True)) if is_pattern else [name]
+        if not matches:
+            raise UsageError(f"no file matches {name!r} in {os.getcwd()!r}")
+        paths += [
+            path if os.path.isabs(path) else os.path.join(os.getcwd(), path) for path in matches
+        ]
+    return paths
+
+
+def _scan(
+    names: list[str], keys: Sequence[str], comm: Group | None
+) -> tuple[list[str], list[Layout]]:
+    """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
+    if comm is None:
+        paths = _expand(names)
+        return paths, [open_file(path, keys).layout for path in paths]
+    if not hasattr(comm, "all_gather_object"):
+        raise UsageError(f"comm={comm!r:.80}: give the Communicator that mpitrain.init() returns")
+    digests = _gather(comm, lambda: crc32(ascii((names, keys)).encode()))
+    if len(set(digests)) > 1:
+        other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
+        raise UsageError(
+            f"rank {other} has other paths or keys than rank 0; pass the same on all ranks, or "
+            "leave out comm"
+        )
+    paths = _gather(comm, lambda: _expand(names) if comm.rank == 0 else None)[0]
+    mine = paths[comm.rank :: comm.size]
+    shares = _gather(comm, lambda: [open_file(path, keys).layout for path in mine])
+    return paths, [shares[number % comm.size][number // comm.size] for number in range(len(paths))]
+
+
+def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:
+    """Return each rank's result of `function`, or raise the first UsageError on all ranks."""
+    try:
+        result = function()
+    except UsageError as error:
+        result = UsageError(f"rank {comm.rank}: {error}")
+    results = list(comm.all_gather_object(result))
+    for result in results:
+        if isinstance(result, UsageError):
+            raise result
+    return results
+
+
+def _check_layouts(paths: list[str], keys: Sequence[str], layouts: list[Layout]) -> None:
+    """Raise if the files hold different kinds of samples; warn of chunks too large to cache."""
+    filled = [(path, layout) for path, layout in zip(paths, layouts, strict=True) if layout.length]
+    for path, layout in filled[1:]:
+        for key, first, other in zip(keys, filled[0][1].types, layout.types, strict=True):
+            if other != first:
+                raise UsageError(
+                    f"samples of {key!r} are {first:.200} in {filled[0][0]!r} but {other:.200} in "
+                    f"{path!r}; convert the file, or give it a dataset and transform of its own "
+                    "and join the datasets with ConcatDataset"
+                )
+    if slow := next((path for path, layout in filled if not layout.cacheable), None):
+        warn(
+            f"reading one sample of {slow!r} decodes more than {MAX_CACHE_NBYTES >> 20} MiB of "
+            "chunks, which is very slow; rewrite the file with chunks of a few whole samples"
+        )

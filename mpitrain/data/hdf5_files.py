@@ -1,0 +1,291 @@
+"""Opens and checks the files of an HDF5Dataset, and limits how many stay open in a process.
+
+The open files belong to the process, not to a dataset. So a dataset can always be pickled, the
+limits hold for any number of datasets, and all files can be closed before a fork. h5py closes a
+file, and frees its chunk caches, when the last reference to it is dropped.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+
+import h5py
+import numpy
+
+from mpitrain.errors import UsageError
+
+MAX_OPEN_FILES = 128
+MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
+MIN_CACHE_NBYTES = 1 << 20  # of one key, so that small keys such as labels are decoded once
+MAX_LISTED = 20  # entries of a file in an error message
+
+
+class Layout(NamedTuple):
+    """What a file holds under the keys."""
+
+    length: int
+    chunk_length: int  # samples per chunk, of the key with the largest samples
+    types: tuple[str, ...]  # dtype and shape of a sample, for each key
+    cacheable: bool  # whether the chunks that one sample lies in fit in the cache
+
+
+class OpenFile(NamedTuple):
+    """The datasets of one file, in the order of the keys."""
+
+    datasets: list[h5py.Dataset]
+    layout: Layout
+    cache_nbytes: int
+
+
+def open_file(path: str, keys: Sequence[str]) -> OpenFile:
+    """Open the datasets `keys` of a file; raise UsageError unless they hold samples."""
+    file = _open(path)
+    try:
+        layout, caches = _inspect(file, keys)
+        datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
+        return OpenFile(datasets, layout, sum(nbytes for _, nbytes in caches))
+    except BaseException as error:
+        file.close()  # or the traceback would keep it open
+        if isinstance(error, OSError | RuntimeError | TypeError):
+            raise UsageError(f"cannot read {path!r}: {error}") from error
+        raise
+
+
+def read(dataset: h5py.Dataset, start: int, stop: int) -> Any:
+    """Return `dataset[start:stop]`; an OSError names the file, the rows and a missing filter."""
+    try:
+        return dataset[start:stop]
+    except OSError as error:
+        cause = f"{error}; is the file damaged?"
+        if missing := _missing_filters(dataset):
+            cause = (
+                f"h5py lacks the compression filter {', '.join(missing)}; install hdf5plugin and "
+                "put `import hdf5plugin` at the top of the program"
+            )
+        where = f"{dataset.name.lstrip('/')}[{start}:{stop}] in {dataset.file.filename!r}"
+        raise OSError(f"{where}: {cause}") from error
+
+
+def _open(path: str) -> h5py.File:
+    try:
+        try:
+            return h5py.File(path, "r", locking=False)
+        except OSError as error:
+            if "locking" not in str(error):
+                raise
+            return h5py.File(path, "r")  # the program has it open, and HDF5 wants the same flags
+    except OSError as error:
+        raise UsageError(f"cannot open {path!r}: {_open_failure(path, error)}") from error
+
+
+def _open_failure(path: str, error: OSError) -> str:
+    """Return why h5py could not open `path`."""
+    if os.path.isdir(path):
+        return f"it is a directory; give files, or a pattern such as {os.path.join(path, '*.h5')!r}"
+    if error.errno:
+        return os.strerror(error.errno)
+    if "truncated file" in str(error):
+        return f"it is truncated; copy it again ({error})"
+    if "signature not found" not in str(error):
+        return f"it is damaged, or another program is writing it ({error})"
+    with open(path, "rb") as file:
+        head = file.read(32)
+    if head.startswith(b"version https://git-lfs"):
+        return "it is a Git LFS pointer; run `git lfs pull`"
+    return f"it is not an HDF5 file; it begins with {head[:16]!r}" if head else "it has 0 bytes"
+
+
+def _inspect(file: h5py.File, keys: Sequence[str]) -> tuple[Layout, list[tuple[int, int]]]:
+    """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
+    datasets = [_find(file, key) for key in keys]
+    lengths = {key: dataset.shape[0] for key, dataset in zip(keys, datasets, strict=True)}
+    if len(set(lengths.values())) > 1:
+        raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
+    stored = [_first_source(dataset) if dataset.is_virtual else dataset for dataset in datasets]
+    largest = max(stored, key=lambda dataset: math.prod(dataset.shape[1:]) * dataset.dtype.itemsize)
+    layout = Layout(
+        length=datasets[0].shape[0],
+        chunk_length=largest.chunks[0] if largest.chunks else 1,
+        types=tuple(f"{_type_name(dataset.dtype)} {dataset.shape[1:]}" for dataset in datasets),
+        cacheable=all(math.prod(_chunks_of_sample(data)) <= MAX_CACHE_NBYTES for data in stored),
+    )
+    return layout, [_cache_size(dataset) for dataset in stored]
+
+
+def _find(file: h5py.File, key: str) -> h5py.Dataset:
+    """Return the dataset `key`, if its first axis can be read as samples."""
+    try:
+        found = file[key]
+    except (KeyError, RuntimeError) as error:
+        if key not in file:
+            raise _refusal(file, f"there is no key {key!r}") from None
+        raise _refusal(file, f"{key!r} is {_describe(file, key)} ({error})") from None
+    if not isinstance(found, h5py.Dataset):
+        group = found if isinstance(found, h5py.Group) else file
+        raise _refusal(group, f"{key!r} is a {type(found).__name__.lower()}, not a dataset")
+    if not found.shape:
+        raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
+    if "unsupported" in (name := _type_name(found.dtype)):
+        raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
+    if _missing_filters(found):
+        read(found, 0, 1)  # may succeed: the writer skips an optional filter that it lacks too
+    return found
+
+
+def _first_source(virtual: h5py.Dataset) -> h5py.Dataset:
+    """Check the sources of a virtual dataset, since HDF5 reads a missing one as fill values."""
+    first, path = None, virtual.file.filename
+    plist = virtual.id.get_create_plist()
+    sources = [
+        (plist.get_virtual_filename(number), plist.get_virtual_dsetname(number))
+        for number in range(plist.get_virtual_count())
+    ]
+    for name, key in dict.fromkeys(sources):
+        if "%" in name + key:  # a pattern, which has as many sources as exist
+            continue
+        beside = os.path.join(os.path.dirname(path), os.path.basename(name))
+        places = [
+            os.path.join(os.path.dirname(path), name),
+            beside if os.path.isabs(name) else name,
+        ]
+        place = path if name == "." else next(filter(os.path.exists, places), places[0])
+        try:
+            source = _find(_open(place), key)
+        except UsageError as error:
+            raise UsageError(f"a source of {virtual.name!r} in {path!r}: {error}") from None
+        first = source if first is None else first
+    return first if first is not None and first.ndim == virtual.ndim else virtual
+
+
+def _type_name(dtype: numpy.dtype[Any]) -> str:
+    """Return a name that is the same for types that give the same kind of sample."""
+    if h5py.check_string_dtype(dtype):
+        return "string"
+    if (element := h5py.check_vlen_dtype(dtype)) is not None:
+        if not numpy.dtype(element).isnative:  # h5py returns these with their bytes swapped
+            return "unsupported big-endian variable-length"
+        return f"variable-length {_type_name(numpy.dtype(element))}"
+    if dtype.names:
+        return "{" + ", ".join(f"{name}: {_type_name(dtype[name])}" for name in dtype.names) + "}"
+    if dtype.subdtype:
+        return f"{_type_name(dtype.base)}{list(dtype.shape)}"
+    if dtype.kind in "biufcV" and dtype.char not in "gG":
+        return dtype.name
+    return f"unsupported {'reference' if h5py.check_ref_dtype(dtype) else dtype.name}"
+
+
+def _missing_filters(dataset: h5py.Dataset) -> list[str]:
+    plist = dataset.id.get_create_plist()
+    filters = [plist.get_filter(number) for number in range(plist.get_nfilters())]
+    return [
+        f"{code} {name.decode(errors='replace'):.40}".strip()
+        for code, _, _, name in filters
+        if not h5py.h5z.filter_avail(code)
+    ]
+
+
+def _chunks_of_sample(dataset: h5py.Dataset) -> tuple[int, int]:
+    """Return how many chunks are read whole to get one sample, and the bytes of each."""
+    if not (chunks := dataset.chunks):
+        return 0, 0
+    if chunks[1:] == dataset.shape[1:] and not dataset.id.get_create_plist().get_nfilters():
+        return 0, 0  # without a cache, HDF5 reads only the sample's bytes
+    count = math.prod(
+        -(-size // chunk) for size, chunk in zip(dataset.shape[1:], chunks[1:], strict=True)
+    )
+    itemsize = 16 if dataset.dtype.kind == "O" else dataset.dtype.itemsize  # a heap address
+    return count, math.prod(chunks) * itemsize
+
+
+def _cache_size(dataset: h5py.Dataset) -> tuple[int, int]:
+    """Return the hash slots and bytes of a cache for the chunks of the sample read last."""
+    count, chunk_nbytes = _chunks_of_sample(dataset)
+    if not count:
+        return 1, 0
+    if count * chunk_nbytes > MAX_CACHE_NBYTES:
+        return 1, chunk_nbytes  # HDF5 needs this much to decode a chunk anyway
+    # Twice the count covers compound types, whose chunks can be larger than numpy's itemsize says.
+    count *= 2 if dataset.dtype.names else 1
+    count = max(count, min(MIN_CACHE_NBYTES // chunk_nbytes, 1024))
+    # HDF5's hash rounds the number of chunks along each axis up to a power of two.
+    return (count << dataset.ndim) + 1, count * chunk_nbytes
+
+
+def _with_cache(file: h5py.File, key: str, cache: tuple[int, int]) -> h5py.Dataset:
+    access = h5py.h5p.create(h5py.h5p.DATASET_ACCESS)
+    access.set_chunk_cache(*cache, 0.0)  # 0: evict the least recently used chunk
+    return h5py.Dataset(h5py.h5d.open(file.id, key.encode(), access), readonly=True)
+
+
+def _refusal(group: h5py.Group, problem: str) -> UsageError:
+    return UsageError(f"{group.file.filename!r}: {problem}. It has {_contents(group)}")
+
+
+def _contents(top: h5py.Group) -> str:
+    """Return the first entries below a group, breadth first; links may form a cycle."""
+    prefix = f"{top.name}/".lstrip("/")
+    names = [name for name in islice(top, MAX_LISTED + 1) if isinstance(name, str)]
+    entries = []
+    for name in islice(names, MAX_LISTED):  # the list grows meanwhile
+        entries.append(f"{prefix + name!r:.80}: {_describe(top, name):.160}")
+        if entries[-1].endswith(": a group"):
+            names += [f"{name}/{child}" for child in islice(top[name], MAX_LISTED)]
+    return "; ".join(entries + ["and more"] * (len(names) > MAX_LISTED)) or "no entries"
+
+
+def _describe(group: h5py.Group, name: str) -> str:
+    try:
+        found = group[name]
+        if isinstance(found, h5py.Dataset):
+            return f"{_type_name(found.dtype)} {found.shape}"
+        return f"a {type(found).__name__.lower()}"
+    except (KeyError, OSError, RuntimeError, TypeError):
+        link = group.get(name, getlink=True)
+    if isinstance(link, h5py.ExternalLink):
+        return f"a broken link to {link.path!r} in {link.filename!r}"
+    return f"a broken link to {link.path!r}" if isinstance(link, h5py.SoftLink) else "unreadable"
+
+
+class FileCache:
+    """The open files of this process; the least recently used are closed first."""
+
+    def __init__(self) -> None:
+        self._files: dict[tuple[object, int], OpenFile] = {}  # the oldest first
+        self._lock = threading.RLock()  # reentrant, since a dataset's __del__ calls `close`
+        os.register_at_fork(
+            before=self._before_fork,
+            after_in_parent=self._lock.release,
+            after_in_child=self._lock.release,
+        )
+
+    def get(self, owner: object, number: int, opener: Callable[[int], OpenFile]) -> OpenFile:
+        """Return file `number` of `owner`, from `opener(number)` if it is not open."""
+        with self._lock:
+            known = self._files.pop((owner, number), None)
+            file = self._files[owner, number] = known or opener(number)
+            while not known and len(self._files) > 1 and self._is_over_limit():
+                self._files.pop(list(self._files)[0], None)
+            return file
+
+    def close(self, owner: object) -> None:
+        """Close the files of `owner`."""
+        with self._lock:
+            for key in list(self._files):
+                if key[0] is owner:
+                    self._files.pop(key, None)
+
+    def _is_over_limit(self) -> bool:
+        nbytes = sum(file.cache_nbytes for file in list(self._files.values()))
+        return len(self._files) > MAX_OPEN_FILES or nbytes > MAX_CACHE_NBYTES
+
+    def _before_fork(self) -> None:
+        self._lock.acquire()
+        self._files.clear()
+
+
+OPEN_FILES = FileCache()
