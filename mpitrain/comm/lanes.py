@@ -144,6 +144,15 @@ class GroupLane:
         return self._caller.all_to_all(self.lane, span_of(flat, "all_to_all"),
                                        span_of(out, "all_to_all"), out, False, what)
 
+    def all_to_all_v(self, flat, sent, received, what=None):
+        """Send consecutive blocks of `flat`, in host memory: `sent[r]` elements to each rank r.
+
+        The Work's result joins the `received[r]` elements from each rank r. Both are numpy arrays.
+        """
+        out = empty_like(flat, (int(received.sum()),))
+        source, target = span_of(flat, "all_to_all_v"), span_of(out, "all_to_all_v")
+        return self._caller.all_to_all_v(self.lane, source, sent, target, received, out, what)
+
     def swap(self, flat, to, source=None, what=None):
         """Send the first half of `flat` to rank `to`, and fill the second from rank `source`.
 

@@ -248,6 +248,20 @@ class Channel:
         work.value = out
         return work
 
+    def all_to_all_v(self, flat: Tensor, sent: Any, received: Any, what: Label = None) -> Work:
+        def combine(calls: list[tuple[Sequence[Tensor], Sequence[Tensor]]]) -> None:
+            for rank, (_, targets) in enumerate(calls):
+                for target, (blocks, _) in zip(targets, calls, strict=True):
+                    target.copy_(blocks[rank].view_as(target))
+
+        self.log.append(what)
+        self.comm.sent.append((what, flat.nbytes))
+        out = flat.new_empty(int(received.sum()))
+        blocks = flat.split(sent.tolist()), out.split(received.tolist())
+        work = self.submit(("all_to_all_v", flat.dtype, what), blocks, combine)
+        work.value = out
+        return work
+
     def swap(self, flat: Tensor, to: int, source: int | None = None, what: Label = None) -> Work:
         """Send the first half of `flat` to rank `to`, and fill the second from rank `source`."""
 

@@ -200,6 +200,15 @@ class Caller:
         self._launch(lane, work.crossing.fill(make), call, blocking)
         return work
 
+    def all_to_all_v(self, lane, source, sent, target, received, value, what=None):
+        """Submit an all-to-all of `sent` and `received` elements per rank; return its Work."""
+        call = Call(f"all_to_all_v {source.dtype.name}")
+        work = Work(self.engine, lane, what or call.what, value, call=call.what)
+        start = partial(library.all_to_all_v, lane.comm, source, sent, target, received)
+        operation = Operation(work, call=start, keep=(source.owner, target.owner))
+        self._launch(lane, operation, call, blocking=False)
+        return work
+
     def duplicate(self, lane, what):
         """Return a duplicate of the communicator of `lane`, for `what`. Collective, blocking."""
         made = []

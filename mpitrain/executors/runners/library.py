@@ -77,6 +77,14 @@ def all_to_all(comm, source, target):
     return Call(comm.Ialltoall([_memory(source), kind], [_memory(target), kind]))
 
 
+def all_to_all_v(comm, source, sent, target, received):
+    """Start an all-to-all of consecutive blocks, of `sent` and `received` elements; a Call."""
+    _check_count(max(source.count, target.count))
+    kind = _TYPES[source.dtype.name]
+    return Call(comm.Ialltoallv([_memory(source), sent.tolist(), kind],
+                                [_memory(target), received.tolist(), kind]))
+
+
 def duplicate(comm):
     """Start duplicating `comm`; return the duplicate, usable once the Call has ended, and the Call.
 
