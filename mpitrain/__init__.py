@@ -52,6 +52,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.synchronizers import (
         ASP,
         EASGD,
+        LASG,
         SSP,
         Backup,
         CoCoD,
@@ -80,7 +81,7 @@ _HOMES = {
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
     "runtime.steps": "note_step",
-    "synchronizers": "ASP EASGD SSP Backup CoCoD DiLoCo Gossip LocalSGD Stale",
+    "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD Stale",
 }
 
 __all__ = [
@@ -90,6 +91,7 @@ __all__ = [
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
+    "LASG",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

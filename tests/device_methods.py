@@ -29,7 +29,7 @@ METHODS = {
     "gossip+int8": {"synchronizer": "gossip", "compressor": "int8"},
 }
 TIMING_DEPENDENT = ("ssp", "backup", "asp")
-DDP_METHODS = [name for name in METHODS if name not in ("stale", *TIMING_DEPENDENT)]
+DDP_METHODS = [name for name in METHODS if name not in ("stale", "lasg", *TIMING_DEPENDENT)]
 
 
 def with_optimizer(net, optimizer, options):

@@ -19,6 +19,7 @@ class Traffic(NamedTuple):
         late: Number of this rank's gradients that were too late for their step.
         within_node: The part of `sent` that hierarchical compression kept inside the node, where
             it is not compressed.
+        skipped: Number of uploads that this rank has skipped under `LASG`.
     """
 
     sent: int
@@ -29,6 +30,7 @@ class Traffic(NamedTuple):
     gain: float
     late: int = 0
     within_node: int = 0
+    skipped: int = 0
 
     def __str__(self) -> str:
         share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
@@ -48,6 +50,8 @@ class Traffic(NamedTuple):
             parts.append("compression does not help here")
         if self.late:
             parts.append(f"{self.late} times too late for a step")
+        if self.skipped:
+            parts.append(f"{self.skipped} uploads skipped")
         return "; ".join(parts)
 
 
@@ -57,6 +61,7 @@ class Meter:
     def __init__(self, size: int) -> None:
         self.size = size
         self.sent = self.dense = self.seconds = self.within_node = 0.0
+        self.skipped = 0
         self._share = (size - 1) / size  # a rank does not send its own chunk
 
     def send(self, nbytes: int, times: int) -> None:

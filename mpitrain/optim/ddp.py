@@ -27,7 +27,7 @@ from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import Options, check_combination
 from mpitrain.optim.strategy import Strategy
-from mpitrain.synchronizers import ASP, SSP, Backup, Stale
+from mpitrain.synchronizers import ASP, LASG, SSP, Backup, Stale
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
@@ -368,7 +368,7 @@ def _check_options(
     compressors.assign_compressors(compressor, list(named.values()), list(named))
     if method is None:
         return options
-    if isinstance(method, (ASP, SSP, Backup, Stale)):
+    if isinstance(method, (ASP, LASG, SSP, Backup, Stale)):
         raise UsageError(
             f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
             "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'cocod', 'easgd' or 'gossip'"

@@ -27,7 +27,7 @@ from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
-from mpitrain.synchronizers import SSP, Gossip, Stale, outer_momentum
+from mpitrain.synchronizers import LASG, SSP, Gossip, Stale, outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
@@ -253,8 +253,8 @@ class Strategy:
         meter, rounds = self._meter, self.rounds
         residual = hypot(*(state.norm() for kind, state in self._states if kind in RESIDUALS))
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
-        within_node = int(meter.within_node)
-        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, late, within_node)
+        counts = late, int(meter.within_node), meter.skipped
+        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts)
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
@@ -375,6 +375,7 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
         and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
         and not getattr(comm, "single_queue", False)  # we would have to create process groups
         and waits_for_all_ranks(options["synchronizer"])
+        and not isinstance(options["synchronizer"], LASG)  # each rank decides whether it uploads
     )
 
 

@@ -27,6 +27,7 @@ from mpitrain.compressors.exchange import (
     ACCUMULATION_DTYPES,
     all_gather,
     chunk_bounds,
+    dense,
     mean_compressor,
     reduce_scatter,
 )
@@ -89,6 +90,13 @@ class CompressedTransport:
         if probe:
             return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
         return self._pipeline.begin(self._reduce(compressor, part), part.what)
+
+    def start_wrapped(self, part: Part, wrap: Callable[[Steps], Steps]) -> Work:
+        """Launch wrap(exchange), where `exchange` yields the requests that average `part`."""
+        compressor = bucket_compressor(part)
+        if compressor is None:
+            return self._pipeline.begin(wrap(dense(part.span, None)), part.what)
+        return self._pipeline.begin(wrap(self._reduce(compressor, part)), part.what)
 
     def scatter(self, part: Part) -> Work:
         if part.bucket is None:

@@ -56,9 +56,12 @@ class ReduceBuffer:
         trained = float(self.counts[0])
         return size / trained if trained else 0.0
 
-    def launch(self, transport: CompressedTransport, channel: Channel) -> None:
+    def mark_used(self) -> None:
         for slot, used in zip(self.replica.arena.slots, self.used, strict=True):
             slot.used = used  # an unused parameter keeps its residual, since it may get no update
+
+    def launch(self, transport: CompressedTransport, channel: Channel) -> None:
+        self.mark_used()
         launch(transport, self.replica.arena, self.parts)
         self._work = channel.all_reduce(self.counts, op="sum", what="who has trained")
 
@@ -146,7 +149,7 @@ class ReduceQueue:
 
 
 class PipelinedMethod(LocalMethod):
-    """The base of Stale and SSP: each step launches an all-reduce, with `depth` in flight."""
+    """The base of Stale, SSP and LASG: each step launches an exchange, with `depth` in flight."""
 
     def __init__(self, tools: Tools, depth: int) -> None:
         self._tools, self._depth, self._queue = tools, depth, ReduceQueue(tools)

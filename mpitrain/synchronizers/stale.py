@@ -90,7 +90,10 @@ class DelayedGradients(PipelinedMethod):
         self.replicas_equal = True
 
     def _apply(self, buffer: ReduceBuffer) -> None:
+        self._step_with(buffer)
+        self._queue.release(buffer)
+
+    def _step_with(self, buffer: ReduceBuffer) -> None:
         factor = buffer.correction(self._tools.comm.size)
         if factor and self.replicas_equal:
             delayed_reduce.step_with(buffer, factor, self._tools.optimizer, self._tools.params)
-        self._queue.release(buffer)

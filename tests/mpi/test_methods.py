@@ -25,6 +25,8 @@ METHODS = {
 
 
 SHORT = {
+    "lasg": {"synchronizer": mt.LASG(0.8, max_delay=3)},
+    "sasg": {"synchronizer": mt.LASG(0.8, max_delay=3), "compressor": mt.TopK(0.05)},
     "gtop_k": {"compressor": mt.GTopK(0.05)},
     "scale_com": {"compressor": mt.ScaleCom(0.05)},
     "threshold": {"compressor": mt.Threshold(0.01)},

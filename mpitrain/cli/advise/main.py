@@ -86,7 +86,7 @@ def resolve(args: Namespace) -> Namespace:
     args.ddp = args.ddp or bool(args.traced)
     args.ddp_bucket_bytes = args.ddp * (args.traced.get("bucket_bytes") or ranking.DDP_BUCKET_BYTES)
     methods = args.methods or METHODS + STRAGGLER_METHODS * (args.slow > 1)
-    args.options, known = {}, [*constants.METHODS, "threshold"]
+    args.options, known = {}, [*constants.METHODS, "threshold", "lasg"]
     for method in constants.METHODS if methods == ALL else method_spec.split(methods):
         args.options[method] = method_spec.options(method)
         config.check_names(method_spec.part_names(method), known, what="method")

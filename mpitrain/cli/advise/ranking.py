@@ -15,7 +15,7 @@ from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import ASP, SSP, Backup, Stale
+from mpitrain.synchronizers import ASP, LASG, SSP, Backup, Stale
 
 BASELINE = 'schedule="wait_free"'
 REFERENCE_SPEEDS = Speeds()
@@ -119,6 +119,9 @@ def check(method: str, options: Options) -> None:
     if isinstance(compressor, Threshold):
         hint = "use top_k with the expected share, such as 'top_k(share=0.01)'"
         raise UsageError(f"method {method!r}: its message size depends on the gradients; {hint}")
+    if isinstance(synchronizer, LASG):
+        hint = "measure its bytes with mpitrain compare"
+        raise UsageError(f"method {method!r}: the uploads it skips depend on the gradients; {hint}")
     sends_deltas = synchronizer and not getattr(synchronizer, "sends_gradients", False)
     if sends_deltas and not getattr(compressor, "moves", True):
         problem = "this compressor is for gradients, but the synchronizer sends parameter deltas"

@@ -17,6 +17,7 @@ from mpitrain.cli.perfmodel.network import Cluster, make_cluster, parse_links
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
+from mpitrain.synchronizers import LASG
 
 STEPS, FASTEST = 30, 5  # only the fastest steps count, since the others were disturbed
 
@@ -51,7 +52,7 @@ def predict(
     def seconds(cluster: Cluster, name: str, options: Options) -> float:
         if size == 1:
             return profile.forward + profile.backward
-        if isinstance(options.get("compressor"), Threshold):
+        if any(isinstance(part, Threshold | LASG) for part in options.values()):
             return nan
         step = partial(dense_step, schedule="wait_free", cluster=cluster)
         if options:

@@ -225,7 +225,7 @@ def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
 
 def test_every_method_is_known():
     assert {*constants.COMPRESSORS, "threshold"} == set(mt.compressors.TABLE)
-    assert {*constants.SYNCHRONIZERS, "bsp", "server"} == set(mt.synchronizers.TABLE)
+    assert {*constants.SYNCHRONIZERS, "bsp", "server", "lasg"} == set(mt.synchronizers.TABLE)
 
 
 def test_what_is_to_be_pasted_stands_for_the_method():
@@ -259,6 +259,7 @@ def test_what_is_to_be_pasted_stands_for_the_method():
         (["--cores", "0"], "--cores"),
         (["--methods", "int9"], "int8"),
         (["--methods", "threshold"], "top_k"),
+        (["--methods", "lasg"], "mpitrain compare"),
         (["--methods", "dense"], "dense"),
         (["--methods", "dgc+local_sgd"], "ef_sign"),
         (["--encode", "-1"], "GB/s"),

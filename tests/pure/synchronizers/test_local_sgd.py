@@ -365,6 +365,7 @@ SYNCHRONIZERS = [
     mt.Stale(),
     mt.Stale(steps=2, start=3),
     mt.SSP(),
+    mt.LASG(),
 ]
 
 
