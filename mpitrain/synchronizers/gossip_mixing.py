@@ -12,7 +12,7 @@ no waiting  Ranks run the same exchanges, each at its own pace (AD-PSGD). Both e
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -48,6 +48,7 @@ class GossipMixing(LocalMethod):
     """Exchange k uses `links(k)`, which repeat after `period`. The rest is as in `Gossip`.
 
     `edges` are those of the first exchange. Graphs that need push-sum have no others.
+    `all_links` are this rank's possible links, if `links` picks among them at random.
     """
 
     def __init__(
@@ -60,8 +61,10 @@ class GossipMixing(LocalMethod):
         overlap: bool,
         consensus: float | None,
         waits: bool,
+        all_links: Sequence[topology.Link] = (),
     ) -> None:
-        self._tools, self._links, self._period, self._every = tools, links, period, every
+        self._tools, self._links, self._every = tools, links, every
+        self._all_links = all_links or [link for turn in range(period) for link in links(turn)]
         self._overlap, self._consensus, self.lockstep = overlap, consensus, waits
         self._rank, self._size = tools.comm.rank, tools.comm.size
         self._channel = tools.lane("gossip")
@@ -92,12 +95,11 @@ class GossipMixing(LocalMethod):
         if not self._tools.codes:
             return
         replica.read_params()
-        for exchange in range(self._period):
-            for to, source, *_ in self._links(exchange):
-                for part in replica.arena.parts:
-                    if useful_compressor(part) is not None:
-                        self._estimates["to", to, part.index] = part.span.clone()
-                        self._estimates["from", source, part.index] = part.span.clone()
+        for to, source, *_ in self._all_links:
+            for part in replica.arena.parts:
+                if useful_compressor(part) is not None:
+                    self._estimates["to", to, part.index] = part.span.clone()
+                    self._estimates["from", source, part.index] = part.span.clone()
 
     def events(self) -> Iterator[int]:
         self._age += 1

@@ -66,20 +66,21 @@ def grid(size: int, turn: int, seed: int = 0) -> list[Edge]:
 
 def pairs(size: int, turn: int, seed: int = 0) -> list[Edge]:
     """Draw new pairs in each turn. With an odd size, a rank sits out."""
-    order = _shuffled(size, turn, seed).tolist()
+    order = generator(turn, seed).permutation(size).tolist()
     return [Edge(order[i], order[i ^ 1], 0.5) for i in range(size - size % 2)]
 
 
 def pair_links(size: int, turn: int, seed: int, rank: int) -> list[Link]:
     """Return `links_of` for the graph `pairs`, without building its edges."""
-    order = _shuffled(size, turn, seed)
+    order = generator(turn, seed).permutation(size)
     place = int((order == rank).argmax()) ^ 1
     peer, weight = (int(order[place]), 0.5) if place < size else (rank, 0.0)
     return [Link(peer, peer, weight, weight)]
 
 
-def _shuffled(size: int, turn: int, seed: int) -> numpy.ndarray:
-    return numpy.random.RandomState([crc32(str(seed).encode()), turn]).permutation(size)
+def generator(turn: int, seed: int) -> numpy.random.RandomState:
+    """Return the random numbers of exchange number `turn`, which are equal on all ranks."""
+    return numpy.random.RandomState([crc32(str(seed).encode()), turn])
 
 
 TABLE: Mapping[str, Callable[[int, int, int], list[Edge]]] = {
@@ -140,7 +141,7 @@ def imbalances(edges: Iterable[Edge], size: int) -> list[float]:
 
 def mixer(edges: Iterable[Edge]) -> Callable[[torch.Tensor], torch.Tensor]:
     """Return a function that multiplies a vector by the `mixing_matrix`, without forming it."""
-    table = torch.tensor(list(edges), dtype=torch.float64, device="cpu")
+    table = torch.tensor(list(edges), dtype=torch.float64, device="cpu").view(-1, 3)
     senders, receivers, weights = table[:, 0].long(), table[:, 1].long(), table[:, 2]
 
     def mix(values: torch.Tensor) -> torch.Tensor:

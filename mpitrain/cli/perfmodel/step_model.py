@@ -28,6 +28,7 @@ from mpitrain.synchronizers.replica import PART_BYTES
 
 ROUNDS = 4  # synchronization rounds until the step time is steady
 RANDOM_EXCHANGES = 4  # sampled for gossip with random peers
+MATCHA_EXCHANGES = 64  # more, because these differ in their number of messages
 Ends = Sequence[int] | None
 
 
@@ -270,6 +271,8 @@ def _gossip_step(
     profile: Profile, gossip: Gossip, compressor: Any, cluster: Cluster, speed: float
 ) -> Step:
     size, count = cluster.size, gossip.period(cluster.size) or RANDOM_EXCHANGES
+    if gossip.budget:
+        count = MATCHA_EXCHANGES
     nbytes = profile.nbytes if compressor is None else compressor.length(profile.nbytes // 4)
     matchings = [topology.matchings(gossip.edges(size, index), size) for index in range(count)]
     exchanges = [[cluster.sendrecv(nbytes, pairs.to) for pairs in turn] for turn in matchings]

@@ -188,6 +188,10 @@ def spread(size, steps, compressor, synchronizer):
     return (ranks - means).norm(dim=(0, 2)) / (ranks - means)[:, 0].norm()
 
 
+def test_compressed_matcha_brings_the_replicas_together():
+    assert spread(5, 80, "int8", mt.Gossip("ring", budget=0.5))[-1] < 1e-3
+
+
 @pytest.mark.few(4)
 @pytest.mark.parametrize("graph", ["ring", "one_peer", "exponential"])
 @pytest.mark.parametrize(
