@@ -20,6 +20,9 @@ would make the mean over ranks differ from the mean over samples.
 **Weights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
 function of seed, epoch and its position in the epoch. Ranks divide the positions in the same way.
 
+**Chunks.** With `chunks` the permutation keeps small groups of samples from one chunk of a file
+together: see `chunk_shuffle`.
+
 **Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
 included, however far workers or a prefetcher have read ahead: see `resume`.
 
@@ -46,6 +49,7 @@ import torch
 from mpitrain.comm import world
 from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.data import checks
+from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.data.weights import Weights, check_digest
@@ -88,6 +92,10 @@ class Sampler(torch.utils.data.Sampler):
             `mpitrain.init`, or a single process.
         weights: One non-negative number per sample (list, array or tensor), the same on all ranks.
             An epoch is then `length` draws with replacement, in proportion to the weights.
+        chunks: The `chunks` of an `HDF5Dataset`, or the number of samples in a chunk. The shuffle
+            then keeps groups of samples from one chunk together, so that fewer chunks are decoded.
+        samples_per_chunk: With `chunks`, the size of these groups. Larger groups read faster and
+            mix less; choose a divisor of `batch_size`.
     """
 
     drop_last = True
@@ -95,6 +103,7 @@ class Sampler(torch.utils.data.Sampler):
 
     # Class-level defaults, since pickles of earlier versions lack these attributes.
     _weights = None     # the distribution of the draws, or None for a permutation
+    _chunks = None      # the ChunkShuffle, or None for a full shuffle
     _explicit = False   # whether the position is `_marked`; all below is for the fallback
     _pending = False    # whether a loop without a batch comes first, to end an epoch
     _numbers = False    # whether the program has asked which epoch is to come
@@ -104,7 +113,8 @@ class Sampler(torch.utils.data.Sampler):
     _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
     _noted = False      # whether `checks` knows the dataset
 
-    def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None, weights=None):
+    def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None, weights=None,
+                 chunks=None, samples_per_chunk=8):
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
                                      ("seed", seed, 0)):
             if type(value) is not int or not least <= value < 1 << 63:
@@ -122,6 +132,11 @@ class Sampler(torch.utils.data.Sampler):
                 raise UsageError(f"shuffle={shuffle!r}: weighted draws are random; leave out "
                                  "shuffle or weights")
             self._weights = Weights(weights, length)
+        if chunks is not None:
+            if weights is not None:
+                raise UsageError("weighted draws do not follow chunks; leave out chunks or weights")
+            order = ChunkShuffle(chunks, samples_per_chunk, length)
+            self._chunks = order if shuffle and order.group > 1 else None
         self._epoch, self._start, self._pass = 0, 0, None
         self._marked = Position(self.rank)  # which only `epochs` and `batches` move
         self._begun = None      # (epoch, first sample) of the last loop over the marked position
@@ -290,6 +305,8 @@ class Sampler(torch.utils.data.Sampler):
                 more["catch_up"] = False
         if self._weights is not None:
             more["weights"] = self._weights.digest
+        if self._chunks is not None:
+            more["chunks"] = self._chunks.digest
         return {"epoch": epoch, "consumed": consumed, "length": self.length, "seed": self.seed,
                 "shuffle": self.shuffle, "order": ORDER, **more}
 
@@ -301,6 +318,7 @@ class Sampler(torch.utils.data.Sampler):
                 raise Mismatch(f"the saved position is in a permutation with {name}="
                                f"{state.get(name)!r}, this Sampler has {name}={mine!r}")
         check_digest(state.get("weights"), self._weights)
+        check_chunks(state.get("chunks"), self._chunks)
         for name, most in (("epoch", 1 << 63), ("consumed", self.length)):
             if type(state.get(name)) is not int or not 0 <= state[name] <= most:
                 raise Mismatch(f"the saved position has {name}={state.get(name)!r}")
@@ -398,6 +416,9 @@ class Sampler(torch.utils.data.Sampler):
             drawn = self._weights.draw(_random_bits(indices, self.seed, epoch)).tolist()
             return [Sample(index, self.seed, epoch, position)
                     for position, index in enumerate(drawn, lo)]
+        if self._chunks is not None:
+            drawn = self._chunks.indices(indices.tolist(), self.seed, epoch, permuted)
+            return [Sample(index, self.seed, epoch) for index in drawn]
         if self.shuffle:
             indices = permuted(indices, self.length, self.seed, epoch)
         return [Sample(index, self.seed, epoch) for index in indices.tolist()]
