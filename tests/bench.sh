@@ -23,6 +23,7 @@ for model in mlp resnet50; do
 done
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
 run .venv/bin/mpitrain bench recovery -n 2
+run .venv/bin/mpitrain bench data
 
 if [ "$(id -u)" != 0 ]; then
     echo "not root: the benchmarks on emulated nodes are left out"

@@ -22,9 +22,10 @@ BENCHMARKS = {
     "recovery": ("mpitrain.cli.bench.recovery", "restart after a killed rank, against torchrun; "
                  "cost of snapshots"),
     "memory": ("mpitrain.cli.bench.memory", "peak memory of a rank with each method"),
+    "data": ("mpitrain.cli.bench.data", "reading compressed images from HDF5, against h5py"),
     "codes": ("mpitrain.cli.bench.compressors", "throughput of the compressors, in one process"),
 }
-WITHOUT_RANKS = {"codes", "recovery"}
+WITHOUT_RANKS = {"codes", "data", "recovery"}
 
 
 def main(argv):

@@ -1,0 +1,224 @@
+"""`mpitrain bench data`: HDF5Dataset against a per-item h5py Dataset, on compressed images."""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import math
+import os
+import platform
+import tempfile
+import time
+from collections.abc import Iterator
+from itertools import islice
+from statistics import median
+from typing import Any
+
+import h5py
+import numpy
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from mpitrain.cli.bench.memory import RESET_PEAK, PeakMeter
+from mpitrain.cli.common.args import Parser, add_options, split_commas
+from mpitrain.cli.common.format import format_table
+from mpitrain.cli.common.statistics import ratios
+from mpitrain.comm.alone import Alone
+from mpitrain.data import Sampler
+from mpitrain.data.hdf5 import HDF5Dataset
+from mpitrain.errors import Error, UsageError
+
+KEYS = ["images", "labels"]
+SECONDS = 0.4  # the least that one measurement should take
+DISTINCT = 256  # images that are compressed; the rest of a file repeats their chunks
+MEMORY_SCALES = 1, 10
+DESCRIPTION = """Write gzip-compressed RGB images to an HDF5 file, and measure the samples per
+second of a DataLoader on one rank. The baseline is a Dataset that keeps the file open and reads one
+sample per call, fully shuffled. Contenders take turns, with the same workers; the file is in the
+page cache. Then measure the peak memory of an epoch at 1 and 10 times the file size."""
+OPTIONS = {
+    "--chunks LIST": "images per chunk, or auto for h5py's choice; one file each, and the first "
+    "for the memory; default %(default)s",
+    "--samples N": "images in a file, default %(default)s",
+    "--side N": "pixels, default %(default)s",
+    "--batch-size N": "default %(default)s",
+    "--samples-per-chunk N": "the argument of Sampler, default %(default)s",
+    "--workers N": "default %(default)s",
+    "--rounds N": "default %(default)s",
+    "--directory PATH": "where to keep the files meanwhile (1.2 GB), default the temporary one",
+}
+
+
+def check(argv: list[str]) -> argparse.Namespace:
+    parser = Parser(prog="mpitrain bench data", description=DESCRIPTION)
+    sizes = {"samples": 8192, "side": 64, "batch_size": 32, "samples_per_chunk": 8, "rounds": 5}
+    folder = tempfile.gettempdir()
+    add_options(parser, OPTIONS, chunks="64,auto,1", workers=2, directory=folder, **sizes)
+    args = parser.parse(argv[1:])
+    for name, least in {
+        **dict.fromkeys(sizes, 1),
+        "workers": 0,
+        "samples": args.batch_size,
+    }.items():
+        if (value := getattr(args, name)) < least:
+            raise UsageError(f"--{name.replace('_', '-')} {value}: give at least {least}")
+    args.chunks = split_commas(args.chunks) or [""]
+    for word in args.chunks:
+        if word != "auto" and not (word.isdecimal() and 1 <= int(word) <= args.samples):
+            raise UsageError(f"--chunks {word!r}: give auto, or a number from 1 to {args.samples}")
+    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK)):
+        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
+    if not RESET_PEAK.exists():
+        raise UsageError(f"there is no {RESET_PEAK}: this benchmark needs Linux")
+    return args
+
+
+def main(argv: list[str]) -> int:
+    args = check(argv)
+    torch.set_num_threads(1)
+    print(
+        f"{datetime.date.today()}: mpitrain bench {' '.join(argv)}\non {platform.node()}, "
+        f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}, h5py {h5py.__version__}, HDF5 "
+        f"{h5py.version.hdf5_version}; {args.workers} workers, batches of {args.batch_size}"
+    )
+    with tempfile.TemporaryDirectory(prefix="bench-data-", dir=args.directory) as folder:
+        for number, chunks in enumerate(args.chunks):
+            path = os.path.join(folder, f"speed-{number}.h5")
+            images = write_file(path, args.samples, args.side, chunks)
+            print(f"\n{describe_file(path)}", flush=True)
+            print(format_speeds(measure_speeds(path, images, args)), flush=True)
+        print("\npeak memory of one epoch without workers, above the imports")
+        for scale in MEMORY_SCALES:
+            path = os.path.join(folder, f"memory-{scale}.h5")
+            write_file(path, scale * args.samples, args.side, args.chunks[0])
+            peak = measure_memory(path, args.batch_size)
+            print(f"{peak:6.1f} MB for a file of {os.path.getsize(path) / 1e6:.0f} MB", flush=True)
+    return 0
+
+
+def make_images(count: int, side: int) -> Any:
+    """Return uint8 images with the 1/f spectrum and the correlated channels of photographs."""
+    generator = numpy.random.default_rng(0)
+    frequency = numpy.hypot(numpy.fft.fftfreq(side)[:, None], numpy.fft.rfftfreq(side))
+    images = numpy.empty((count, side, side, 3), numpy.uint8)
+    for image in images:
+        noise = numpy.fft.rfft2(generator.standard_normal((4, side, side)))
+        fields = numpy.fft.irfft2(noise / numpy.maximum(frequency, 1 / side) ** 1.5, (side, side))
+        colors = (fields[:1] + 0.2 * fields[1:]).transpose(1, 2, 0)
+        image[:] = (128 + 50 * colors / colors.std()).clip(0, 255)
+    return images
+
+
+def write_file(path: str, samples: int, side: int, chunks: str) -> Any:
+    """Write a file whose sample i has the label i and the image `result[i % len(result)]`."""
+    shape = True if chunks == "auto" else (int(chunks), side, side, 3)
+    with h5py.File(path, "w") as file:
+        file["labels"] = numpy.arange(samples)
+        stored = file.create_dataset(
+            "images", (samples, side, side, 3), "u1", chunks=shape, compression="gzip"
+        )
+        period = min(samples, math.ceil(DISTINCT / stored.chunks[0]) * stored.chunks[0])
+        stored[:period] = images = make_images(period, side)
+        file.flush()
+        for slices in stored.iter_chunks():
+            row, *rest = (int(part.start) for part in slices)
+            if row >= period:
+                mask, data = stored.id.read_direct_chunk((row % period, *rest))
+                stored.id.write_direct_chunk((row, *rest), data, mask)
+    return images
+
+
+def describe_file(path: str) -> str:
+    with h5py.File(path) as file:
+        images = file["images"]
+        return (
+            f"images {images.shape} in chunks of {images.chunks}: {images.nbytes / 1e6:.0f} MB, "
+            f"{os.path.getsize(path) / 1e6:.0f} MB with gzip"
+        )
+
+
+class PerItem(Dataset[Any]):
+    """The usual h5py Dataset: each worker keeps the arrays open, with h5py's chunk cache."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.arrays: list[h5py.Dataset] = []
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+        if not self.arrays:
+            file = h5py.File(self.path, locking=False)  # as ours, which shares the process
+            self.arrays = [file[key] for key in KEYS]
+        images, labels = self.arrays
+        return torch.from_numpy(images[int(index)]), int(labels[int(index)])
+
+
+class NextBatches:
+    """A batch sampler whose every loop yields the next `count` batches of a Sampler."""
+
+    def __init__(self, sampler: Sampler, count: int) -> None:
+        self.count = count
+        self._batches = (batch for _ in sampler.epochs() for _, batch in sampler.batches(sampler))
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return islice(self._batches, self.count)
+
+
+def warm_loader(dataset: Dataset[Any], sampler: Sampler, workers: int, images: Any) -> Any:
+    """Return a DataLoader that has read the right samples, and whose loop takes SECONDS or more."""
+    batches = NextBatches(sampler, max(1, workers))
+    loader = DataLoader(
+        dataset, batch_sampler=batches, num_workers=workers, persistent_workers=workers > 0
+    )
+    for found, labels in loader:
+        if not numpy.array_equal(found.numpy(), images[labels.numpy() % len(images)]):
+            raise Error(f"wrong images were read for the samples {labels.tolist()}")
+    while (seconds := time_loop(loader)[1]) < SECONDS:
+        batches.count *= min(8, math.ceil(SECONDS / seconds))
+    return loader
+
+
+def time_loop(loader: DataLoader[Any]) -> tuple[int, float]:
+    """Return the samples and the seconds of one loop."""
+    start = time.perf_counter()
+    samples = sum(len(labels) for _, labels in loader)
+    return samples, time.perf_counter() - start
+
+
+def measure_speeds(path: str, images: Any, args: argparse.Namespace) -> dict[str, list[float]]:
+    """Return the samples per second of each contender in each round; the baseline is first."""
+    ours = HDF5Dataset(path, KEYS)
+    by_chunks = {"chunks": ours.chunks, "samples_per_chunk": args.samples_per_chunk}
+    loaders = {}
+    for order, options in (("full shuffle", {}), ("chunk shuffle", by_chunks)):
+        for name, dataset in (("per-item h5py", PerItem(path)), ("HDF5Dataset", ours)):
+            sampler = Sampler(len(ours), args.batch_size, comm=Alone(), **options)
+            loaders[f"{name}, {order}"] = warm_loader(dataset, sampler, args.workers, images)
+    speeds: dict[str, list[float]] = {name: [] for name in loaders}
+    for _ in range(args.rounds):
+        for name, loader in loaders.items():
+            samples, seconds = time_loop(loader)
+            speeds[name].append(samples / seconds)
+    return speeds
+
+
+def format_speeds(speeds: dict[str, list[float]]) -> str:
+    baseline = next(iter(speeds.values()))
+    rows = [["", "samples/s", "ratio", "range of rounds"]]
+    for name, values in speeds.items():
+        gains = ratios(values, baseline)
+        spread = "" if values is baseline else f"{min(gains):.2f} to {max(gains):.2f}"
+        rows.append([name, f"{median(values):.0f}", f"{median(gains):.2f}", spread])
+    return format_table(rows)
+
+
+def measure_memory(path: str, batch_size: int) -> float:
+    """Return the MB by which this process grows while it opens the file and reads an epoch."""
+    meter = PeakMeter(Alone(), 10**6)
+    dataset = HDF5Dataset(path, KEYS)
+    # Whole batches from one chunk, so that an epoch of the large file takes seconds.
+    options = {"chunks": dataset.chunks, "samples_per_chunk": batch_size}
+    sampler = Sampler(len(dataset), batch_size, comm=Alone(), **options)
+    for _ in sampler.epochs(1):
+        for _ in sampler.batches(DataLoader(dataset, batch_sampler=sampler)):
+            pass
+    return meter.read()
