@@ -25,7 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.optim.options import Options, check_combination
+from mpitrain.optim.options import Options, check_combination, warn_about_combination
 from mpitrain.optim.strategy import Strategy
 from mpitrain.synchronizers import ASP, LASG, SSP, Backup, Stale
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
@@ -138,6 +138,7 @@ class DDPState:
         self.comm = comm_of(ddp.process_group)
         sparse = sparse_parameters(ddp.module, params)
         _check_group(self.comm, options, bool(sparse))
+        warn_about_combination(options, optimizer, self.comm)
         facts = {**options, "scaler": scaler is not None, "optimizer": optimizer is not None}
         replicas.compare([(name, repr(value)) for name, value in facts.items()], self.comm)
         self._reducer = reducer = BucketReducer(ddp.process_group, params, sparse)

@@ -25,7 +25,7 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
-from mpitrain.optim.options import check_options
+from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
@@ -114,6 +114,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._coordinator: Coordinator | None = None
         replica = Replica(optimizer, model)
         replica.check(self._options, self.comm.size)
+        warn_about_combination(self._options, optimizer, self.comm)
         polling.possible = True
         replica.compare(self._options, self.comm)
         self._close_conflicting(replica)

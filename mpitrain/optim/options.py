@@ -13,6 +13,8 @@ from mpitrain.config import check_choice, check_names
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
+from mpitrain.utils import user_code
+from mpitrain.utils.protocols import Comm
 
 Options = dict[str, Any]  # by argument name; compressor and synchronizer are objects or None
 DEFERRED = ("priority", "dear")  # the schedules whose update continues after step() returns
@@ -90,3 +92,27 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
                 f"schedule='dear' with compressor={codec!r}: dear needs a reduce-scatter, which "
                 "this compressor lacks; choose schedule='wait_free', or a compressor like 'int8'"
             )
+
+
+def combination_warning(options: Options, optimizer: torch.optim.Optimizer) -> str:
+    """Return why `options` train badly with `optimizer`, or "". Such combinations still run."""
+    betas = [group.get("betas") for group in optimizer.param_groups]
+    for codec in compressors.list_compressors(options["compressor"]):
+        if not getattr(codec, "momentum", 0):
+            continue
+        if beta := max((pair[0] for pair in betas if isinstance(pair, tuple | list)), default=0):
+            return (
+                f"compressor={codec!r} with an optimizer of betas[0]={float(beta):g}: momentum counts "
+                "twice; give the optimizer betas[0]=0.0, or the compressor momentum=0"
+            )
+    return ""
+
+
+def warn_about_combination(
+    options: Options, optimizer: torch.optim.Optimizer | None, comm: Comm
+) -> None:
+    """Issue `combination_warning` on rank 0. A single rank does not compress, so it gets none."""
+    if optimizer is None or comm.rank != 0 or comm.size == 1:
+        return
+    if text := combination_warning(options, optimizer):
+        user_code.warn(text)

@@ -449,6 +449,13 @@ def test_the_model_can_be_copied_and_is_freed(gloo):
     assert state() is None
 
 
+def test_dgc_with_the_momentum_of_adam_warns_on_rank_0(gloo, recwarn):
+    model, _ = make(gloo)
+    mt.register_compression(model, "dgc", optimizer=torch.optim.AdamW(model.parameters()))
+    count = sum("counts twice" in str(warning.message) for warning in recwarn)
+    assert count == (dist.get_rank() == 0 and dist.get_world_size() > 1)
+
+
 def test_mistakes_are_named(gloo):
     model, optimizer = make(gloo)
     foreign = torch.optim.SGD([*model.parameters(), *network().parameters()])

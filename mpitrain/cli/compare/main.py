@@ -113,8 +113,7 @@ def parse(argv: Sequence[str]) -> Namespace:
         raise UsageError(
             "--as-good reports a time, so it needs --links, such as '10 Gbit/s, 50 us'"
         )
-    for name, method in args.methods.items():
-        check_method(name, method)
+    args.warnings = {name: check_method(name, method) for name, method in args.methods.items()}
     return args
 
 
@@ -202,6 +201,8 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace, rates: Rates) -> 
             f"# {EDGE} the highest or lowest rate tried; to search further, give it as --rate"
         )
     for name, options in methods.items():
+        if args.warnings[name]:
+            print(f"# {name}: {args.warnings[name]}")
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
             effect = f"each exchange brings the replicas {100 * gap:.0f} % closer"

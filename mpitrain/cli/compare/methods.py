@@ -8,7 +8,7 @@ import torch
 
 from mpitrain.cli.common import method_spec, optimizers
 from mpitrain.errors import UsageError
-from mpitrain.optim.options import check_combination
+from mpitrain.optim.options import check_combination, combination_warning
 
 
 class Method(NamedTuple):
@@ -59,11 +59,12 @@ def parse_method(method: str) -> Method:
     return Method(options, make_optimizer, entry.rate, rate)
 
 
-def check_method(name: str, method: Method) -> None:
-    """Raise UsageError if the optimizer rejects its options or does not suit the other parts."""
+def check_method(name: str, method: Method) -> str:
+    """Raise UsageError if the optimizer or the combination is refused; return a warning or ""."""
     try:
         optimizer = method.make_optimizer([torch.nn.Parameter(torch.zeros(2, 2))])
     except (TypeError, ValueError, IndexError) as error:
         raise UsageError(f"method {name!r}: {error}") from None
-    defaults = {"schedule": "at_end", "compressor": None, "synchronizer": None}
-    check_combination(defaults | method.options, optimizer)
+    options = {"schedule": "at_end", "compressor": None, "synchronizer": None, **method.options}
+    check_combination(options, optimizer)
+    return combination_warning(options, optimizer)

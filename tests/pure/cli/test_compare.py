@@ -219,6 +219,13 @@ def test_a_method_gets_the_optimizer_that_it_needs_unless_it_names_one(monkeypat
     assert "other" in methods.default_methods() and "adamw" not in methods.default_methods()
 
 
+def test_a_row_that_counts_momentum_twice_gets_a_note(capsys):
+    words = ["compare", "--task=digits", "--steps=1", "--seeds=1", "--ranks=2"]
+    assert main([*words, "--methods=dgc,sgd+dgc"]) == 0
+    notes = [line for line in capsys.readouterr().out.splitlines() if "counts twice" in line]
+    assert len(notes) == 1 and notes[0].startswith("# dgc: ")
+
+
 def test_other_commands_refuse_an_optimizer():
     with pytest.raises(UsageError, match="sgd is an optimizer, which only mpitrain compare takes"):
         method_spec.options("sgd+int8")

@@ -191,6 +191,22 @@ def test_momentum_that_would_count_twice_is_refused():
         mt.DistributedOptimizer(sgd(network().parameters()), network(), compressor="dgc")
 
 
+@pytest.mark.parametrize("beta, momentum, count", [(0.9, 0.9, 1), (0.0, 0.9, 0), (0.9, 0, 0)])
+def test_adam_and_dgc_with_momentum_in_both_warn_once_and_train(beta, momentum, count):
+    def program(comm):
+        net = network()
+        adam = torch.optim.AdamW(net.parameters(), betas=(beta, 0.99))
+        opt = mt.DistributedOptimizer(adam, net, comm, compressor={"*": mt.DGC(momentum=momentum)})
+        loss_of(net, batch(comm.rank, 0)).backward()
+        opt.step()
+        return opt.steps
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert run(3, program) == [1, 1, 1]
+    assert [w.filename for w in caught if "counts twice" in str(w.message)] == [__file__] * count
+
+
 def test_sparse_gradients_of_embeddings_stay_as_they_are():
     def program(comm, **options):
         net = torch.nn.Sequential(torch.nn.Embedding(100, 32, sparse=True), torch.nn.Linear(32, 20))
