@@ -40,6 +40,7 @@ THIRD_PARTY = {
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
+    "data.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "safetensors"},
     "lightning": {"torch", "lightning"},
     "cli": None,

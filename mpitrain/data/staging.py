@@ -1,0 +1,267 @@
+"""Copies files from a shared file system to node-local storage, once per node.
+
+    DIR/mpitrain-staged-UID-HOST/       private to the user
+        PATH_DIGEST/                    one source file; locked by the process that copies it
+            partial                     the copy being written, or what a killed process left
+            VERSION                     the complete copy, read-only
+
+VERSION is made of the source's inode number, size and time stamps. A copy gets this name only when
+it is on the disk and the source still has that version, so a reader needs no lock. Processes
+coordinate through flock alone, which the kernel releases when its holder dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from mpitrain.data.staging_progress import Progress
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+from mpitrain.utils import filesystem, node_state
+from mpitrain.utils.protocols import Group
+from mpitrain.utils.user_code import warn
+
+BLOCK_NBYTES = 8 << 20
+RESERVE_NBYTES = 1 << 30  # stays free for other uses of the disk, or a twentieth of a small one
+POLL_SECONDS = 0.05
+STALL_SECONDS = 300.0  # a process whose copy has not grown for so long may be suspended
+SHARED_TYPES = frozenset(
+    {"beegfs", "ceph", "cifs", "dvs", "gpfs", "lustre", "nfs", "nfs4", "panfs", "smb3", "wekafs"}
+)
+
+
+class Version(NamedTuple):
+    """What changes when a file is written or replaced. No device number: nodes differ in it."""
+
+    inode: int
+    nbytes: int
+    mtime_ns: int
+    ctime_ns: int
+
+    @classmethod
+    def of(cls, path: str) -> Version:
+        """Return the current version. Unlike stat, open bypasses NFS's attribute cache."""
+        with open(path, "rb", buffering=0) as file:
+            return cls.of_open(file)
+
+    @classmethod
+    def of_open(cls, file: BinaryIO) -> Version:
+        status = os.fstat(file.fileno())
+        return cls(status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+    @property
+    def tick_seconds(self) -> float:
+        """How long two writes can be apart and yet get the same time stamp."""
+        return 0.02 if self.ctime_ns % 10**9 else 2.0  # Lustre stores whole seconds
+
+
+class Source(NamedTuple):
+    """One version of a file on the shared file system."""
+
+    path: str  # without symbolic links
+    version: Version
+
+
+class Copy(NamedTuple):
+    """The place of a source's copy on this node."""
+
+    path: Path
+    nbytes: int
+
+    def is_complete(self) -> bool:
+        """Return whether the copy is there, whole, and in a directory that only we can write."""
+        with contextlib.suppress(OSError):
+            private = filesystem.is_private_directory(self.path.parents[1])
+            return private and self.path.lstat().st_size == self.nbytes
+        return False
+
+
+def check_directory(stage: object) -> Path:
+    """Return the argument `stage` as an absolute path, or raise UsageError."""
+    if not isinstance(stage, str | os.PathLike) or not os.fspath(stage):
+        raise UsageError(f"stage={stage!r:.80}: give a directory on each node's own disk, or None")
+    return Path(os.path.expanduser(os.fsdecode(stage))).absolute()
+
+
+def find_sources(paths: Sequence[str]) -> list[Source]:
+    """Return what `paths` are at present, even if another node has just replaced them."""
+    _refresh_names(paths)
+    real = [os.path.realpath(path) for path in paths]
+    _refresh_names(set(real) - set(paths))
+    try:
+        return [Source(path, Version.of(path)) for path in real]
+    except OSError as error:
+        raise UsageError(f"cannot open {error.filename!r}: {error.strerror}") from error
+
+
+def _refresh_names(paths: Iterable[str]) -> None:
+    """Open the directories above `paths`: until then NFS caches which file a name stands for."""
+    for directory in sorted({parent for path in paths for parent in Path(path).parents}):
+        filesystem.LookupCache(str(directory)).refresh()
+
+
+def stage(
+    sources: Sequence[Source], directory: Path, unfit: Mapping[Source, str], comm: Group | None
+) -> list[Copy | None]:
+    """Return this node's copy of each source, and warn once of those that have none.
+
+    `unfit` gives the reason for each source that must not be copied. With `comm`, collective: only
+    its rank 0 warns.
+    """
+    rank = _job_rank() if comm is None else comm.rank
+    wanted = [source for source in sources if source not in unfit]
+    copies, failed = _copy_files(wanted, directory, show=rank == 0)
+    problem = ""
+    if failed := {**failed, **unfit}:
+        first, reason = next(iter(failed.items()))
+        others = f" and {len(failed) - 1} more" * (len(failed) > 1)
+        problem = (
+            f"reading {first.path!r}{others} in place, since staging to {str(directory)!r} on "
+            f"{os.uname().nodename} failed: {reason}"
+        )
+    problems = [problem] if comm is None else comm.all_gather_object(problem)
+    if (found := list(filter(None, problems))) and (comm is None or rank == 0):
+        warn(found[0] + f" ({len(found)} of {len(problems)} ranks)" * (comm is not None))
+    return [None if source in failed else copies[source] for source in sources]
+
+
+def _job_rank() -> int:
+    """Return this process's rank under any launcher; torchrun's comes first, for srun torchrun."""
+    rank = launch.torch_variables().get("RANK", "")
+    return int(rank) if rank.isdecimal() else launch.identity().rank
+
+
+def _copy_files(
+    sources: Sequence[Source], directory: Path, show: bool
+) -> tuple[dict[Source, Copy], dict[Source, str]]:
+    """Make the missing copies; return the place of each, and the reason for each that failed."""
+    root = directory / f"mpitrain-staged-{os.geteuid()}-{os.uname().nodename}"
+    copies = {source: _place(source, root) for source in sources}
+    try:
+        _make_root(root)
+    except OSError as error:
+        return copies, dict.fromkeys(sources, _reason(error))
+    failed = {}
+    if missing := [source for source, copy in copies.items() if not copy.is_complete()]:
+        # Until then a write could leave the version as it is, and the copy outdated for good.
+        time.sleep(max(source.version.tick_seconds for source in missing))
+        total = sum(source.version.nbytes for source in missing)
+        with contextlib.closing(Progress(total, f"staging to {directory}", show)) as progress:
+            for source in missing:
+                try:
+                    _copy_file(source, copies[source], progress.update)
+                    progress.finish_file(source.version.nbytes)
+                except OSError as error:
+                    failed[source] = _reason(error)
+    return copies, failed
+
+
+def _reason(error: OSError) -> str:
+    return f"{error.strerror}: {str(error.filename)!r}" if error.filename else str(error.strerror)
+
+
+def _make_root(root: Path) -> None:
+    """Create the private directory. A copy per node would only fill a shared file system."""
+    kind = filesystem.mount_type(next(filter(os.path.exists, root.parents)))
+    if kind in SHARED_TYPES:
+        raise OSError(errno.EXDEV, f"the directory is on {kind}, not on a disk of the node")
+    node_state.make_private(str(root))
+
+
+def _place(source: Source, root: Path) -> Copy:
+    folder = hashlib.sha256(os.fsencode(source.path)).hexdigest()[:32]
+    return Copy(root / folder / "-".join(map(str, source.version)), source.version.nbytes)
+
+
+def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> None:
+    """Make the copy, or wait for the process that makes it. Raises OSError."""
+    partial = copy.path.with_name("partial")
+    node_state.make_private(str(copy.path.parents[1]))  # a cleaner of /tmp may have removed it
+    partial.parent.mkdir(0o700, exist_ok=True)
+    with _lock(partial, report) as folder:
+        if copy.is_complete():
+            return
+        with open(source.path, "rb", buffering=0) as reader:
+            _check_unchanged(source, Version.of_open(reader))
+            for name in os.listdir(folder):  # whoever has an outdated copy open can read on
+                os.unlink(name, dir_fd=folder)
+            try:
+                _write(reader, partial, copy.nbytes, report)
+                _check_unchanged(source, Version.of(source.path))
+                partial.rename(copy.path)
+            finally:
+                partial.unlink(missing_ok=True)
+
+
+def _check_unchanged(source: Source, found: Version) -> None:
+    if found != source.version:
+        raise OSError(errno.ESTALE, "the file is being changed, or differs between the nodes")
+
+
+@contextlib.contextmanager
+def _lock(partial: Path, report: Callable[[int], None]) -> Iterator[int]:
+    """Lock the directory of `partial` and yield its descriptor; wait as long as `partial` grows."""
+    folder = os.open(partial.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        nbytes, grown = 0, time.monotonic()
+        while not _try_lock(folder):
+            with contextlib.suppress(FileNotFoundError):
+                if (found := partial.lstat().st_size) != nbytes:
+                    nbytes, grown = found, time.monotonic()
+            if time.monotonic() - grown > STALL_SECONDS:
+                text = f"another process's copy has not grown for {STALL_SECONDS:g} s"
+                raise OSError(errno.ETIMEDOUT, text)
+            report(nbytes)
+            time.sleep(POLL_SECONDS)
+        yield folder
+    finally:
+        with contextlib.suppress(OSError):
+            fcntl.flock(folder, fcntl.LOCK_UN)  # another thread may have forked meanwhile
+        os.close(folder)
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _write(reader: BinaryIO, path: Path, nbytes: int, report: Callable[[int], None]) -> None:
+    """Write the next `nbytes` of `reader` to the new file `path`, durably."""
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o400)) as writer:
+        _check_space(writer.fileno(), nbytes)
+        done = 0
+        while done < nbytes:
+            if not (block := reader.read(min(BLOCK_NBYTES, nbytes - done))):
+                raise OSError(errno.ESTALE, "the file shrank while it was being staged")
+            done += writer.write(block)
+            report(done)
+        writer.flush()
+        os.fsync(writer.fileno())  # or a crash of the node could leave the name without the data
+
+
+def _check_space(descriptor: int, nbytes: int) -> None:
+    """Raise unless the file fits, so that the ranks do not each read a part of it in vain."""
+    disk = os.fstatvfs(descriptor)
+    total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+    needed = nbytes + min(RESERVE_NBYTES, total // 20)
+    if total and free < needed:  # a tmpfs without a limit reports no blocks
+        text = f"no space left: {free / 2**20:.1f} MiB are free, {needed / 2**20:.1f} are needed"
+        raise OSError(errno.ENOSPC, text)
+    if hasattr(os, "posix_fallocate"):  # statvfs does not show a quota
+        try:
+            os.posix_fallocate(descriptor, 0, nbytes)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                raise
+        os.ftruncate(descriptor, 0)  # waiting processes read the progress from the size
