@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import operator
 import os
@@ -14,12 +15,17 @@ from zlib import crc32
 import numpy
 import torch
 
+from mpitrain.data import staging
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
 from mpitrain.errors import UsageError
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
 Path = str | os.PathLike[str]
+NOT_SELF_CONTAINED = (
+    "a key is an external link, a virtual dataset or in external storage; pass the files that hold "
+    "the data"
+)
 
 
 class HDF5Dataset(torch.utils.data.Dataset[Any]):
@@ -38,6 +44,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         transform: A function that takes a sample and returns the sample to use.
         comm: A Communicator whose ranks divide the checking of the files among themselves. All its
             ranks must then call this with the same files. By default each rank checks every file.
+        stage: A directory on each node's own disk. The files are copied there, once per node, and
+            read from there. A file that cannot be copied is read in place, with a warning.
 
     Attributes:
         paths: The absolute paths of the files.
@@ -61,6 +69,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         transform: Callable[[Any], Any] | None = None,
         *,
         comm: Group | None = None,
+        stage: Path | None = None,
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
         names = [keys] if isinstance(keys, str) else keys
@@ -72,8 +81,16 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
         self.keys, self.transform = tuple(names), transform
         self._single = isinstance(keys, str)
-        self.paths, self._layouts = _scan(_as_list(paths), self.keys, comm)
+        directory = None if stage is None else staging.check_directory(stage)
+        self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
+        self._layouts = [layout for layout, _ in checked]
         _check_layouts(self.paths, self.keys, self._layouts)
+        self._copies: list[staging.Copy | None] = [None] * len(checked)
+        if directory is not None:
+            sources = [source for _, source in checked if source]
+            unfit = [source for layout, source in checked if source and not layout.self_contained]
+            reasons = dict.fromkeys(unfit, NOT_SELF_CONTAINED)
+            self._copies = staging.stage(sources, directory, reasons, comm)
         self.chunks = [(layout.length, layout.chunk_length) for layout in self._layouts]
         self._starts = [0, *accumulate(layout.length for layout in self._layouts)]
 
@@ -128,7 +145,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             done += count
 
     def _open(self, number: int) -> OpenFile:
-        file, expected = open_file(self.paths[number], self.keys), self._layouts[number]
+        file, expected = self._open_copy_or_source(number), self._layouts[number]
         found = file.layout
         if found.length < expected.length or found.types != expected.types:
             raise OSError(
@@ -137,6 +154,18 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"{found.types}"
             )
         return file
+
+    def _open_copy_or_source(self, number: int) -> OpenFile:
+        if copy := self._copies[number]:
+            with contextlib.suppress(UsageError):  # another job may remove it at any time
+                if copy.is_complete():
+                    return open_file(str(copy.path), self.keys)
+            self._copies[number] = None
+            warn(
+                f"a copy in {str(copy.path.parents[1])!r} was removed, damaged or replaced by a "
+                "newer version; reading the original file"
+            )
+        return open_file(self.paths[number], self.keys)
 
 
 def _rows(array: Any) -> list[Any]:
@@ -187,24 +216,29 @@ def _expand(names: list[str]) -> list[str]:
 
 
 def _scan(
-    names: list[str], keys: Sequence[str], comm: Group | None
-) -> tuple[list[str], list[Layout]]:
+    names: list[str], keys: Sequence[str], comm: Group | None, staged: bool
+) -> tuple[list[str], list[tuple[Layout, staging.Source | None]]]:
     """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
+
+    def check(paths: list[str]) -> list[tuple[Layout, staging.Source | None]]:
+        sources = staging.find_sources(paths) if staged else [None] * len(paths)
+        return list(zip([open_file(path, keys).layout for path in paths], sources, strict=True))
+
     if comm is None:
         paths = _expand(names)
-        return paths, [open_file(path, keys).layout for path in paths]
+        return paths, check(paths)
     if not hasattr(comm, "all_gather_object"):
         raise UsageError(f"comm={comm!r:.80}: give the Communicator that mpitrain.init() returns")
-    digests = _gather(comm, lambda: crc32(ascii((names, keys)).encode()))
+    digests = _gather(comm, lambda: crc32(ascii((names, keys, staged)).encode()))
     if len(set(digests)) > 1:
         other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
         raise UsageError(
-            f"rank {other} has other paths or keys than rank 0; pass the same on all ranks, or "
-            "leave out comm"
+            f"rank {other} has other paths or keys than rank 0, or only one of them has stage; "
+            "pass the same on all ranks, or leave out comm"
         )
     paths = _gather(comm, lambda: _expand(names) if comm.rank == 0 else None)[0]
     mine = paths[comm.rank :: comm.size]
-    shares = _gather(comm, lambda: [open_file(path, keys).layout for path in mine])
+    shares = _gather(comm, lambda: check(mine))
     return paths, [shares[number % comm.size][number // comm.size] for number in range(len(paths))]
 
 

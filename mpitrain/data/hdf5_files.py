@@ -32,6 +32,7 @@ class Layout(NamedTuple):
     chunk_length: int  # samples per chunk, of the key with the largest samples
     types: tuple[str, ...]  # dtype and shape of a sample, for each key
     cacheable: bool  # whether the chunks that one sample lies in fit in the cache
+    self_contained: bool  # whether the samples are stored in this very file
 
 
 class OpenFile(NamedTuple):
@@ -113,6 +114,10 @@ def _inspect(file: h5py.File, keys: Sequence[str]) -> tuple[Layout, list[tuple[i
         chunk_length=largest.chunks[0] if largest.chunks else 1,
         types=tuple(f"{_type_name(dataset.dtype)} {dataset.shape[1:]}" for dataset in datasets),
         cacheable=all(math.prod(_chunks_of_sample(data)) <= MAX_CACHE_NBYTES for data in stored),
+        self_contained=not any(
+            data.is_virtual or data.external or data.id.fileno != file.id.fileno
+            for data in datasets
+        ),
     )
     return layout, [_cache_size(dataset) for dataset in stored]
 
