@@ -1,6 +1,7 @@
 """Checkpoints and run directories on NFS, written by two clients and judged on the server."""
 
 import json
+import re
 
 import plans
 import pytest
@@ -95,3 +96,16 @@ def test_a_killed_training_resumes_to_the_bits_of_an_uninterrupted_one(bed):
         *(verify_file(str(run / "checkpoints" / "step-00000150.h5")) for run in (whole, killed))
     )
     assert [line for line in found if not line.startswith("communication.plan")] == []  # autotuned
+
+
+@pytest.mark.rare
+def test_a_node_reads_a_staged_file_from_the_server_once(bed):
+    program = f"{plans.python('mpich')} {plans.ROOT}/tests/rdma/programs/staged_reads.py"
+    output = bed.run(f"ssh node2 {program} & {program} && wait $!")
+    rows = [json.loads(row) for row in re.findall(r'\{"node".*?\}', output)]
+    assert len(rows) == 4 and output.count("every change seen") == 2
+    for row in rows:
+        headers = row["file"] // 20  # the constructor reads them, and the kernel reads ahead
+        assert row["plain"] >= 2.4 * row["file"]  # half of the samples in each of 5 epochs
+        assert row["file"] <= row["staged"] <= row["file"] + headers
+        assert row["again"] <= headers
