@@ -64,7 +64,7 @@ class CheckedUpdate:
             switches = shardability.switches(options_of(parts.inner))
             due = self._steps.bit_count() == 1 or parts.outdated or switches != self._switches
             if due or self._newly_aliased(parts):
-                self._check(parts)
+                self._check(parts, switches != self._switches)
                 self._switches = switches
         return self._active.step(closure)
 
@@ -86,12 +86,12 @@ class CheckedUpdate:
         before, self._addresses = self._addresses, shardability.addresses(parts.gradients.params)
         return before != self._addresses and shardability.any_aliased(self._addresses)
 
-    def _check(self, parts: Lasting) -> None:
+    def _check(self, parts: Lasting, new_options: bool) -> None:
         """Run the trial on every rank, and reach the same decision on all."""
         result: Traits | str | None = static_objection(parts.inner)
         first = self._steps == 1
         steps = FIRST_TRIAL_STEPS if first else LATER_TRIAL_STEPS
-        examples = parts.examples()  # a collective, so it cannot depend on `result`
+        examples = parts.examples(new_options)  # a collective, so it cannot depend on `result`
         try:
             result = result or run_trial(parts.inner, examples, steps, first)
         except NotShardable as error:

@@ -62,12 +62,12 @@ class Lasting(ABC):
         """Whether the parts are to be cut anew at the next step."""
         return self._layout is not self.gradients.arena
 
-    def examples(self):
+    def examples(self, new_options):
         """Return Examples of the parameters as they are, for `run_trial`. Collective."""
         groups = [group["params"] for group in self.inner.param_groups]
         number = {id(param): i for i, param in enumerate(self.gradients.params)}
         chosen = [(group, groups[group][place]) for group, place in choose_params(self.inner)]
-        if self._in_pieces:  # what is huge was tried before: its state is not gathered for this
+        if self._in_pieces and not new_options:  # huge ones were tried: do not gather their state
             chosen = [(group, param) for group, param in chosen if param.numel() <= MAX_NUMEL]
         states = self._states([number[id(param)] for _, param in chosen])
         return [make_example(param, group, states.get(number[id(param)], {}))

@@ -15,6 +15,7 @@ import inspect
 import random
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from functools import cache, partial
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
@@ -33,6 +34,7 @@ MAX_NUMEL = 1 << 16  # larger parameters contribute only their first rows, to sa
 TRIAL_BUDGET = 1 << 24  # approximate limit on the elements updated in one trial
 COUNTER_TARGETS = (98, 998, 9998)  # step counters jump to each of these
 STEPS_PER_TARGET = 3
+TRACED_STEPS = 2  # in which pieces are traced too: every example has a gradient in one of them
 
 _PLAIN = (bool, float, complex, str, bytes, type(None), type, torch.dtype, torch.device)
 _COPIES = {"copy", "fill", "zero", "detach", "alias", "lift_fresh", "_to_copy", "clone"}
@@ -41,6 +43,7 @@ _LIST_REDUCTIONS = ("aten::_foreach_norm", "aten::_foreach_max.", "aten::_foreac
 
 Part = list[tuple[int, slice | None]]  # example index, and a slice in memory order or None for all
 Grads = list[Tensor | None]
+Calls = set[tuple[int, Any, str]]  # example index, arithmetic operator, its scalar arguments
 
 
 class Traits(NamedTuple):
@@ -233,7 +236,7 @@ def _compare_splits(
                 split.advance_counters(early_states, target)
         grads = [_gradient(value, i, number, generator) for i, value in values]
         before = fresh(options)
-        tracer.follow([*whole.tensors(), *((g, i) for i, g in enumerate(grads) if g is not None)])
+        tracer.follow(whole.tensors(grads))
         with tracer:
             options = whole.step(before, grads)[0]
         if tracer.mixes_params:
@@ -242,7 +245,10 @@ def _compare_splits(
             raise NotShardable("stores values in its param groups that depend on their parameters")
         if not _same(whole.params, by_tensor.params):
             raise NotShardable("computes different updates when the parameters are partitioned")
-        if by_element and (tracer.mixes_elements or not by_element.matches(whole, before, grads)):
+        calls = tracer.calls if number < TRACED_STEPS else None
+        if tracer.mixes_elements:
+            by_element = None
+        if by_element and not by_element.matches(whole, before, grads, calls):
             by_element = None
     if not _same(whole.states(), by_tensor.states()):
         raise NotShardable("computes different state when the parameters are partitioned")
@@ -290,11 +296,20 @@ class _Split:
             self.options.append(options_of(stepped))
         return self.options
 
-    def matches(self, whole: "_Split", options: Options, grads: Grads) -> bool:
-        """Step, and return whether the result equals that of `whole` up to rounding."""
+    def matches(self, whole: "_Split", options: Options, grads: Grads, calls: Calls | None) -> bool:
+        """Step, and return whether the result equals that of `whole` up to rounding.
+
+        It must also make the `calls` of `whole`, if given. Rounding can hide what depends on a
+        shape, such as a weight decay for matrices only.
+        """
+        tracer = OpTracer()
+        tracer.follow(self.tensors(grads))
         try:
-            results = self.step(options, grads)
+            with nullcontext() if calls is None else tracer:
+                results = self.step(options, grads)
         except Exception:  # some optimizers reject flat pieces
+            return False
+        if calls is not None and tracer.calls != calls:
             return False
         return all(_same(result, whole.options[0]) for result in results) and all(
             torch.equal(a, b)
@@ -308,8 +323,9 @@ class _Split:
     def states(self) -> dict[int, Any]:
         return {i: state.get(piece, {}) for i, piece, state in self._pieces()}
 
-    def tensors(self) -> Iterator[tuple[Tensor, int]]:
-        """Yield each parameter and each non-scalar state tensor, with its example's index."""
+    def tensors(self, grads: Grads) -> Iterator[tuple[Tensor, int]]:
+        """Yield each gradient, parameter and non-scalar state tensor, with its example's index."""
+        yield from ((grad, i) for i, grad in enumerate(grads) if grad is not None)
         for i, piece, state in self._pieces():
             for leaf in [piece, *tree_leaves(state.get(piece, {}))]:
                 if torch.is_tensor(leaf) and (leaf.numel() > 1 or leaf is piece):
@@ -396,34 +412,44 @@ class OpTracer(TorchDispatchMode):
         super().__init__()
         self.mixes_params = False  # an operator combined the data of two parameters
         self.mixes_elements = False  # an operator on a parameter's data was not element-wise
+        self.calls: Calls = set()  # since `follow`
         self._owners: dict[int, set[int]] = {}  # parameter indices by storage
 
     def follow(self, owned: Iterable[tuple[Tensor, int]]) -> None:
         """Restart the trace from pairs of a tensor and its parameter's index."""
         self._owners = {_storage(tensor): {index} for tensor, index in owned}
+        self.calls = set()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.Tag.nondeterministic_seeded in func.tags:
             raise RandomOp
         result = func(*args, **(kwargs or {}))
-        for read, written in _flows(func, [*args, *(kwargs or {}).values()], result):
+        for inputs, written in _flows(func, [*args, *(kwargs or {}).values()], result):
+            read = _tensors(inputs)
             owners = {owner for tensor in read for owner in self._owners.get(_storage(tensor), ())}
             if func.overloadpacket is torch.ops.aten.lift_fresh:
                 owners = set()  # a new tensor, which may reuse a freed address
             self.mixes_params |= len(owners) > 1
             self.mixes_elements |= bool(owners) and not _is_elementwise(func)
+            if owners and _is_elementwise(func) and not _is_copy(func):
+                scalars = repr([value for value in inputs if isinstance(value, (int, float))])
+                self.calls |= {(owner, func, scalars) for owner in owners}
             self._owners |= dict.fromkeys(map(_storage, written), owners)
         return result
 
 
 def _flows(func: Any, inputs: list[Any], result: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield (tensors read, tensors written); for an operator on lists, once per list position."""
+    """Yield (arguments, tensors written); for an operator on lists, once per list position.
+
+    Results do not count as read, because a new tensor may reuse the address of a freed one.
+    """
     if func._schema.name.startswith(_LIST_OPS):
-        lists = [x for x in (*inputs, result) if isinstance(x, (list, tuple)) and x]
-        for row in zip(*(x for x in lists if torch.is_tensor(x[0])), strict=False):
-            yield row, row
+        lists = [x for x in inputs if isinstance(x, (list, tuple)) and x]
+        scalars, results = [x for x in inputs if isinstance(x, (int, float))], _tensors(result)
+        for position, row in enumerate(zip(*lists, strict=False)):
+            yield [*row, *scalars], _tensors(row) + results[position : position + 1]
     else:
-        yield _tensors(inputs), _tensors(result)
+        yield inputs, _tensors(result)
 
 
 def _tensors(value: Any) -> list[Tensor]:
@@ -437,13 +463,19 @@ def _storage(tensor: Tensor) -> int:
 
 
 @cache
+def _is_copy(func: Any) -> bool:
+    name = func._schema.name.partition("::")[2]
+    return name.rstrip("_") in _COPIES or name.endswith("_like")
+
+
+@cache
 def _is_elementwise(func: Any) -> bool:
     name = func._schema.name
     if name.startswith(_LIST_OPS):
         return not f"{name}.".startswith(_LIST_REDUCTIONS)
-    name = name.partition("::")[2]
-    if name.rstrip("_") in _COPIES or name.endswith("_like"):
+    if _is_copy(func):
         return True
+    name = name.partition("::")[2]
     packets = filter(None, (func.overloadpacket, getattr(torch.ops.aten, name.rstrip("_"), None)))
     overloads = (getattr(packet, overload) for packet in packets for overload in packet.overloads())
     return any(torch.Tag.pointwise in overload.tags for overload in overloads)

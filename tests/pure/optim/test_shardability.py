@@ -181,3 +181,51 @@ def test_random_numbers_in_a_step_are_no_update_in_parts():
     param = torch.nn.Parameter(torch.ones(100))
     with pytest.raises(NotShardable, match="random numbers"):
         run_trial(Noisy([param]), [Example(param.detach(), 0, {})], 5)
+
+
+class DecaysMatrices(Plain):
+    """Works by element, but not on a flat piece. At a warm-up rate the difference is tiny."""
+
+    def _one(self, p, grad, group):
+        p.sub_(grad.add(p, alpha=1e-9 if p.dim() > 1 else 0), alpha=group["lr"])
+
+
+@pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
+@pytest.mark.long
+def test_the_kernels_of_torch_are_split_by_element(options):
+    params = [torch.nn.Parameter(torch.ones(shape)) for shape in [(10, 10), (65,), (1,), ()]]
+    examples = [Example(param.detach(), 0, {}) for param in params]
+    assert run_trial(torch.optim.AdamW(params, **options), examples, 3).elementwise
+
+
+def test_an_optimizer_that_looks_at_shapes_gets_whole_tensors():
+    param = torch.nn.Parameter(torch.ones(10, 10))
+    examples = [Example(param.detach(), 0, {})]
+    assert run_trial(Plain([param]), examples, 3).elementwise
+    assert not run_trial(DecaysMatrices([param]), examples, 3).elementwise
+
+
+def test_a_temporary_at_a_freed_address_does_not_mix_parameters():
+    class Temporaries(Plain):
+        def _one(self, p, grad, group):
+            for _ in range(10):
+                torch._foreach_sub_([p], torch._foreach_mul([grad], group["lr"]))
+
+    params = [torch.nn.Parameter(torch.ones(100)) for _ in range(4)]
+    examples = [Example(param.detach(), 0, {}) for param in params]
+    assert run_trial(Temporaries(params), examples, 5).elementwise
+
+
+class NormOnRequest(Plain):
+    def _one(self, p, grad, group):
+        p.sub_(group["lr"] * grad / (grad.norm() if group.get("adapt") and p.dim() > 1 else 1))
+
+
+def test_a_norm_that_is_switched_on_later_is_found_in_huge_matrices(monkeypatch):
+    def one_step(model, opt, step, x):
+        opt.param_groups[0]["adapt"] = step >= 2
+        usual(model, opt, step, x)
+
+    monkeypatch.setattr("mpitrain.optim.updates.lasting.MAX_NUMEL", 100)
+    with pytest.warns(UserWarning, match="NormOnRequest .* from step 3 on"):
+        check("dear", one_step, make=NormOnRequest, build=Shapes, bucket_bytes=1 << 20)
