@@ -45,6 +45,8 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.data.hdf5 import HDF5Dataset
     from mpitrain.data.resume import Loop
     from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
+    from mpitrain.optim.lamb import LAMB
+    from mpitrain.optim.lars import LARS
     from mpitrain.optim.optimizer import DistributedOptimizer
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
@@ -77,6 +79,8 @@ _HOMES = {
     "data.hdf5": "HDF5Dataset",
     "data.resume": "Loop",
     "optim.ddp": "DDPState register_compression register_synchronizer",
+    "optim.lamb": "LAMB",
+    "optim.lars": "LARS",
     "optim.optimizer": "DistributedOptimizer",
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
@@ -92,6 +96,7 @@ __all__ = [
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LASG",
+    "LAMB", "LARS",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 
