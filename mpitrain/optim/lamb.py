@@ -8,6 +8,7 @@ from mpitrain.optim.layerwise import (
     Batch,
     Group,
     LayerwiseOptimizer,
+    bounded_norms,
     is_number,
     step_counter,
     trust_ratios,
@@ -33,6 +34,8 @@ class LAMB(LayerwiseOptimizer):
         betas: The decay of the first and the second moment.
         eps: Keeps the denominator above 0.
         weight_decay: The decoupled weight decay.
+        min_rms: The ratio counts a tensor as having at least this root mean square. Set it to the
+            scale of the other weights if a matrix starts at zero, or that one will barely grow.
         exclude_1d: Whether tensors with fewer than two dimensions, such as biases and the scales
             of normalization layers, get neither the ratio nor weight decay.
         adapt: False sets the ratio to 1, which gives `torch.optim.AdamW`.
@@ -52,6 +55,7 @@ class LAMB(LayerwiseOptimizer):
         eps: float = 1e-6,
         weight_decay: float = 0.01,
         *,
+        min_rms: float = 0.0,
         exclude_1d: bool = True,
         adapt: bool = True,
     ) -> None:
@@ -60,6 +64,7 @@ class LAMB(LayerwiseOptimizer):
             "betas": betas,
             "eps": eps,
             "weight_decay": weight_decay,
+            "min_rms": min_rms,
             "exclude_1d": exclude_1d,
             "adapt": adapt,
         }
@@ -96,7 +101,8 @@ class LAMB(LayerwiseOptimizer):
         updates = torch._foreach_mul(params, batch.weight_decay)
         torch._foreach_addcdiv_(updates, means, denominators, scales)
         if batch.adapt:
-            ratios = trust_ratios(torch._foreach_norm(params), torch._foreach_norm(updates))
+            weight_norms = bounded_norms(torch._foreach_norm(params), batch, group)
+            ratios = trust_ratios(weight_norms, torch._foreach_norm(updates))
             torch._foreach_addcmul_(params, updates, list(ratios), value=-lr)
         else:
             torch._foreach_add_(params, updates, alpha=-lr)

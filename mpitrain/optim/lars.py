@@ -6,7 +6,14 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from mpitrain.optim.layerwise import Batch, Group, LayerwiseOptimizer, is_number, trust_ratios
+from mpitrain.optim.layerwise import (
+    Batch,
+    Group,
+    LayerwiseOptimizer,
+    bounded_norms,
+    is_number,
+    trust_ratios,
+)
 
 
 class LARS(LayerwiseOptimizer):
@@ -30,6 +37,8 @@ class LARS(LayerwiseOptimizer):
         weight_decay: The L2 penalty.
         trust_coefficient: Scales the steps of adapted tensors, but not those of the others.
         nesterov: Whether to use Nesterov momentum.
+        min_rms: The ratio counts a tensor as having at least this root mean square. Set it to the
+            scale of the other weights if a matrix starts at zero, or that one will barely grow.
         exclude_1d: Whether tensors with fewer than two dimensions, such as biases and the scales
             of normalization layers, get neither the ratio nor weight decay.
         adapt: False sets the ratio to 1, which gives `torch.optim.SGD`.
@@ -50,6 +59,7 @@ class LARS(LayerwiseOptimizer):
         weight_decay: float = 0.0,
         trust_coefficient: float = 1e-3,
         nesterov: bool = False,
+        min_rms: float = 0.0,
         exclude_1d: bool = True,
         adapt: bool = True,
     ) -> None:
@@ -59,6 +69,7 @@ class LARS(LayerwiseOptimizer):
             "weight_decay": weight_decay,
             "trust_coefficient": trust_coefficient,
             "nesterov": nesterov,
+            "min_rms": min_rms,
             "exclude_1d": exclude_1d,
             "adapt": adapt,
         }
@@ -74,7 +85,7 @@ class LARS(LayerwiseOptimizer):
     def _update(self, batch: Batch, group: Group) -> None:
         params, grads, decay = batch.params, batch.grads, batch.weight_decay
         lr, momentum = float(group["lr"]), float(group["momentum"])
-        ratios = _ratios(batch, float(group["trust_coefficient"])) if batch.adapt else []
+        ratios = _ratios(batch, group) if batch.adapt else []
         updates = list(torch._foreach_add(grads, params, alpha=decay)) if decay else grads
 
         def add_updates(targets: list[Tensor], factor: float) -> None:
@@ -95,9 +106,10 @@ class LARS(LayerwiseOptimizer):
             add_updates(params, -lr)
 
 
-def _ratios(batch: Batch, trust_coefficient: float) -> Sequence[Tensor]:
+def _ratios(batch: Batch, group: Group) -> Sequence[Tensor]:
     weight_norms, grad_norms = torch._foreach_norm(batch.params), torch._foreach_norm(batch.grads)
+    bounded = list(bounded_norms(weight_norms, batch, group))
     return trust_ratios(
-        torch._foreach_mul(weight_norms, trust_coefficient),
+        torch._foreach_mul(bounded, float(group["trust_coefficient"])),
         torch._foreach_add(grad_norms, weight_norms, alpha=batch.weight_decay),
     )

@@ -47,7 +47,7 @@ class LayerwiseOptimizer(Optimizer, ABC):
     def add_param_group(self, param_group: Group) -> None:
         if isinstance(param_group, dict):  # torch names any other type
             group = self.defaults | param_group
-            for name in ("lr", "weight_decay"):
+            for name in ("lr", "weight_decay", "min_rms"):
                 self._check_number(name, group[name])
             for name in ("adapt", "exclude_1d"):
                 if not isinstance(group[name], bool):
@@ -142,6 +142,14 @@ def compute_dtype(param: Tensor) -> torch.dtype:
 
 def step_counter(value: float = 0.0) -> Tensor:
     return torch.tensor(value, dtype=torch.float32, device="cpu")
+
+
+def bounded_norms(norms: Sequence[Tensor], batch: Batch, group: Group) -> Sequence[Tensor]:
+    """Return the parameters' `norms`, raised to those of tensors with the group's `min_rms`."""
+    if not (min_rms := float(group["min_rms"])):
+        return norms
+    bounds = [min_rms * math.sqrt(param.numel()) for param in batch.params]
+    return torch._foreach_clamp_min(list(norms), bounds)
 
 
 def trust_ratios(numerators: Sequence[Tensor], denominators: Sequence[Tensor]) -> Sequence[Tensor]:

@@ -6,6 +6,9 @@ from typing import NamedTuple
 
 import torch
 
+from mpitrain.optim.lamb import LAMB
+from mpitrain.optim.lars import LARS
+
 MakeOptimizer = Callable[..., torch.optim.Optimizer]  # takes the parameters, `lr` and options
 
 
@@ -19,4 +22,7 @@ DEFAULT = "adamw"
 TABLE = {
     "adamw": Entry(partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1), None),
     "sgd": Entry(torch.optim.SGD, 0.1),
+    # min_rms, because the text model has matrices that start at zero
+    "lars": Entry(partial(LARS, trust_coefficient=0.02, min_rms=0.1), 0.1),
+    "lamb": Entry(partial(LAMB, betas=(0.9, 0.95), weight_decay=0.1, min_rms=0.1), 0.01),
 }

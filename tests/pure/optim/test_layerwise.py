@@ -157,6 +157,16 @@ def test_a_zero_norm_gives_the_ratio_one(cls, moved):
     assert found.tolist() == pytest.approx([moved] * 4 + [3.0] * 4 + [0.0] * 4)
 
 
+@pytest.mark.parametrize("cls, step", [(mt.LARS, 0.5 * 1e-3), (mt.LAMB, 0.5)])
+def test_min_rms_bounds_the_scale_of_a_step_from_below(cls, step):
+    params = [Parameter(torch.full((2, 3), value, dtype=torch.float64)) for value in (0, 0.1, 3)]
+    for param in params:
+        param.grad = torch.full_like(param, 7.0)
+    cls(params, lr=0.5, weight_decay=0.0, min_rms=0.2).step()
+    expected = [0 - 0.2 * step, 0.1 - 0.2 * step, 3 - 3 * step]
+    assert [param.mean().item() for param in params] == pytest.approx(expected, rel=1e-12)
+
+
 @BOTH
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("scale", [1e-4, 1.5e4])
@@ -231,7 +241,7 @@ def test_a_step_reads_no_value_of_the_device_and_batches_its_operators(cls):
         for param in params:
             param.grad = torch.empty_like(param)
         with Counter() as counter:
-            cls(params, weight_decay=0.1).step()
+            cls(params, weight_decay=0.1, min_rms=0.1).step()
         return counter.count
 
     assert count(1) == count(3) > 0
@@ -265,6 +275,7 @@ def test_an_unsupported_gradient_is_refused_before_anything_changes(cls, value, 
         (mt.LAMB, "betas", 0.9),
         (mt.LAMB, "betas", (0.9, 1.0)),
         (mt.LAMB, "eps", 0.0),
+        (mt.LAMB, "min_rms", -0.1),
         (mt.LAMB, "exclude_1d", ["bias"]),
     ],
 )

@@ -12,7 +12,7 @@ from mpitrain.comm.threaded import run
 
 SIZE, STEPS = 3, 4
 LARS = partial(mt.LARS, lr=0.3, weight_decay=0.01, trust_coefficient=0.1)
-LAMB = partial(mt.LAMB, lr=0.02, weight_decay=0.1)
+LAMB = partial(mt.LAMB, lr=0.02, weight_decay=0.1, min_rms=0.11)  # between the two matrices
 BOTH = pytest.mark.parametrize("make", [LARS, LAMB], ids=["lars", "lamb"])
 SCHEDULES = {name: {"schedule": name} for name in ("dear", "at_end", "wait_free", "priority")}
 SCHEDULES["dear, whole state"] = {"schedule": "dear", "shard_state": False}
@@ -64,6 +64,8 @@ def test_layerwise_optimizers_of_another_package_give_one_process(name, foreach,
     [*((name, "wait_free") for name in compressors.TABLE), ("int8", "dear"), ("bf16", "priority")],
 )
 def test_compressed_gradients_get_the_update_of_one_process(make, compressor, schedule):
+    if compressor == "dgc" and make is LARS:  # DGC has a momentum of its own
+        make = partial(LARS, momentum=0.0)
     network()  # drawn before the threads start
 
     def program(comm):
