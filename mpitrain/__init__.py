@@ -27,6 +27,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         FP16,
         QSGD,
         EFSign,
+        FastSGD,
         GTopK,
         Int4,
         Int8,
@@ -61,6 +62,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         DiLoCo,
         Gossip,
         LocalSGD,
+        SparseLoCo,
         Stale,
     )
 
@@ -72,7 +74,7 @@ _HOMES = {
     "comm.replicas": "broadcast_optimizer_state broadcast_parameters",
     "comm.stopping": "should_stop",
     "comm.world": "init is_initialized shutdown",
-    "compressors": "BF16 DGC FP16 QSGD EFSign GTopK Int4 Int8 Natural "
+    "compressors": "BF16 DGC FP16 QSGD EFSign FastSGD GTopK Int4 Int8 Natural "
                    "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
     "data": "Sampler",
     "data.checks": "check_data",
@@ -85,7 +87,7 @@ _HOMES = {
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
     "runtime.steps": "note_step",
-    "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD Stale",
+    "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale",
 }
 
 __all__ = [
@@ -95,8 +97,8 @@ __all__ = [
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
-    "LASG",
     "LAMB", "LARS",
+    "LASG", "FastSGD", "SparseLoCo",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

@@ -64,7 +64,7 @@ def build(output=OUTPUT, sanitize=False):
             ("exchanges.c", "exchanges", []), ("distance.c", "distance", []),
             ("ops.c", "ops", []),
             ("bulk.c", "bulk", []), ("casts.c", "casts", []), ("blocks.c", "blocks", []),
-            ("select.c", "select", []), ("gate.c", "gate", []),
+            ("select.c", "select", []), ("sparse.c", "sparse", []), ("gate.c", "gate", []),
             ("choose.c", "choose", ["-DMT_X86"] if x86 else []),
             ("folds.c", "plain", ["-DMT_VARIANT=plain"])]
     if x86:

@@ -11,6 +11,7 @@
  *
  *     casts.c     bfloat16, powers of two        blocks.c    integers with a scale, signs
  *     select.c    the largest with their places
+ *     sparse.c    the same with low-bit values and compact indices
  */
 #ifndef MT_CODES_H
 #define MT_CODES_H

@@ -19,6 +19,7 @@ COMPRESSORS = {name: name for name in compressors.TABLE} | {
 SYNCHRONIZERS = {name: name for name in synchronizers.TABLE} | {
     "local_sgd": mt.LocalSGD(every=2),
     "diloco": mt.DiLoCo(every=2),
+    "sparse_loco": mt.SparseLoCo(every=2),
     "cocod": mt.CoCoD(every=2),
     "easgd": mt.EASGD(every=2),
 }

@@ -9,6 +9,7 @@ from typing import Any
 from mpitrain.compressors.cast import BF16, FP16
 from mpitrain.compressors.dgc import DGC
 from mpitrain.compressors.error_feedback import CompressorState, ResidualBuffer
+from mpitrain.compressors.fast_sgd import FastSGD
 from mpitrain.compressors.gtop_k import GTopK
 from mpitrain.compressors.power_sgd import PowerSGD
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Request, Segment
@@ -35,6 +36,7 @@ __all__ = [
     "CompressorState",
     "EFSign",
     "ExchangeSteps",
+    "FastSGD",
     "GTopK",
     "Int4",
     "Int8",
@@ -68,6 +70,7 @@ TABLE: Mapping[str, Any] = {
     "sign": Sign,
     "ef_sign": EFSign,
     "top_k": TopK,
+    "fast_sgd": FastSGD,
     "random_k": RandomK,
     "threshold": Threshold,
     "dgc": DGC,

@@ -159,6 +159,12 @@ class ResidualBuffer:
         self._passes = 0
         self.state.discard()
 
+    def multiply(self, factor: float) -> None:
+        """Multiply the committed values by `factor`, between passes."""
+        self._loaded = {index: tensor * factor for index, tensor in self._loaded.items()}
+        for flat in self._committed.values():
+            flat.mul_(factor)
+
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
         for flat in self._committed.values():

@@ -88,8 +88,8 @@ def register_synchronizer(
     Args:
         model: A `DistributedDataParallel` model without a communication hook.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before.
-        synchronizer: "local_sgd", "diloco", "cocod", "easgd", "gossip" or "bsp", or an object
-            such as `LocalSGD(every=16)`.
+        synchronizer: "local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip" or "bsp", or
+            an object such as `LocalSGD(every=16)`.
         compressor: Compresses what is sent; see `register_compression`.
         scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
             one all-reduce of 4 bytes per step.

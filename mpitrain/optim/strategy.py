@@ -107,7 +107,7 @@ class Strategy:
 
     def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
         comm, params, options, buffers = self._comm, self._params, self._options, self.buffers
-        compressor, synchronizer = options["compressor"], options["synchronizer"]
+        compressor, synchronizer = compressor_of(options), options["synchronizer"]
         if self.between_nodes:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
             buffers = Buffers(model, options["buffers"], dense.lane)
@@ -377,6 +377,12 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
         and waits_for_all_ranks(options["synchronizer"])
         and not isinstance(options["synchronizer"], LASG)  # each rank decides whether it uploads
     )
+
+
+def compressor_of(options: Options) -> Any:
+    """Return the compressor that the program gave, or else the synchronizer's own, or None."""
+    default = getattr(options.get("synchronizer"), "default_compressor", None)
+    return default if options.get("compressor") is None else options["compressor"]
 
 
 def waits_for_all_ranks(synchronizer: Any) -> bool:

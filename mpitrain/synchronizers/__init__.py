@@ -15,16 +15,17 @@ from mpitrain.synchronizers.easgd import EASGD
 from mpitrain.synchronizers.gossip import Gossip
 from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.local_sgd import LocalSGD
+from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
 from mpitrain.synchronizers.stale import Stale
 
 # "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp
 TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
          "easgd": EASGD, "gossip": Gossip, "stale": Stale, "ssp": SSP, "backup": Backup, "asp": ASP,
-         "lasg": LASG}
+         "lasg": LASG, "sparse_loco": SparseLoCo}
 
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
-           "LocalSGD", "Stale", "made"]
+           "LocalSGD", "SparseLoCo", "Stale", "made"]
 
 
 def made(option):

@@ -10,7 +10,7 @@ from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 
 if TYPE_CHECKING:
-    from mpitrain.synchronizers import DiLoCo, LocalSGD
+    from mpitrain.synchronizers import DiLoCo, LocalSGD, SparseLoCo
     from mpitrain.utils.protocols import Comm
 
 
@@ -47,7 +47,7 @@ def dense_optimizer(options: object, optimizer: torch.optim.Optimizer) -> None:
         )
 
 
-def single_replica(options: LocalSGD, comm: Comm) -> bool:
+def single_replica(options: LocalSGD | SparseLoCo, comm: Comm) -> bool:
     return comm.size == 1 or options.between == "nodes" and comm.node_count == 1
 
 

@@ -40,6 +40,7 @@ class Synchronizer(Protocol):
     Optional members:
 
         check(size, compressor)   raises UsageError if it cannot work with these
+        default_compressor        the compressor to use if the program gives none
         sends_gradients = True    it sends gradients instead of parameter deltas
         keeps                     names of its per-parameter checkpoint state; by default
                                   ("moves",), the error-feedback residuals of the deltas

@@ -348,6 +348,7 @@ def test_local_steps_equal_the_reference(group, method, share, reference):
         (mt.CoCoD(2), None),
         (mt.EASGD(2), None),
         (mt.Gossip(), "int8"),
+        (mt.SparseLoCo(2), None),
     ],
     ids=lambda option: type(option).__name__,
 )

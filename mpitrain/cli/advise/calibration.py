@@ -33,7 +33,8 @@ PERIOD = 2  # steps between synchronizations: with 1, local SGD would send gradi
 WARMUP, ROUNDS = 2, 5
 HERE = "here"
 REFERENCE = "bf16"  # a speed given to --encode is this compressor's
-PERIODIC = ("local_sgd", "diloco", "cocod", "easgd", "gossip")  # others scale with the copy speed
+# Other synchronizers scale with the copy speed.
+PERIODIC = ("local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip")
 
 
 class Speeds(NamedTuple):

@@ -3,6 +3,7 @@
 Compressor speeds are the column `all` of `mpitrain bench codes`. Synchronizer speeds are the CPU
 time beyond a plain torch step and the messages, for 102 MB of parameters, on a Zen 1 that copies
 0.63 times as fast (2026-12-23); cocod, easgd, stale and ssp were compared with the others at 25 MB.
+fast_sgd is scaled from its ratio to top_k, and sparse_loco adds its codec to local_sgd.
 
 Sources: BytePS, docs/gradient-compression.md (ResNet-18, CIFAR-100); ColossalAI, pull request 5928
 (8 bits: BERT); Xie et al., LoCo (2407.04480); Alistarh et al., QSGD (NeurIPS 2017); the README of
@@ -56,6 +57,7 @@ COMPRESSORS = {
     "ef_sign": Method(1.5, "published: CIFAR-100 70.6 %, dense 71.4 % (BytePS)", 1.9),
     "sign": Method(inf, "needs a learning rate of its own", 2.3),
     "top_k": Method(1.5, "published: CIFAR-100 70.4 %, dense 71.4 % (BytePS)", 1.3, 29.6),
+    "fast_sgd": Method(1.5, "selects like top_k", 1.2, 21.5),
     "random_k": Method(1.7, "published: CIFAR-100 69.9 %, dense 71.4 % (BytePS)", 1.7),
     "gtop_k": Method(1.5, "drops more than top_k", 0.5),
     "scale_com": Method(1.7, UNKNOWN, 1.1),
@@ -65,6 +67,7 @@ COMPRESSORS = {
 SYNCHRONIZERS = {
     "local_sgd": Method(2.0, "published: may be less accurate (SlowMo)", 0.7),
     "diloco": Method(3.0, "published: on par in long runs (DiLoCo)", 0.6),
+    "sparse_loco": Method(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),
     "cocod": Method(2.5, UNKNOWN, 0.85),
     "easgd": Method(inf, UNKNOWN, 1.2),
     "stale": Method(2.0, UNKNOWN, 3.4),

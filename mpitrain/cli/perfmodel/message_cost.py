@@ -17,7 +17,7 @@ from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
 from mpitrain.compressors.hierarchical import node_split
-from mpitrain.optim.strategy import waits_for_all_ranks
+from mpitrain.optim.strategy import compressor_of, waits_for_all_ranks
 
 SIDES = 2.5  # (rows + columns) / sqrt(rows * columns) of such a matrix
 
@@ -39,7 +39,7 @@ def dense_exchange(cluster: Cluster) -> Exchange:
 
 def is_hierarchical(options: Options, cluster: Cluster) -> bool:
     """Say whether this method compresses between the nodes only."""
-    compressor = options.get("compressor")
+    compressor = compressor_of(options)
     return (
         1 < cluster.per_node < cluster.size
         and not cluster.flat
@@ -55,13 +55,13 @@ def encoders(options: Options, cluster: Cluster) -> tuple[int, int]:
     """
     if not is_hierarchical(options, cluster):
         return cluster.size, 1
-    by_elements = node_split(options["compressor"]) == "elements"
+    by_elements = node_split(compressor_of(options)) == "elements"
     return cluster.between_nodes().size, cluster.shards if by_elements else 1
 
 
 def method_exchange(options: Options, count: int, cluster: Cluster) -> Exchange | None:
     """Return the flat or hierarchical exchange of `count` values, or None if they go dense."""
-    compressor, shards = options.get("compressor"), cluster.shards
+    compressor, shards = compressor_of(options), cluster.shards
     if not is_hierarchical(options, cluster):
         return exchange_for(compressor, count, cluster)
     between = exchange_for(compressor, count, cluster.between_nodes())

@@ -122,6 +122,8 @@ def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
         "gtop_k",
         "random_k",
         "scale_com",
+        "fast_sgd",
+        "sparse_loco(every=2)",
         "power_sgd(warmup=0)",
         "local_sgd(every=2)",
         "local_sgd(every=2)+int8",

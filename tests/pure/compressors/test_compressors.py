@@ -11,6 +11,7 @@ from mpitrain.compressors import (
     QSGD,
     TABLE,
     EFSign,
+    FastSGD,
     GTopK,
     Int4,
     Int8,
@@ -52,6 +53,7 @@ OWING = {
     "scale_com": ScaleCom(0.05),
     "power_sgd": PowerSGD(2, warmup=0),
     "dgc": DGC(0.05, 0, 0),
+    "fast_sgd": FastSGD(0.05, 2),
 }
 
 
@@ -331,6 +333,8 @@ NATIVE = {
             Sign(),
             TopK(0.01),
             TopK(0.3),
+            FastSGD(),
+            FastSGD(0.9, 8),
         )
     },
 }

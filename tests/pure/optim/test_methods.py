@@ -33,6 +33,7 @@ CODES = {
     "gtop_k": mt.GTopK(0.05),
     "scale_com": mt.ScaleCom(0.05),
     "power_sgd": mt.PowerSGD(1, warmup=3),
+    "fast_sgd": mt.FastSGD(0.05),
     "by name": {"0.*": mt.PowerSGD(1, warmup=3), "*.weight": mt.TopK(0.05)},
 }
 METHODS = {
@@ -47,6 +48,8 @@ METHODS = {
         "synchronizer": mt.DiLoCo(every=4, fragments=2, delay=1, mixing=0.5),
         "compressor": mt.TopK(0.05),
     },
+    "sparse_loco": {"synchronizer": mt.SparseLoCo(every=4, share=0.2)},
+    "gossip fast_sgd": {"synchronizer": mt.Gossip(), "compressor": mt.FastSGD(0.3)},
     "cocod": {"synchronizer": mt.CoCoD(every=3), "compressor": "int8"},
     "easgd": {"synchronizer": mt.EASGD(every=3)},
     "stale": {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},

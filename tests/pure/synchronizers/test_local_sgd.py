@@ -366,6 +366,7 @@ SYNCHRONIZERS = [
     mt.Stale(steps=2, start=3),
     mt.SSP(),
     mt.LASG(),
+    mt.SparseLoCo(every=4, share=0.5),
 ]
 
 
