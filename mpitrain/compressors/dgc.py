@@ -25,8 +25,8 @@ class DGC(Sparsifier):
 
     Args:
         share: Fraction of the elements to send after the warm-up.
-        momentum: Replaces the optimizer's momentum, so give SGD none. It is reset for each element
-            that is sent.
+        momentum: Replaces the optimizer's momentum, and is reset for each element that is sent.
+            SGD with momentum is refused. Adam gets a warning unless its `betas[0]` is 0.
         warmup: Number of steps over which the share decays exponentially from 0.25.
         clip: Clips each tensor's local gradient norm to `clip / sqrt(ranks)`, unless it is None.
     """

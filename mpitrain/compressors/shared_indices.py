@@ -23,8 +23,9 @@ class RandomK(Sparsifier):
     Source: Stich et al., Sparsified SGD with memory (NeurIPS 2018), rand-k.
 
     Args:
-        share: Fraction of the elements to send. A small share delays gradients by many steps, and
-            may need a lower learning rate.
+        share: Fraction of the elements to send. An element waits 1 / share steps on average, and
+            then gets the sum of its gradients. With SGD, that large step may need a lower learning
+            rate. Adam normalizes its size away and needs a higher rate: about ten times at 0.01.
     """
 
     share: float = 0.01

@@ -17,12 +17,14 @@ from mpitrain.compressors.rows import RowCodec
 class Sign(Blocks):
     """Replace each gradient by the majority vote of its signs: 1, -1, or 0 for a tie.
 
-    It sends 2 bits per element. Magnitudes are lost and there is no error feedback, so it needs a
-    much smaller learning rate. `EFSign` converges better at the same cost. For gradient
-    accumulation, run all backward passes but the last under `optimizer.no_sync()`. In a
-    hierarchical exchange, each node has one vote: the sign of its average.
+    Magnitudes are lost and there is no error feedback, so it needs its own learning rate: a much
+    smaller one with SGD, and often a larger one with Adam. For gradient accumulation, run all
+    backward passes but the last under `optimizer.no_sync()`. In a hierarchical exchange, each node
+    has one vote: the sign of its average.
 
-    Source: Bernstein et al., signSGD with majority vote (ICLR 2019), algorithm 1.
+    Source: Bernstein et al., signSGD with majority vote (ICLR 2019), algorithm 1. The authors send
+    1 bit per element and vote on each rank's momentum, as `synchronizer="majority_vote"` does. This
+    compressor sends 2 bits, to represent zeros and ties, and votes on gradients.
     """
 
     moves: ClassVar[bool] = False

@@ -21,6 +21,9 @@ from mpitrain.synchronizers.shards import Shards
 class DiLoCo:
     """Take many local steps, then an outer SGD step along the mean parameter delta.
 
+    The defaults suit runs of many rounds: they lengthen a steady delta up to 7 times, and lose to
+    plain averaging in a few rounds. For short runs, use `lr=1, momentum=0.3`, or `LocalSGD`.
+
     `lr=1, momentum=0` is LocalSGD. `lr=1, nesterov=False` is SlowMo with `momentum=0.5`, and BMUF
     with `momentum=1 - 1/ranks`. A single rank also takes the outer step. Memory: a copy of the
     parameters, another with `delay`, and the outer momentum. Sources: Douillard et al., DiLoCo
