@@ -241,3 +241,147 @@ INLINE void mt_sum_signs_any SUM
 }
 PUBLIC(mt_sum_signs, SUM, (messages, rows, stride, count, total))
 DECODES(mt_decode_signs, mt_sum_signs)
+
+/* ---- one bit in both directions: votes, and signs with a scale ------------------------------- */
+
+/*     | a bit a number | if scaled, a bfloat16 a block | a bit a group: whether it is not zero |
+ *
+ * Bit k of byte i of a block stands for number i of group k. See compressors/sign_bits.py. */
+
+enum { GROUP = 32, GROUPS = BLOCK / GROUP };
+
+/* Returns block `block` of `values`; a short one is copied to `padded`, with zeros behind it. */
+INLINE const float *whole_block(const float *values, int64_t count, int64_t block, float *padded)
+{
+    const int64_t length = count - BLOCK * block;
+
+    if (length >= BLOCK) return values + BLOCK * block;
+    memset(padded, 0, BLOCK * sizeof *padded);
+    return memcpy(padded, values + BLOCK * block, (size_t)length * sizeof *padded);
+}
+
+/* Writes the bits of the negative and of the positive numbers; returns those of the groups. */
+INLINE uint8_t sign_bits(const float *restrict x, uint32_t *restrict negative,
+                         uint32_t *restrict positive)
+{
+    unsigned nonzero = 0;
+
+    for (int i = 0; i < GROUP; i++) negative[i] = positive[i] = 0;
+    for (int k = 0; k < GROUPS; k++, x += GROUP) {
+        const uint32_t bit = 1u << k;
+        uint32_t any = 0;
+        for (int i = 0; i < GROUP; i++) {
+            negative[i] |= -(uint32_t)(x[i] < 0) & bit;
+            positive[i] |= -(uint32_t)(x[i] > 0) & bit;
+            any |= magnitude(x[i]);
+        }
+        nonzero |= any ? bit : 0;
+    }
+    return (uint8_t)nonzero;
+}
+
+/* Writes the BLOCK numbers that `bytes` stand for: `scale` with their signs, or zero. */
+INLINE void unpack_bits(const uint8_t *restrict bytes, unsigned nonzero, float scale,
+                        float *restrict x)
+{
+    uint32_t wide[GROUP];
+
+    for (int i = 0; i < GROUP; i++) wide[i] = bytes[i];
+    for (int k = 0; k < GROUPS; k++, x += GROUP) {
+        const uint32_t keep = -(nonzero >> k & 1u);
+        for (int i = 0; i < GROUP; i++)
+            x[i] = float_of((bits_of(scale) ^ wide[i] >> k << 31) & keep);
+    }
+}
+
+INLINE void mt_pack_votes_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                              const float *values, const int64_t *seeds, int64_t flip)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    uint32_t negative[GROUP], positive[GROUP], words[GROUP / 4];
+    uint8_t coins[GROUP];
+    float padded[BLOCK];
+
+    for (int64_t row = 0; row < rows; row++, values += count, messages += stride)
+        for (int64_t block = 0; block < blocks; block++) {
+            const uint32_t first = (uint32_t)(seeds[row] + GROUP / 4 * block);
+            const float *x = whole_block(values, count, block, padded);
+            uint8_t *restrict bytes = messages + GROUP * block;
+            messages[GROUP * blocks + block] = sign_bits(x, negative, positive);
+            for (uint32_t i = 0; i < GROUP / 4; i++) words[i] = drawn(first + i) ^ -(uint32_t)flip;
+            memcpy(coins, words, sizeof coins);
+            for (int i = 0; i < GROUP; i++)
+                bytes[i] = (uint8_t)(negative[i] | (coins[i] & ~positive[i]));
+        }
+}
+PUBLIC(mt_pack_votes,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        const int64_t *seeds, int64_t flip),
+       (messages, rows, stride, count, values, seeds, flip))
+
+INLINE void mt_pack_scaled_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                               const float *values, float *left)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    uint32_t negative[GROUP], positive[GROUP];
+    float padded[BLOCK], t[BLOCK];
+
+    for (int64_t row = 0; row < rows; row++, values += count, messages += stride)
+        for (int64_t block = 0; block < blocks; block++) {
+            const float *x = whole_block(values, count, block, padded);
+            const uint8_t nonzero = sign_bits(x, negative, positive);
+            const int used = GROUP * (nonzero ? __builtin_popcount(nonzero) : 1);
+            uint8_t *restrict bytes = messages + GROUP * block;
+            for (int i = 0; i < BLOCK; i++) t[i] = float_of(magnitude(x[i]));
+            const uint32_t scale = bits_of(halved(t) / (float)used) >> 16;
+            for (int i = 0; i < GROUP; i++) bytes[i] = (uint8_t)negative[i];
+            ((uint16_t *)(messages + GROUP * blocks))[block] = (uint16_t)scale;
+            messages[(GROUP + 2) * blocks + block] = nonzero;
+            if (!left) continue;
+            float *restrict into = left + row * count + BLOCK * block;
+            const int64_t length = least(BLOCK, count - BLOCK * block);
+            unpack_bits(bytes, nonzero, float_of(scale << 16), t);
+            for (int64_t i = 0; i < length; i++) into[i] = x[i] - t[i];
+        }
+}
+PUBLIC(mt_pack_scaled,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        float *left),
+       (messages, rows, stride, count, values, left))
+
+INLINE void mt_sum_bits_any(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                            float *total, int64_t scaled)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    float decoded[BLOCK];
+
+    for (int64_t block = 0; block < blocks; block++) {
+        const int64_t length = least(BLOCK, count - BLOCK * block);
+        float *restrict into = total + BLOCK * block;
+        for (int64_t row = 0; row < rows; row++) {
+            const uint8_t *message = messages + row * stride;
+            const uint16_t *scales = (const uint16_t *)(message + GROUP * blocks);
+            const float scale = scaled ? float_of((uint32_t)scales[block] << 16) : 1;
+            const uint8_t nonzero = message[(GROUP + 2 * scaled) * blocks + block];
+            if (row == 0 && length == BLOCK) {
+                unpack_bits(message + GROUP * block, nonzero, scale, into);
+                continue;
+            }
+            unpack_bits(message + GROUP * block, nonzero, scale, decoded);
+            if (row == 0) memcpy(into, decoded, (size_t)length * sizeof *into);
+            else
+                for (int64_t i = 0; i < length; i++) into[i] += decoded[i];
+        }
+    }
+}
+PUBLIC(mt_sum_bits,
+       (const uint8_t *messages, int64_t rows, int64_t stride, int64_t count, float *total,
+        int64_t scaled),
+       (messages, rows, stride, count, total, scaled))
+
+void mt_decode_bits(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                    float *values, int64_t scaled)
+{
+    for (int64_t row = 0; row < rows; row++)
+        mt_sum_bits(messages + row * stride, 1, 0, count, values + row * count, scaled);
+}

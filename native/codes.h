@@ -9,7 +9,7 @@
  * `count` numbers each. What is packed or decoded, and its residual, is `rows` times `count`
  * numbers without gaps. `seeds` has one number a row, or is NULL where nothing is drawn.
  *
- *     casts.c     bfloat16, powers of two        blocks.c    integers with a scale, signs
+ *     casts.c     bfloat16, powers of two        blocks.c    integers with a scale, signs, votes
  *     select.c    the largest with their places
  *     sparse.c    the same with low-bit values and compact indices
  */

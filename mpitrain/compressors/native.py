@@ -19,11 +19,13 @@ _FUNCTIONS = {
     "mt_pack_bf16": _ROWS,
     "mt_pack_power": [*_ROWS, c_void_p],
     "mt_pack_signs": [*_ROWS, c_void_p],
+    "mt_pack_votes": [*_ROWS, c_void_p, c_int64],
+    "mt_pack_scaled": [*_ROWS, c_void_p],
     "mt_pack_blocks": [*_ROWS, c_void_p, c_void_p, *[c_int64] * 3],
     **{
-        f"mt_{action}_{name}": [*_ROWS, c_int64] if name == "blocks" else _ROWS
+        f"mt_{action}_{name}": [*_ROWS, c_int64] if name in ("blocks", "bits") else _ROWS
         for action in ("sum", "decode")
-        for name in ("bf16", "f16", "power", "signs", "blocks")
+        for name in ("bf16", "f16", "power", "signs", "blocks", "bits")
     },
     "mt_pack_largest": [c_void_p, c_int64, c_int64, *[c_void_p] * 4, c_int64],
     "mt_above": [c_void_p, c_int64, c_float, c_void_p, c_void_p],

@@ -1,0 +1,136 @@
+"""The codecs of `MajorityVote` and `OneBitAdam`: one bit per value, to and from each chunk's owner.
+
+A message has, for each block of 256 values:
+
+    32 bytes   the signs; bit k of byte i is set if value 32 k + i is negative
+     2 bytes   `ScaledSigns` only: their magnitude, in bfloat16
+     1 byte    bit k is set unless values 32 k to 32 k + 31 are all zero
+
+Each of the three fields is stored for all blocks before the next begins. The last one keeps unused
+embedding rows at exactly zero, and lets a rank abstain from a vote.
+"""
+
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from mpitrain.compressors import native
+from mpitrain.compressors.exchange import all_gather, chunk_bounds, reduce_scatter, two_step
+from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
+from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
+from mpitrain.compressors.rows import RowCodec
+
+GROUPS, GROUP = 8, BLOCK // 8  # a block has 8 groups of 32 values
+
+
+class SignBits(RowCodec):
+    """The message format that both codecs share."""
+
+    unit: ClassVar[int] = BLOCK
+    scaled: ClassVar[bool]
+    _native = "bits"
+
+    @property
+    def _native_options(self) -> tuple[int, ...]:
+        return (self.scaled,)
+
+    def length(self, count: int) -> int:
+        blocks = -(-count // BLOCK)
+        return -(-blocks * (GROUP + 2 * self.scaled + 1) // 8) * 8
+
+    def _decode(self, messages: Tensor, count: int) -> Tensor:
+        bits, scales, nonzero = self._split(messages, count)
+        shifts = torch.arange(GROUPS, dtype=torch.uint8, device=messages.device)[:, None]
+        scale = scales.float()[..., None, None] if self.scaled else 1.0
+        values = torch.where((bits[:, :, None] >> shifts & 1).bool(), -scale, scale)
+        values = torch.where((nonzero[..., None, None] >> shifts & 1).bool(), values, 0.0)
+        return values.flatten(1)[:, :count]
+
+    def _split(self, messages: Tensor, count: int) -> tuple[Tensor, Tensor, Tensor]:
+        """Return views of the three fields: (rows, blocks, 32), and twice (rows, blocks)."""
+        blocks = -(-count // BLOCK)
+        signs_end, scales_end = GROUP * blocks, (GROUP + 2 * self.scaled) * blocks
+        scales = messages[:, signs_end:scales_end].view(torch.bfloat16)
+        bits = messages[:, :signs_end].unflatten(1, (blocks, GROUP))
+        return bits, scales, messages[:, scales_end : scales_end + blocks]
+
+
+@dataclass(frozen=True)
+class Votes(SignBits):
+    """Replace values by the majority of the ranks' signs: 1, -1, or 0 for a group of zeros.
+
+    A zero among other values, such as a tie, gets a random sign, and in the following step the
+    opposite one. Two steps in which nothing else changes therefore cancel exactly.
+    """
+
+    seed: int = field(default=0, compare=False)
+    flip: bool = field(default=False, compare=False)  # whether to invert the random signs
+    feedback: ClassVar[bool] = False
+    scaled = False
+    stochastic = True
+    drawn = reseeded
+
+    def talk(
+        self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
+    ) -> ExchangeSteps:
+        pair, second = divmod(ctx.turn, 2)
+        codec, ctx = replace(self, flip=bool(second)), ctx._replace(turn=pair)
+        return two_step(codec, values, None, segments, ctx)
+
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        if native.try_rows("mt_pack_votes", messages, values, native.address(seeds), self.flip):
+            return
+        groups = to_blocks(values).view(len(values), -1, GROUPS, GROUP)
+        bits, _, nonzero = self._split(messages, values.shape[1])
+        words = native.random_words(seeds[:, None], bits[0].numel() // 4, values.device)
+        coins = words[..., None] >> torch.arange(0, 32, 8, device=values.device) & 255
+        coins = coins.to(torch.uint8).view(bits.shape) ^ 255 * self.flip
+        bits.copy_(_pack(groups < 0) | coins & ~_pack(groups > 0))
+        nonzero.copy_(_pack((groups != 0).any(3, keepdim=True))[..., 0])
+
+
+@dataclass(frozen=True)
+class ScaledSigns(SignBits):
+    """Send signs times their block's mean magnitude, with error feedback in both directions.
+
+    The owner of a chunk does not send its own values for it, so it adds them unrounded. Its
+    residual there is thus free to hold the error of the average: the server error of 1-bit Adam.
+    The average is clipped to [-limit, limit] before it is encoded, and the excess is dropped.
+    """
+
+    limit: float = torch.inf
+    feedback: ClassVar[bool] = True
+    scaled = True
+
+    def talk(
+        self, codec: Any, values: Tensor, residual: Any, segments: Segments, ctx: RankContext
+    ) -> ExchangeSteps:
+        bounds = chunk_bounds(values.numel(), ctx.size, BLOCK)
+        own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
+        yield from reduce_scatter(self, values, residual, segments, ctx, bounds)
+        values[own].add_(residual[own], alpha=1 / ctx.size).clamp_(-self.limit, self.limit)
+        residual[own].zero_()
+        yield from all_gather(self, values, residual, segments, ctx, bounds)
+
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        if native.try_rows("mt_pack_scaled", messages, values, native.address(residual)):
+            return
+        blocks, count = to_blocks(values), values.shape[1]
+        groups = blocks.view(len(values), -1, GROUPS, GROUP)
+        used = (groups != 0).any(3, keepdim=True)
+        bits, scales, nonzero = self._split(messages, count)
+        means = pairwise_sum(blocks.abs()) / (GROUP * used.sum(2).view(-1).clamp(min=1))
+        truncated = (means.view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
+        scales.copy_(truncated.view(scales.shape))
+        bits.copy_(_pack(groups < 0))
+        nonzero.copy_(_pack(used)[..., 0])
+        if residual is not None:
+            torch.sub(values, self._decode(messages, count), out=residual)
+
+
+def _pack(flags: Tensor) -> Tensor:
+    """Pack booleans of shape (rows, blocks, 8, n) into bytes of shape (rows, blocks, n)."""
+    shifts = torch.arange(GROUPS, dtype=torch.uint8, device=flags.device)[:, None]
+    return (flags.to(torch.uint8) << shifts).sum(2, dtype=torch.uint8)
