@@ -48,6 +48,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
     from mpitrain.optim.lamb import LAMB
     from mpitrain.optim.lars import LARS
+    from mpitrain.optim.lion import Lion, Signum
     from mpitrain.optim.optimizer import DistributedOptimizer
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
@@ -62,6 +63,8 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         DiLoCo,
         Gossip,
         LocalSGD,
+        MajorityVote,
+        OneBitAdam,
         SparseLoCo,
         Stale,
     )
@@ -83,11 +86,13 @@ _HOMES = {
     "optim.ddp": "DDPState register_compression register_synchronizer",
     "optim.lamb": "LAMB",
     "optim.lars": "LARS",
+    "optim.lion": "Lion Signum",
     "optim.optimizer": "DistributedOptimizer",
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
     "runtime.steps": "note_step",
-    "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale",
+    "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale "
+                     "MajorityVote OneBitAdam",
 }
 
 __all__ = [
@@ -95,6 +100,7 @@ __all__ = [
     "DistributedOptimizer", "EASGD", "EFSign", "Ending", "FP16", "GTopK", "Gossip", "Int4", "Int8",
     "LocalSGD", "Loop", "Natural", "OneBit", "PowerSGD", "Progress", "QSGD", "RandomK", "SSP",
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
+    "Lion", "MajorityVote", "OneBitAdam", "Signum",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS",

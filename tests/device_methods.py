@@ -6,6 +6,7 @@ method compare with plain torch.
 
 import torch
 from device_training import batch, model
+from methods import optimizer_for
 from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain as mt
@@ -22,6 +23,7 @@ SYNCHRONIZERS = {name: name for name in synchronizers.TABLE} | {
     "sparse_loco": mt.SparseLoCo(every=2),
     "cocod": mt.CoCoD(every=2),
     "easgd": mt.EASGD(every=2),
+    "one_bit_adam": mt.OneBitAdam(start=2),
 }
 METHODS = {
     **{name: {"compressor": compressor} for name, compressor in COMPRESSORS.items()},
@@ -30,7 +32,8 @@ METHODS = {
     "gossip+int8": {"synchronizer": "gossip", "compressor": "int8"},
 }
 TIMING_DEPENDENT = ("ssp", "backup", "asp")
-DDP_METHODS = [name for name in METHODS if name not in ("stale", "lasg", *TIMING_DEPENDENT)]
+NOT_WITH_DDP = ("stale", "lasg", "majority_vote", "one_bit_adam", *TIMING_DEPENDENT)
+DDP_METHODS = [name for name in METHODS if name not in NOT_WITH_DDP]
 
 
 def with_optimizer(net, optimizer, options):
@@ -50,7 +53,7 @@ def with_ddp(net, optimizer, options):
 def trained(comm, device, wrap, options):
     """Return the flat parameters after some steps, in host memory."""
     net, place = model(device, width=64), device.on if device else torch.clone
-    module, optimizer, state = wrap(net, torch.optim.SGD(net.parameters(), lr=0.01), options)
+    module, optimizer, state = wrap(net, optimizer_for(options, net.parameters(), 0.01), options)
     for step in range(STEPS):
         x, y = map(place, batch(step, comm.rank))
         optimizer.zero_grad()

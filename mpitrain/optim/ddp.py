@@ -27,7 +27,7 @@ from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import Options, check_combination, warn_about_combination
 from mpitrain.optim.strategy import Strategy
-from mpitrain.synchronizers import ASP, LASG, SSP, Backup, Stale
+from mpitrain.synchronizers import ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
@@ -369,7 +369,7 @@ def _check_options(
     compressors.assign_compressors(compressor, list(named.values()), list(named))
     if method is None:
         return options
-    if isinstance(method, (ASP, LASG, SSP, Backup, Stale)):
+    if isinstance(method, (ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale)):
         raise UsageError(
             f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
             "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'cocod', 'easgd' or 'gossip'"

@@ -73,6 +73,8 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
             "gradient all-reduce in every backward, which the synchronizer replaces; "
             "leave out schedule"
         )
+    if hasattr(synchronizer, "check_optimizer"):
+        synchronizer.check_optimizer(optimizer)
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
     sends_deltas = synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
     for codec in compressors.list_compressors(options["compressor"]):

@@ -21,6 +21,7 @@ DESCRIPTIONS = {
     "factor": "low-rank factors (compressor='power_sgd' keeps them)",
     "momentum": "momentum of gradients (compressor='dgc' keeps it)",
     "outer momentum": "outer momentum (synchronizer='diloco' keeps it)",
+    "codec residuals": "residuals of the momentum (synchronizer='one_bit_adam' keeps them)",
     "": "residuals (a compressor with error feedback, such as 'top_k', keeps them)",
 }
 APPLIED = torch.empty(0, device="cpu")  # keeps the key, which `average` needs on all ranks

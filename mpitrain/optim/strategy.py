@@ -37,7 +37,9 @@ from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
-RESIDUALS = ("gradients", "moves")  # the kinds of state that differ between ranks
+CARRIED = ("gradients", "moves")  # the kinds of residuals that any other method can apply
+CODEC = "codec residuals"  # those of a synchronizer's own codec, in units of its own
+RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
@@ -64,6 +66,7 @@ class Strategy:
         self._options, self._sync = options, sync
         self._set_hooks, self._cleanup = set_hooks, cleanup
         self._sends_gradients = getattr(synchronizer, "sends_gradients", False)
+        self._own_codec = getattr(synchronizer, "codec", None)
         self.stateful = bool(compressor or synchronizer)
         self.on_device = any(param.device.type != "cpu" for param in params)
         self.between_nodes = getattr(synchronizer, "between", "ranks") == "nodes"
@@ -119,7 +122,7 @@ class Strategy:
         if splittable and _compresses_between_nodes(comm, options):
             self._hierarchy = open_hierarchy(comm, _node_comm(comm), splittable, self._open_channel)
             codecs = [codec for codec in codecs if not node_split(codec)]
-        phases = max_phases(codecs, comm.size)
+        phases = max_phases([self._own_codec] if self._own_codec else codecs, comm.size)
         channels = [self._open_channel(f"messages {phase + 1}") for phase in range(phases)]
         self._dense = dense  # over all ranks
         self._pipeline = Pipeline(channels, self._meter, lockstep=synchronizer is not None)
@@ -166,7 +169,9 @@ class Strategy:
         """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
         hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
         transport = self._new_transport(lambda: 1.0, hierarchy)
-        if not self._sends_gradients:
+        if self._own_codec is not None:
+            self._register(CODEC, transport.residuals)
+        elif not self._sends_gradients:
             self._register("moves", transport.residuals)
         elif isinstance(self.transport, CompressedTransport):
             transport.residuals = self.transport.residuals
@@ -299,13 +304,13 @@ class Strategy:
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()
         used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
-        registered = "gradients", outer_momentum.KIND  # from the start
+        registered = "gradients", CODEC, outer_momentum.KIND  # from the start
         self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self._states:
             state.load_state_dict(self._names, used.get(kind, {}))
         self._carryover.replace()
         if not self._sends_gradients and self._options["schedule"] not in DEFERRED:
-            for kind in RESIDUALS:
+            for kind in CARRIED:
                 self._carryover.add(kind, unused.pop((kind, ""), {}))
         return describe_unused(unused)
 
@@ -341,6 +346,8 @@ class Strategy:
 
     def _uses(self, kind: str, note: str, index: int) -> bool:
         """Say whether saved state of this kind is of use for parameter number `index`."""
+        if kind == CODEC:
+            return self._comm.size > 1 and getattr(self._own_codec, "feedback", False)
         if kind == "gradients":
             compressed = isinstance(self.transport, CompressedTransport)
             used = compressed and (self._sends_gradients or not self.rounds.local)

@@ -15,6 +15,8 @@ from mpitrain.synchronizers.easgd import EASGD
 from mpitrain.synchronizers.gossip import Gossip
 from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.local_sgd import LocalSGD
+from mpitrain.synchronizers.majority_vote import MajorityVote
+from mpitrain.synchronizers.one_bit_adam import OneBitAdam
 from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
 from mpitrain.synchronizers.stale import Stale
@@ -22,10 +24,11 @@ from mpitrain.synchronizers.stale import Stale
 # "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp
 TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
          "easgd": EASGD, "gossip": Gossip, "stale": Stale, "ssp": SSP, "backup": Backup, "asp": ASP,
-         "lasg": LASG, "sparse_loco": SparseLoCo}
+         "lasg": LASG, "sparse_loco": SparseLoCo,
+         "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam}
 
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
-           "LocalSGD", "SparseLoCo", "Stale", "made"]
+           "LocalSGD", "MajorityVote", "OneBitAdam", "SparseLoCo", "Stale", "made"]
 
 
 def made(option):

@@ -84,7 +84,7 @@ class ReduceQueue:
     transport: CompressedTransport  # likewise
 
     def __init__(self, tools: Tools, part_bytes: int = PART_BYTES) -> None:
-        self._tools, self._channel = tools, tools.lane("who trains")
+        self._tools, self.channel = tools, tools.lane("who trains")
         self._part_bytes = part_bytes
         self._indices: list[int] | None = None
         self._in_flight: deque[ReduceBuffer] = deque()
@@ -136,7 +136,7 @@ class ReduceQueue:
             self._free.append(buffer)
 
     def send(self, buffer: ReduceBuffer) -> None:
-        buffer.launch(self.transport, self._channel)
+        buffer.launch(self.transport, self.channel)
         self._in_flight.append(buffer)
 
     def ready(self) -> bool:

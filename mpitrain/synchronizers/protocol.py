@@ -41,6 +41,9 @@ class Synchronizer(Protocol):
 
         check(size, compressor)   raises UsageError if it cannot work with these
         default_compressor        the compressor to use if the program gives none
+        check_optimizer(inner)    raises UsageError if it cannot work with the wrapped optimizer
+        codec                     the compressor that it applies itself, in `step()`; the gradients
+                                  of a warm-up stay dense
         sends_gradients = True    it sends gradients instead of parameter deltas
         keeps                     names of its per-parameter checkpoint state; by default
                                   ("moves",), the error-feedback residuals of the deltas

@@ -102,6 +102,24 @@ def test_real_ranks_train_as_those_of_one_process(comm, name, schedule):
         torch.testing.assert_close(mine, threaded.run(comm.size, program)[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.parametrize(
+    "kind, synchronizer", [(mt.Lion, "majority_vote"), (torch.optim.Adam, mt.OneBitAdam(start=2))]
+)
+def test_real_ranks_exchange_momenta_as_those_of_one_process(comm, kind, synchronizer):
+    def program(ranks):
+        net = Net()
+        inner = kind(net.parameters(), lr=0.01)
+        opt = DistributedOptimizer(inner, net, ranks, synchronizer=synchronizer)
+        trained(ranks, 5, net=net, opt=opt)
+        opt.close()
+        return values(net)
+
+    mine = program(comm)
+    assert all(torch.equal(other, mine) for other in comm.all_gather(mine))
+    if comm.rank == 0:
+        torch.testing.assert_close(mine, threaded.run(comm.size, program)[0], rtol=0, atol=1e-12)
+
+
 @pytest.mark.parametrize("name", ["int8", "top_k"])
 def test_ranks_agree_whose_buckets_get_full_in_another_order_and_time(comm, name):
     turns = [(0, 1, 2, 3), (3, 1, 0, 2), (2, 3, 1, 0)][comm.rank % 3]

@@ -44,6 +44,13 @@ def sgd(params):
     return torch.optim.SGD(params, lr=0.3, momentum=0.5)
 
 
+def optimizer_for(options, params, lr):
+    """Return SGD, or the optimizer that the synchronizer in `options` needs."""
+    needs = {mt.MajorityVote: mt.Signum, mt.OneBitAdam: torch.optim.Adam}
+    synchronizer = mt.synchronizers.made(options.get("synchronizer", "bsp"))
+    return needs.get(type(synchronizer), torch.optim.SGD)(params, lr=lr)
+
+
 def trained(size, steps, optimizer=sgd, between=None, first=0, state=None, **options):
     """Train on `size` ranks; return what each has: (parameters, optimizer, model).
 

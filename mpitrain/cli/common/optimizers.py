@@ -8,6 +8,7 @@ import torch
 
 from mpitrain.optim.lamb import LAMB
 from mpitrain.optim.lars import LARS
+from mpitrain.optim.lion import Lion, Signum
 
 MakeOptimizer = Callable[..., torch.optim.Optimizer]  # takes the parameters, `lr` and options
 
@@ -25,4 +26,6 @@ TABLE = {
     # min_rms, because the text model has matrices that start at zero
     "lars": Entry(partial(LARS, trust_coefficient=0.02, min_rms=0.1), 0.1),
     "lamb": Entry(partial(LAMB, betas=(0.9, 0.95), weight_decay=0.1, min_rms=0.1), 0.01),
+    "lion": Entry(partial(Lion, betas=(0.8, 0.9), weight_decay=0.3), 0.002, ("majority_vote",)),
+    "signum": Entry(partial(Signum, weight_decay=0.3), 0.002),
 }

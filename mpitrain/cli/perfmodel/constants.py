@@ -74,6 +74,8 @@ SYNCHRONIZERS = {
     "ssp": Method(inf, UNKNOWN, 0.8),
     "backup": Method(1.3, UNKNOWN),
     "asp": Method(2.0, UNKNOWN),
+    "majority_vote": Method(inf, "needs Lion or Signum, with a learning rate of its own", 2.0),
+    "one_bit_adam": Method(inf, "needs Adam, and a dense warm-up that is not counted here", 2.0),
     "gossip": Method(2.5, "published: ImageNet within 1.2 % (SGP)", 0.95),
 }
 METHODS = COMPRESSORS | SYNCHRONIZERS

@@ -22,7 +22,16 @@ from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.stats import Meter
 from mpitrain.gradients import arena
 from mpitrain.gradients.bucket_assignment import prices, trials
-from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, Stale, topology
+from mpitrain.synchronizers import (
+    ASP,
+    SSP,
+    Backup,
+    Gossip,
+    MajorityVote,
+    OneBitAdam,
+    Stale,
+    topology,
+)
 from mpitrain.synchronizers.averaging import period_from_timing
 from mpitrain.synchronizers.replica import PART_BYTES
 
@@ -195,6 +204,8 @@ def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: flo
     compressor, synchronizer = options.get("compressor"), options["synchronizer"]
     if hasattr(synchronizer, "check"):
         synchronizer.check(cluster.size, compressor)
+    if hasattr(synchronizer, "codec"):
+        options = {**options, "compressor": synchronizer.codec}
     if isinstance(synchronizer, Gossip):
         return _gossip_step(profile, synchronizer, compressor, cluster, speed)
     local = Step(profile.forward + profile.backward, 0.0)
@@ -219,7 +230,7 @@ def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: flo
 def _period(synchronizer: Any) -> Period:
     if isinstance(synchronizer, Stale):
         return Period(1, 1)
-    if isinstance(synchronizer, Backup):
+    if isinstance(synchronizer, Backup | MajorityVote | OneBitAdam):
         return Period(1)
     if isinstance(synchronizer, SSP):  # a larger bound absorbs stragglers, not a slow network
         return Period(1, min(1, synchronizer.bound))

@@ -12,6 +12,7 @@ import numpy
 import pytest
 import torch
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
+from methods import optimizer_for
 
 import mpitrain as mt
 from mpitrain import compressors, synchronizers
@@ -36,9 +37,8 @@ def train(directory, options, steps, mode="shared"):
     def program(comm):
         model = torch.nn.Linear(600, 2, bias=False, dtype=torch.float64)
         model.weight.data = torch.arange(1200.0, dtype=torch.float64).sin().reshape(2, 600)
-        optimizer = mt.DistributedOptimizer(
-            torch.optim.SGD(model.parameters(), 0.001), model, comm, schedule="at_end", **options()
-        )
+        inner = optimizer_for(options(), model.parameters(), 0.001)
+        optimizer = mt.DistributedOptimizer(inner, model, comm, schedule="at_end", **options())
         checkpoints = mt.Checkpoints(directory, comm=comm, mode=mode)
         first = checkpoints.load(model=model, optimizer=optimizer)
         for step in range(first + 1, steps + 1):
@@ -69,6 +69,7 @@ def test_a_released_checkpoint_resumes_with_its_method_state(tmp_path, method):
     [
         *(("compressor", name) for name in compressors.TABLE),
         *(("synchronizer", name) for name in synchronizers.TABLE),
+        ("synchronizer", mt.OneBitAdam(start=2)),
     ],
 )
 @pytest.mark.long

@@ -66,6 +66,8 @@ ENCODING = DENSE / SPEED
         ("ssp", ENCODING + 1.5 * DENSE * BETA),
         ("ssp(bound=0)", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
         ("backup", COMPUTING + ENCODING + 1.5 * DENSE * BETA),
+        ("majority_vote", COMPUTING + ENCODING + 1.5 * DENSE * 33 / 1024 * BETA),
+        ("one_bit_adam", COMPUTING + ENCODING + 1.5 * DENSE * 35 / 1024 * BETA),
         ("asp", COMPUTING + ENCODING),
         ("asp(age=1)", 1.5 * DENSE * BETA),
         ("cocod(every=1)", ENCODING + 1.5 * DENSE * BETA),

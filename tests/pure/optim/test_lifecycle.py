@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from methods import batch, loss_of, network, sgd, values
+from methods import batch, loss_of, network, optimizer_for, sgd, values
 from patience import until
 
 import mpitrain as mt
@@ -30,6 +30,7 @@ OTHERS = [
     {"schedule": "priority", "compressor": "top_k"},
     {"synchronizer": mt.DiLoCo(every=4, fragments=2, delay=1)},
     {"synchronizer": mt.LocalSGD(every=2, between="nodes")},
+    {"synchronizer": mt.OneBitAdam(start=2)},
     *({"synchronizer": name} for name in mt.synchronizers.TABLE),
     *({"compressor": name} for name in mt.compressors.TABLE),
 ]
@@ -266,7 +267,7 @@ def test_every_method_keeps_its_state_and_trains_an_added_group(options):
     def program(comm):
         net = network()
         net[0].requires_grad_(False)
-        inner = torch.optim.SGD(net[2].parameters(), lr=0.1)
+        inner = optimizer_for(options, net[2].parameters(), 0.1)
         opt = mt.DistributedOptimizer(inner, net, comm, **options)
         train(net, opt, [comm.rank], range(5))
         opt.add_param_group({"params": net[0].requires_grad_(True).parameters()})

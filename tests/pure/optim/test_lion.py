@@ -1,0 +1,61 @@
+"""Lion and Signum in one process, against their formulas in float64."""
+
+import numpy
+import pytest
+import torch
+
+import mpitrain as mt
+from mpitrain.errors import UsageError
+
+
+def test_lion_in_numbers():
+    param = torch.nn.Parameter(torch.tensor([8.0, 8.0, 8.0]))
+    optimizer = mt.Lion([param], lr=1.0, betas=(0.5, 0.75), weight_decay=0.5)
+    param.grad = torch.tensor([4.0, -4.0, 0.0])
+    optimizer.step()
+    assert param.tolist() == [3, 5, 4]
+    param.grad = torch.tensor([-2.0, 0.5, 0.0])  # outweighs a momentum of 1, but not one of -1
+    optimizer.step()
+    assert param.tolist() == [2.5, 3.5, 2]
+    assert optimizer.state[param]["exp_avg"].tolist() == [0.25, -0.625, 0]
+
+
+@pytest.mark.parametrize(
+    "kind, options, betas",
+    [
+        (mt.Lion, {}, (0.9, 0.99)),
+        (mt.Signum, {"momentum": 0.8}, (0.8, 0.8)),
+        (mt.Signum, {"momentum": 0}, (0, 0)),
+    ],
+)
+def test_steps_follow_the_formula(kind, options, betas):
+    expected, *grads = numpy.random.default_rng(0).normal(size=(21, 50))
+    param, unused = torch.tensor(expected), torch.ones(3)
+    optimizer = kind([param, unused], lr=0.1, weight_decay=0.2, **options)
+    scheduler, momentum = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), 0
+    for step, grad in enumerate(grads):
+        param.grad = torch.tensor(grad).to_sparse() if step % 2 else torch.tensor(grad)
+        assert optimizer.step(lambda: 7) == 7
+        scheduler.step()
+        signs = numpy.sign(betas[0] * momentum + (1 - betas[0]) * grad)
+        expected = expected - 0.1 * 0.9**step * (signs + 0.2 * expected)
+        momentum = betas[1] * momentum + (1 - betas[1]) * grad
+    numpy.testing.assert_allclose(param, expected, rtol=0, atol=1e-13)
+    assert unused.tolist() == [1, 1, 1] and unused not in optimizer.state
+
+
+@pytest.mark.parametrize(
+    "kind, option, value",
+    [
+        (mt.Lion, "lr", -1),
+        (mt.Lion, "weight_decay", float("nan")),
+        (mt.Lion, "betas", 0.9),
+        (mt.Lion, "betas", (0.9, 1)),
+        (mt.Signum, "momentum", 1.0),
+    ],
+)
+def test_an_invalid_option_is_named(kind, option, value):
+    with pytest.raises(UsageError, match=rf"{kind.__name__}\({option}=.*give"):
+        kind([torch.zeros(1)], **{option: value})
+    with pytest.raises(UsageError, match=option):
+        kind([{"params": [torch.zeros(1)], option: value}])
