@@ -16,6 +16,7 @@ Compressed uploads are stored encoded. Those of top-k go whole to all ranks, and
 import contextlib
 import time
 from collections import deque
+from collections.abc import Generator
 from dataclasses import dataclass
 from functools import cache, partial
 from math import inf
@@ -42,7 +43,7 @@ from mpitrain.synchronizers.replica import Flats, norm, wait
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.stale import DelayedGradients
 
-HISTORY = 10  # steps whose mean gradients set the limit of rule="same_batch", as in the paper
+HISTORY = 10  # steps whose mean gradients set the limit of rule="same_batch"
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,7 @@ class LASG:
 
     All ranks have the same model after each step. A rank that skips still sends its chunk of the
     new mean, which is half of the dense bytes, unless all ranks skip. With `compressor="top_k"` it
-    sends nothing; that is SASG. Memory: four more copies of the gradients.
+    sends nothing of the compressed tensors; that is SASG. Memory: four copies of the gradients.
     Source: Chen, Sun and Yin, LASG (arXiv 2002.11360); with Adam, their CADA.
 
     Args:
@@ -268,7 +269,7 @@ class StoredUploads:
 
     def _replace_rows(
         self, part: int, senders: numpy.ndarray, message: Tensor, lengths: numpy.ndarray
-    ) -> Any:
+    ) -> Generator[Phase, Tensor, Tensor]:
         """Send `lengths[q]` elements to each rank q if this is a sender; return the rows."""
         own, sends = int(lengths[self._rank]), bool(senders[self._rank])
         flat = message.view(-1) if sends else message.view(-1)[:0]

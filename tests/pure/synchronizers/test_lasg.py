@@ -106,6 +106,18 @@ def test_the_same_batch_rule_evaluates_the_closure_at_the_last_upload():
     assert_equals_server(run(3, program), *with_server(3, 14, options), EXACT)
 
 
+def test_both_calls_of_the_closure_draw_the_same_random_numbers():
+    def program(comm):
+        net, drawn, options = network(), [], mt.LASG(rule="same_batch")
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=options)
+        for _ in range(2):
+            opt.step(lambda: drawn.append(torch.rand(()).item()))
+        return drawn
+
+    for drawn in run(2, program, turns=True):  # the threads share one generator
+        assert drawn[0] == drawn[1] != drawn[2] == drawn[3]
+
+
 @pytest.mark.parametrize("compressor", [None, mt.TopK(0.05), "int8"], ids=str)
 def test_threshold_zero_is_synchronous_training(compressor):
     lazy, opt, _ = trained(3, 4, synchronizer=mt.LASG(0), compressor=compressor)[0]
