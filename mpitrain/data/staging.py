@@ -17,6 +17,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -134,7 +135,10 @@ def stage(
 
 
 def _job_rank() -> int:
-    """Return this process's rank under any launcher; torchrun's comes first, for srun torchrun."""
+    """Return this process's rank under any launcher; torch's comes first, for srun torchrun."""
+    dist = sys.modules.get("torch.distributed")
+    if dist and dist.is_available() and dist.is_initialized():  # Lightning does not set RANK
+        return int(dist.get_rank())
     rank = launch.torch_variables().get("RANK", "")
     return int(rank) if rank.isdecimal() else launch.identity().rank
 
@@ -189,7 +193,7 @@ def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> Non
     with _lock(partial, report) as folder:
         if copy.is_complete():
             return
-        with open(source.path, "rb", buffering=0) as reader:
+        with _open_source(source) as reader:
             _check_unchanged(source, Version.of_open(reader))
             for name in os.listdir(folder):  # whoever has an outdated copy open can read on
                 os.unlink(name, dir_fd=folder)
@@ -199,6 +203,17 @@ def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> Non
                 partial.rename(copy.path)
             finally:
                 partial.unlink(missing_ok=True)
+
+
+def _open_source(source: Source) -> BinaryIO:
+    """Open a source that another node has found; this one may still know the file it replaced."""
+    with contextlib.suppress(FileNotFoundError):
+        reader = open(source.path, "rb", buffering=0)
+        if Version.of_open(reader) == source.version:
+            return reader
+        reader.close()
+    _refresh_names([source.path])
+    return open(source.path, "rb", buffering=0)
 
 
 def _check_unchanged(source: Source, found: Version) -> None:

@@ -3,9 +3,11 @@
 One process per node imports torch, which takes a minute here, and forks the node's ranks.
 """
 
+import itertools
 import json
 import multiprocessing
 import os
+import pickle
 import time
 import warnings
 from pathlib import Path
@@ -33,6 +35,19 @@ def meet(name):
     Path(f"/out/staging-{name}-{NODE}").touch()
     while not os.path.exists(f"/out/staging-{name}-{1 - NODE}"):
         time.sleep(0.05)
+
+
+class Nodes:
+    """A Communicator of one rank per node, through files. Rank 0 checks a dataset's only file."""
+
+    rank, size, calls = NODE, 2, 0
+
+    def all_gather_object(self, value):
+        self.calls += 1
+        Path(f"/out/staging-value-{self.calls}-{NODE}").write_bytes(pickle.dumps(value))
+        meet(f"gathered-{self.calls}")
+        paths = [Path(f"/out/staging-value-{self.calls}-{node}") for node in range(2)]
+        return [pickle.loads(path.read_bytes()) for path in paths]
 
 
 def server_bytes(mount):
@@ -72,8 +87,8 @@ def measure(mount, stage):
     return server_bytes(mount) - before
 
 
-def first_value(path, stage="/tmp/changes"):
-    dataset = HDF5Dataset(path, "x", stage=stage)
+def first_value(path, stage="/tmp/changes", comm=None):
+    dataset = HDF5Dataset(path, "x", stage=stage, comm=comm)
     value = int(dataset[0][0])
     dataset.close()
     return value
@@ -93,17 +108,18 @@ def change(how, first):
 
 
 def check_changes():
-    for first, how in enumerate(["nothing", "in place", "file", "directory"]):
+    changes = itertools.product([None, Nodes()], ["in place", "file", "directory"])
+    for first, (comm, how) in enumerate([(None, "nothing"), *changes]):
         if NODE == 0 and first:
             change(how, first)
         meet(f"changed-{first}")
         for mount in ("/nfs3", "/nfs4"):
-            assert first_value(f"{mount}/staging/live/small.h5") == first, (mount, how)
+            assert first_value(f"{mount}/staging/live/small.h5", comm=comm) == first, (mount, how)
         meet(f"read-{first}")
     assert len(list(Path("/tmp/changes").glob("*/*/*"))) == 2
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        assert first_value("/nfs4/staging/live/small.h5", "/nfs3/staging/copies") == 3
+        assert first_value("/nfs4/staging/live/small.h5", "/nfs3/staging/copies") == first
     assert ["is on nfs" in str(one.message) for one in said] == [True]
 
 
