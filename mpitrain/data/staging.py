@@ -30,6 +30,7 @@ from mpitrain.utils import filesystem, node_state
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
+PARTIAL = "partial"
 BLOCK_NBYTES = 8 << 20
 RESERVE_NBYTES = 1 << 30  # stays free for other uses of the disk, or a twentieth of a small one
 POLL_SECONDS = 0.05
@@ -187,10 +188,10 @@ def _place(source: Source, root: Path) -> Copy:
 
 def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> None:
     """Make the copy, or wait for the process that makes it. Raises OSError."""
-    partial = copy.path.with_name("partial")
     node_state.make_private(str(copy.path.parents[1]))  # a cleaner of /tmp may have removed it
-    partial.parent.mkdir(0o700, exist_ok=True)
-    with _lock(partial, report) as folder:
+    copy.path.parent.mkdir(0o700, exist_ok=True)
+    # Files are changed through `folder`: if it is removed, its path may come to name another's.
+    with _lock(copy.path.parent, report) as folder:
         if copy.is_complete():
             return
         with _open_source(source) as reader:
@@ -198,11 +199,12 @@ def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> Non
             for name in os.listdir(folder):  # whoever has an outdated copy open can read on
                 os.unlink(name, dir_fd=folder)
             try:
-                _write(reader, partial, copy.nbytes, report)
+                _write(reader, folder, copy.nbytes, report)
                 _check_unchanged(source, Version.of(source.path))
-                partial.rename(copy.path)
+                os.rename(PARTIAL, copy.path.name, src_dir_fd=folder, dst_dir_fd=folder)
             finally:
-                partial.unlink(missing_ok=True)
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(PARTIAL, dir_fd=folder)
 
 
 def _open_source(source: Source) -> BinaryIO:
@@ -222,14 +224,14 @@ def _check_unchanged(source: Source, found: Version) -> None:
 
 
 @contextlib.contextmanager
-def _lock(partial: Path, report: Callable[[int], None]) -> Iterator[int]:
-    """Lock the directory of `partial` and yield its descriptor; wait as long as `partial` grows."""
-    folder = os.open(partial.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+def _lock(path: Path, report: Callable[[int], None]) -> Iterator[int]:
+    """Lock a directory and yield its descriptor; wait as long as the holder's copy grows."""
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         nbytes, grown = 0, time.monotonic()
         while not _try_lock(folder):
             with contextlib.suppress(FileNotFoundError):
-                if (found := partial.lstat().st_size) != nbytes:
+                if (found := os.lstat(PARTIAL, dir_fd=folder).st_size) != nbytes:
                     nbytes, grown = found, time.monotonic()
             if time.monotonic() - grown > STALL_SECONDS:
                 text = f"another process's copy has not grown for {STALL_SECONDS:g} s"
@@ -251,10 +253,11 @@ def _try_lock(descriptor: int) -> bool:
     return True
 
 
-def _write(reader: BinaryIO, path: Path, nbytes: int, report: Callable[[int], None]) -> None:
-    """Write the next `nbytes` of `reader` to the new file `path`, durably."""
-    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o400)) as writer:
-        _check_space(writer.fileno(), nbytes)
+def _write(reader: BinaryIO, folder: int, nbytes: int, report: Callable[[int], None]) -> None:
+    """Write the next `nbytes` of `reader` to a new partial copy in `folder`, durably."""
+    descriptor = os.open(PARTIAL, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400, dir_fd=folder)
+    with open(descriptor, "wb") as writer:
+        _check_space(descriptor, nbytes)
         done = 0
         while done < nbytes:
             if not (block := reader.read(min(BLOCK_NBYTES, nbytes - done))):
@@ -262,7 +265,7 @@ def _write(reader: BinaryIO, path: Path, nbytes: int, report: Callable[[int], No
             done += writer.write(block)
             report(done)
         writer.flush()
-        os.fsync(writer.fileno())  # or a crash of the node could leave the name without the data
+        os.fsync(descriptor)  # or a crash of the node could leave the name without the data
 
 
 def _check_space(descriptor: int, nbytes: int) -> None:

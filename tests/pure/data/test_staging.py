@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 import pickle
+import re
 import shutil
 import signal
 import subprocess
@@ -20,6 +21,8 @@ import numpy
 import pytest
 from patience import PATIENCE
 
+import mpitrain as mt
+from mpitrain.comm.alone import Alone
 from mpitrain.data import staging, staging_progress
 from mpitrain.data.hdf5 import HDF5Dataset
 from mpitrain.errors import UsageError
@@ -75,9 +78,9 @@ def blocks(monkeypatch):
     """Copy in several blocks; `hook` runs after each, and `copied` lists the files' sizes."""
     seen, original = SimpleNamespace(copied=[], hook=lambda: None), staging._write
 
-    def counted(reader, path, nbytes, report):
+    def counted(reader, folder, nbytes, report):
         seen.copied.append(nbytes)
-        original(reader, path, nbytes, lambda done: (report(done), seen.hook()))
+        original(reader, folder, nbytes, lambda done: (report(done), seen.hook()))
 
     monkeypatch.setattr(staging, "BLOCK_NBYTES", 5000)
     monkeypatch.setattr(staging, "_write", counted)
@@ -90,6 +93,16 @@ def test_samples_come_from_a_private_copy_also_after_pickling(source, local):
     assert ends(dataset) == ends(pickle.loads(pickle.dumps(dataset))) == [0, ROWS - 1]
     assert [path.read_bytes() for path in files(local)] == [content]
     assert [path.stat().st_mode & 0o777 for path in local.iterdir()] == [0o700]
+
+
+def test_the_example_of_the_manual_stages_its_files(tmp_path, local, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
+    example = re.search(r"```python\n(.*stage=.*)\n```", page)[1]
+    monkeypatch.chdir(tmp_path)
+    with h5py.File(write(Path("train/0.h5")), "r+") as file:
+        file["images"] = file["labels"] = file["x"]
+    exec(example.replace("/tmp", str(local)), {"mt": mt, "comm": Alone()})
+    assert len(files(local)) == 1
 
 
 def test_concurrent_ranks_links_and_later_jobs_share_one_copy(source, local, blocks, monkeypatch):
@@ -173,6 +186,20 @@ def test_the_copy_of_a_killed_process_is_started_again(source, local, blocks):
     assert [path.name for path in files(local)] == ["partial"]
     assert ends(HDF5Dataset(source, "x", stage=local)) == [0, ROWS - 1]
     assert [path.read_bytes() for path in files(local)] == [source.read_bytes()]
+
+
+def test_a_copier_whose_directory_was_removed_leaves_the_next_ones_file_alone(
+    source, local, blocks
+):
+    def start_another_copy():
+        (partial,) = files(local)
+        shutil.rmtree(partial.parent)
+        partial.parent.mkdir()
+        partial.write_bytes(bytes(source.stat().st_size))
+
+    blocks.hook = start_another_copy
+    assert ends(falls_back(source, local, "No such file")) == [0, ROWS - 1]
+    assert [path.name for path in files(local)] == ["partial"]
 
 
 def test_a_suspended_copier_is_not_awaited_for_ever(source, local, monkeypatch):
