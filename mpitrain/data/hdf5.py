@@ -22,6 +22,7 @@ from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
 Path = str | os.PathLike[str]
+CACHE_NBYTES = 8 << 20  # of decoded chunks, for each key over all files
 NOT_SELF_CONTAINED = (
     "a key is an external link, a virtual dataset or in external storage; pass the files that hold "
     "the data"
@@ -156,29 +157,30 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
+        cache_nbytes = CACHE_NBYTES // len(self.paths)
         if copy := self._copies[number]:
             with contextlib.suppress(UsageError):  # another job may remove it at any time
                 if copy.is_complete():
-                    return open_file(str(copy.path), self.keys)
+                    return open_file(str(copy.path), self.keys, cache_nbytes)
             self._copies[number] = None
             warn(
                 f"a copy in {str(copy.path.parents[1])!r} was removed, damaged or replaced by a "
                 "newer version; reading the original file"
             )
-        return open_file(self.paths[number], self.keys)
+        return open_file(self.paths[number], self.keys, cache_nbytes)
 
 
 def _rows(array: Any) -> list[Any]:
     """Split an array along its first axis into values that torch's default collate takes."""
     if array.dtype.names:
-        columns = [_rows(array[name]) for name in array.dtype.names]
+        # Copied, because torch refuses the strides of a field in a packed record.
+        columns = [_rows(array[name].copy()) for name in array.dtype.names]
         return [
             dict(zip(array.dtype.names, row, strict=True)) for row in zip(*columns, strict=True)
         ]
     if array.dtype.kind in "biufc":
-        # The type string also turns C's `long long`, which torch may refuse, into a sized type.
-        native = numpy.dtype(array.dtype.str).newbyteorder("=")
-        array = numpy.require(array, native, "CA").view(native)
+        if not array.dtype.isnative:
+            array = array.astype(array.dtype.newbyteorder("="))
         return [torch.from_numpy(array[row, ...]) for row in range(len(array))]
     return [_rows(row) if array.ndim > 1 else _element(row) for row in array]
 

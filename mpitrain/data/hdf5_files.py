@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import os
+import resource
 import threading
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -21,7 +22,7 @@ from mpitrain.errors import UsageError
 
 MAX_OPEN_FILES = 128
 MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
-MIN_CACHE_NBYTES = 1 << 20  # of one key, so that small keys such as labels are decoded once
+MAX_SPARE_CHUNKS = 4096  # in one cache, since tiny chunks cost more than their bytes
 MAX_LISTED = 20  # entries of a file in an error message
 
 
@@ -43,16 +44,19 @@ class OpenFile(NamedTuple):
     cache_nbytes: int
 
 
-def open_file(path: str, keys: Sequence[str]) -> OpenFile:
-    """Open the datasets `keys` of a file; raise UsageError unless they hold samples."""
+def open_file(path: str, keys: Sequence[str], cache_nbytes: int = 0) -> OpenFile:
+    """Open the datasets `keys` of a file; raise UsageError unless they hold samples.
+
+    Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it.
+    """
     file = _open(path)
     try:
-        layout, caches = _inspect(file, keys)
+        layout, caches = _inspect(file, keys, cache_nbytes)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
         return OpenFile(datasets, layout, sum(nbytes for _, nbytes in caches))
     except BaseException as error:
         file.close()  # or the traceback would keep it open
-        if isinstance(error, OSError | RuntimeError | TypeError):
+        if isinstance(error, OSError | KeyError | RuntimeError | TypeError):
             raise UsageError(f"cannot read {path!r}: {error}") from error
         raise
 
@@ -101,7 +105,9 @@ def _open_failure(path: str, error: OSError) -> str:
     return f"it is not an HDF5 file; it begins with {head[:16]!r}" if head else "it has 0 bytes"
 
 
-def _inspect(file: h5py.File, keys: Sequence[str]) -> tuple[Layout, list[tuple[int, int]]]:
+def _inspect(
+    file: h5py.File, keys: Sequence[str], cache_nbytes: int
+) -> tuple[Layout, list[tuple[int, int]]]:
     """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
     datasets = [_find(file, key) for key in keys]
     lengths = {key: dataset.shape[0] for key, dataset in zip(keys, datasets, strict=True)}
@@ -119,7 +125,9 @@ def _inspect(file: h5py.File, keys: Sequence[str]) -> tuple[Layout, list[tuple[i
             for data in datasets
         ),
     )
-    return layout, [_cache_size(dataset) for dataset in stored]
+    if any(dataset.is_virtual for dataset in datasets):
+        cache_nbytes = 0  # HDF5 gives each source a cache of this size
+    return layout, [_cache_size(dataset, cache_nbytes) for dataset in stored]
 
 
 def _find(file: h5py.File, key: str) -> h5py.Dataset:
@@ -150,6 +158,12 @@ def _first_source(virtual: h5py.Dataset) -> h5py.Dataset:
         (plist.get_virtual_filename(number), plist.get_virtual_dsetname(number))
         for number in range(plist.get_virtual_count())
     ]
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if 0 < limit < 2 * (count := len({name for name, _ in sources})):
+        raise UsageError(
+            f"{virtual.name!r} in {path!r} has {count} source files, which HDF5 keeps open, and "
+            f"`ulimit -n` is {limit}; give the source files as paths, or raise it to {2 * count}"
+        )
     for name, key in dict.fromkeys(sources):
         if "%" in name + key:  # a pattern, which has as many sources as exist
             continue
@@ -207,8 +221,8 @@ def _chunks_of_sample(dataset: h5py.Dataset) -> tuple[int, int]:
     return count, math.prod(chunks) * itemsize
 
 
-def _cache_size(dataset: h5py.Dataset) -> tuple[int, int]:
-    """Return the hash slots and bytes of a cache for the chunks of the sample read last."""
+def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int) -> tuple[int, int]:
+    """Return the hash slots and bytes of a cache that holds at least one sample's chunks."""
     count, chunk_nbytes = _chunks_of_sample(dataset)
     if not count:
         return 1, 0
@@ -216,7 +230,8 @@ def _cache_size(dataset: h5py.Dataset) -> tuple[int, int]:
         return 1, chunk_nbytes  # HDF5 needs this much to decode a chunk anyway
     # Twice the count covers compound types, whose chunks can be larger than numpy's itemsize says.
     count *= 2 if dataset.dtype.names else 1
-    count = max(count, min(MIN_CACHE_NBYTES // chunk_nbytes, 1024))
+    whole = count * -(-len(dataset) // dataset.chunks[0])
+    count = max(count, min(wanted_nbytes // chunk_nbytes, whole, MAX_SPARE_CHUNKS))
     # HDF5's hash rounds the number of chunks along each axis up to a power of two.
     return (count << dataset.ndim) + 1, count * chunk_nbytes
 

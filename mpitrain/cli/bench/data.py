@@ -29,7 +29,7 @@ from mpitrain.data.hdf5 import HDF5Dataset
 from mpitrain.errors import Error, UsageError
 
 KEYS = ["images", "labels"]
-SECONDS = 0.4  # the least that one measurement should take
+SECONDS = 0.3  # the least that one measurement should take
 DISTINCT = 256  # images that are compressed; the rest of a file repeats their chunks
 MEMORY_SCALES = 1, 10
 DESCRIPTION = """Write gzip-compressed RGB images to an HDF5 file, and measure the samples per
@@ -97,15 +97,16 @@ def main(argv: list[str]) -> int:
 
 
 def make_images(count: int, side: int) -> Any:
-    """Return uint8 images with the 1/f spectrum and the correlated channels of photographs."""
+    """Return uint8 images like photographs: smooth, with correlated channels and some clipping."""
     generator = numpy.random.default_rng(0)
     frequency = numpy.hypot(numpy.fft.fftfreq(side)[:, None], numpy.fft.rfftfreq(side))
     images = numpy.empty((count, side, side, 3), numpy.uint8)
     for image in images:
         noise = numpy.fft.rfft2(generator.standard_normal((4, side, side)))
-        fields = numpy.fft.irfft2(noise / numpy.maximum(frequency, 1 / side) ** 1.5, (side, side))
+        fields = numpy.fft.irfft2(noise / numpy.maximum(frequency, 1 / side) ** 2, (side, side))
         colors = (fields[:1] + 0.2 * fields[1:]).transpose(1, 2, 0)
-        image[:] = (128 + 50 * colors / colors.std()).clip(0, 255)
+        brightness, contrast = generator.uniform(40, 230), generator.uniform(10, 70)
+        image[:] = (brightness + contrast * colors / colors.std()).clip(0, 255)
     return images
 
 
@@ -187,9 +188,14 @@ def time_loop(loader: DataLoader[Any]) -> tuple[int, float]:
 def measure_speeds(path: str, images: Any, args: argparse.Namespace) -> dict[str, list[float]]:
     """Return the samples per second of each contender in each round; the baseline is first."""
     ours = HDF5Dataset(path, KEYS)
-    by_chunks = {"chunks": ours.chunks, "samples_per_chunk": args.samples_per_chunk}
+    orders: dict[str, dict[str, Any]] = {"full shuffle": {}}
+    if ours.chunks[0][1] > 1:  # or the two orders are the same
+        orders["chunk shuffle"] = {
+            "chunks": ours.chunks,
+            "samples_per_chunk": args.samples_per_chunk,
+        }
     loaders = {}
-    for order, options in (("full shuffle", {}), ("chunk shuffle", by_chunks)):
+    for order, options in orders.items():
         for name, dataset in (("per-item h5py", PerItem(path)), ("HDF5Dataset", ours)):
             sampler = Sampler(len(ours), args.batch_size, comm=Alone(), **options)
             loaders[f"{name}, {order}"] = warm_loader(dataset, sampler, args.workers, images)
@@ -215,8 +221,8 @@ def measure_memory(path: str, batch_size: int) -> float:
     """Return the MB by which this process grows while it opens the file and reads an epoch."""
     meter = PeakMeter(Alone(), 10**6)
     dataset = HDF5Dataset(path, KEYS)
-    # Whole batches from one chunk, so that an epoch of the large file takes seconds.
-    options = {"chunks": dataset.chunks, "samples_per_chunk": batch_size}
+    # Whole chunks in turn, so that an epoch of the large file takes seconds.
+    options = {"chunks": dataset.chunks, "samples_per_chunk": len(dataset)}
     sampler = Sampler(len(dataset), batch_size, comm=Alone(), **options)
     for _ in sampler.epochs(1):
         for _ in sampler.batches(DataLoader(dataset, batch_sampler=sampler)):

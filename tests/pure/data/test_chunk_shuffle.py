@@ -141,7 +141,7 @@ def decoded():
 )
 def test_three_ranks_decode_one_chunk_per_group(tmp_path, monkeypatch, decoded, workers, wrapper):
     # A cache of one sample's chunks, as with files that are much larger than the cache.
-    monkeypatch.setattr("mpitrain.data.hdf5_files.MIN_CACHE_NBYTES", 0)
+    monkeypatch.setattr("mpitrain.data.hdf5.CACHE_NBYTES", 0)
     lengths = [165, 128, 187]  # 480 samples: 59 groups of 8, and remainders of 5 and 3
     for number, rows in enumerate(numpy.split(numpy.arange(480), numpy.cumsum(lengths)[:2])):
         with h5py.File(tmp_path / f"{number}.h5", "w") as file:

@@ -114,7 +114,7 @@ def test_it_works_inside_other_datasets(tmp_path):
     assert torch.equal(one, two) and sorted(one.int().tolist()) == list(range(20))
 
 
-def test_links_virtual_datasets_and_unwritten_chunks(tmp_path):
+def test_links_virtual_datasets_and_unwritten_chunks(tmp_path, monkeypatch):
     source = write(tmp_path / "source.h5", {"chunks": (4, 6, 5), "compression": "gzip"}, x=X)
     layout = h5py.VirtualLayout(X.shape, X.dtype)
     layout[:] = h5py.VirtualSource("source.h5", "x", X.shape)
@@ -128,6 +128,9 @@ def test_links_virtual_datasets_and_unwritten_chunks(tmp_path):
     *linked, sparse = batch(mt.HDF5Dataset(tmp_path / "a.h5", keys))
     assert all(numpy.array_equal(found, X[INDICES]) for found in linked)
     assert sparse.tolist() == [-1, 9, -1, -1, 9, -1, -1, -1]
+    with monkeypatch.context() as patch, pytest.raises(UsageError, match="`ulimit -n` is 1;"):
+        patch.setattr("resource.getrlimit", lambda _: (1, 1))
+        mt.HDF5Dataset(tmp_path / "a.h5", "virtual")
     source.unlink()
     with pytest.raises(UsageError, match="a source of '/virtual'.*source.h5': No such file"):
         mt.HDF5Dataset(tmp_path / "a.h5", "virtual")
@@ -225,11 +228,18 @@ def test_open_files_and_caches_are_limited_over_all_datasets(tmp_path, monkeypat
     for number in (0, 1, 2, 0, 3):
         parts[number][0]
     assert descriptors(tmp_path) == ["0", "2", "3"]
-    monkeypatch.setattr(hdf5_files, "MAX_CACHE_NBYTES", 1 << 19)
+    monkeypatch.setattr(hdf5_files, "MAX_CACHE_NBYTES", X.nbytes)
     parts[4][0]
     assert descriptors(tmp_path) == ["4"]
     parts.clear()
     assert descriptors(tmp_path) == []
+
+
+def test_chunks_too_large_for_the_cache_are_read_with_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr(hdf5_files, "MAX_CACHE_NBYTES", 1000)
+    with pytest.warns(UserWarning, match="a.h5' decodes more than"):
+        dataset = mt.HDF5Dataset(write(tmp_path / "a.h5", {"chunks": (20, 2, 2)}, x=X), "x")
+    assert numpy.array_equal(batch(dataset), X[INDICES])
 
 
 def test_a_file_that_the_program_has_open_is_read_and_none_is_locked(tmp_path):
@@ -273,9 +283,9 @@ def test_persistent_workers_read_a_dataset_that_was_used_before(tmp_path, method
 def test_with_comm_each_file_is_opened_once_and_all_ranks_raise(tmp_path, monkeypatch):
     pattern, opened = write_parts(tmp_path, [2, 3, 4, 5, 6]), []
 
-    def counted(path, keys):
+    def counted(path, *args):
         opened.append(path)
-        return hdf5_files.open_file(path, keys)
+        return hdf5_files.open_file(path, *args)
 
     def refused(paths, comm):
         with pytest.raises(UsageError) as caught:
