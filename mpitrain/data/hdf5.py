@@ -6,7 +6,7 @@ import contextlib
 import glob
 import operator
 import os
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Any
@@ -131,19 +131,18 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return number % length
 
     def _read(self, indices: list[int]) -> Iterator[tuple[Any, ...]]:
-        """Yield the samples of sorted `indices`, reading adjacent rows in one call."""
-        # Slices, because HDF5 handles a list of rows of a chunked array element by element.
+        """Yield the samples of sorted `indices`, file by file."""
         done = 0
         while done < len(indices):
-            first = indices[done]
-            number = bisect_right(self._starts, first) - 1
-            most, count = min(len(indices) - done, self._starts[number + 1] - first), 1
-            while count < most and indices[done + count] == first + count:
-                count += 1
-            row = first - self._starts[number]
-            datasets = OPEN_FILES.get(self._owner, number, self._open).datasets
-            yield from zip(*(_rows(read(data, row, row + count)) for data in datasets), strict=True)
-            done += count
+            number = bisect_right(self._starts, indices[done]) - 1
+            end = bisect_left(indices, self._starts[number + 1], done)
+            rows = [index - self._starts[number] for index in indices[done:end]]
+            columns = [
+                [value for piece in read(dataset, rows) for value in _rows(piece)]
+                for dataset in OPEN_FILES.get(self._owner, number, self._open).datasets
+            ]
+            yield from zip(*columns, strict=True)
+            done = end
 
     def _open(self, number: int) -> OpenFile:
         file, expected = self._open_copy_or_source(number), self._layouts[number]

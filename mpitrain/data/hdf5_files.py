@@ -11,7 +11,7 @@ import math
 import os
 import resource
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ from mpitrain.errors import UsageError
 MAX_OPEN_FILES = 128
 MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
 MAX_SPARE_CHUNKS = 4096  # in one cache, since tiny chunks cost more than their bytes
+MAX_ROWS = 256  # of one read, since selecting a list of rows takes quadratic time
 MAX_LISTED = 20  # entries of a file in an error message
 
 
@@ -61,10 +62,23 @@ def open_file(path: str, keys: Sequence[str], cache_nbytes: int = 0) -> OpenFile
         raise
 
 
-def read(dataset: h5py.Dataset, start: int, stop: int) -> Any:
-    """Return `dataset[start:stop]`; an OSError names the file, the rows and a missing filter."""
+def read(dataset: h5py.Dataset, rows: list[int]) -> Iterator[Any]:
+    """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated."""
+    # Only slices for chunks, where HDF5 would handle a list of rows element by element.
+    takes_list = dataset.chunks is None and not dataset.is_virtual
+    start = 0
+    for stop in range(1, len(rows) + 1):
+        step = rows[stop] - rows[stop - 1] if stop < len(rows) else 0
+        if not (step == 1 or step and takes_list) or stop - start == MAX_ROWS:
+            yield _read_piece(dataset, rows[start:stop])
+            start = stop
+
+
+def _read_piece(dataset: h5py.Dataset, rows: list[int]) -> Any:
+    """Return ascending `rows`; an OSError names the file, the rows and a missing filter."""
+    start, stop = rows[0], rows[-1] + 1
     try:
-        return dataset[start:stop]
+        return dataset[start:stop] if stop - start == len(rows) else dataset[rows]
     except OSError as error:
         cause = f"{error}; is the file damaged?"
         if missing := _missing_filters(dataset):
@@ -145,8 +159,8 @@ def _find(file: h5py.File, key: str) -> h5py.Dataset:
         raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
     if "unsupported" in (name := _type_name(found.dtype)):
         raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
-    if _missing_filters(found):
-        read(found, 0, 1)  # may succeed: the writer skips an optional filter that it lacks too
+    if len(found) and _missing_filters(found):
+        _read_piece(found, [0])  # may succeed: a writer skips an optional filter that it lacks
     return found
 
 

@@ -4,6 +4,9 @@ import fcntl
 import os
 import pickle
 import random
+import re
+from pathlib import Path
+from unittest.mock import Mock
 
 import h5py
 import numpy
@@ -13,6 +16,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, default_collate
 
 import mpitrain as mt
 from mpitrain.comm import threaded
+from mpitrain.comm.alone import Alone
 from mpitrain.data import Seeded, hdf5, hdf5_files
 from mpitrain.errors import UsageError
 
@@ -86,6 +90,31 @@ def test_strings_records_and_variable_lengths(tmp_path, order):
     assert [row.tolist() for row in mt.HDF5Dataset(tmp_path / "a.h5", "tokens")] == [[7, 8], []]
 
 
+def test_scattered_rows_of_types_that_h5py_converts(tmp_path):
+    names, records = [str(n) for n in range(20)], numpy.rec.fromarrays([X[:, 0, 0]], names="a")
+    path = write(tmp_path / "a.h5", name=names, record=records, empty=X[:, :0])
+    name, record, empty = batch(mt.HDF5Dataset(path, ["name", "record", "empty"]))
+    assert list(name) == [names[index] for index in INDICES]
+    assert numpy.array_equal(record["a"], X[INDICES, 0, 0]) and empty.shape == (8, 0, 5)
+
+
+def test_the_program_of_the_manual_reads_every_sample(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
+    program = re.findall("```python\n(.*?)```", page, re.DOTALL)[0]
+    (tmp_path / "train").mkdir()
+    for start in (0, 64):
+        labels = numpy.arange(start, start + 64)
+        write(tmp_path / f"train/{start}.h5", {"chunks": (16,)}, images=labels, labels=labels)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mt, "init", Alone, raising=False)
+    seen = []
+    exec(
+        program.replace("workers=2", "workers=0") + "        seen += labels.tolist()",
+        {"seen": seen},
+    )
+    assert sorted(seen) == sorted(2 * list(range(128)))
+
+
 def test_files_are_joined_in_order_and_may_be_empty(tmp_path, monkeypatch):
     write_parts(tmp_path, [0, 4, 0, 1, 15, 0])
     write(tmp_path / "06.h5", x=[], y=[])
@@ -97,6 +126,16 @@ def test_files_are_joined_in_order_and_may_be_empty(tmp_path, monkeypatch):
     assert numpy.array_equal(batch(dataset)[0], X[INDICES])
     assert [int(y) for y in listed] == [*range(5, 20), *range(5)]
     assert list(literal) == [(99,)]
+
+
+@pytest.mark.parametrize("chunks, reads", [(None, 3 + 1), ((4,), 300 + 1)])
+def test_a_batch_takes_few_reads(tmp_path, monkeypatch, chunks, reads):
+    dataset = mt.HDF5Dataset(write(tmp_path / "a.h5", {"chunks": chunks}, y=range(900)), "y")
+    indices = [index for index in range(899, -1, -1) if index % 3] + [899]
+    spy = Mock(wraps=hdf5_files._read_piece)
+    monkeypatch.setattr(hdf5_files, "_read_piece", spy)
+    assert batch(dataset, indices).tolist() == indices
+    assert spy.call_count == reads  # of 256 rows or of adjacent ones; 899 is read twice
 
 
 def test_a_transform_may_change_a_repeated_sample_in_place(tmp_path):
