@@ -16,16 +16,17 @@ import random
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import cache, partial
 from types import CodeType, FunctionType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
-from mpitrain.optim.updates.twin import Options, clone, fresh, options_of, step
+from mpitrain.optim.updates.twin import Options, clone, copy_attributes, fresh, options_of, step
 from mpitrain.utils.torch_compat import TorchDispatchMode, tree_leaves, tree_map
 
 SPLIT_AT = 64  # elements: a multiple of 64 bytes for every dtype
@@ -64,6 +65,14 @@ class Example(NamedTuple):
     value: Tensor
     group: int
     state: dict[Any, Any]
+
+
+@dataclass(frozen=True)
+class _HiddenNames:
+    """Stands for `param_names` in the trial: a clone has only some of the named parameters."""
+
+    def __getitem__(self, index: Any) -> NoReturn:  # iteration calls it too
+        raise NotShardable("reads the param_names of its groups")
 
 
 def static_objection(optimizer: Optimizer) -> str | None:
@@ -166,7 +175,8 @@ def choose_params(optimizer: Optimizer) -> list[tuple[int, int]]:
     for index, settings in enumerate(switches(options_of(optimizer), exact=(str, int))):
         for position, param in enumerate(optimizer.param_groups[index]["params"]):
             if param.numel() and (param.is_floating_point() or param.is_complex()):
-                kind = settings, param.dim(), param.dtype, param.device, 1 in param.shape
+                flags = frozenset(item for item in vars(param).items() if type(item[1]) is bool)
+                kind = settings, flags, param.dim(), param.dtype, param.device, 1 in param.shape
                 kinds[kind].append((param.numel(), index, position))
     chosen = set()
     for entries in kinds.values():
@@ -178,13 +188,14 @@ def choose_params(optimizer: Optimizer) -> list[tuple[int, int]]:
 def make_example(param: Tensor, group: int, state: dict[Any, Any]) -> Example:
     """Return an Example that shares the memory of `param`, or of its first rows if it is large."""
     if param.numel() <= MAX_NUMEL:
-        return Example(param.detach(), group, state)
+        return Example(copy_attributes(param, param.detach()), group, state)
     rows = max(2, len(param) * MAX_NUMEL // param.numel())
 
     def first_rows(x: Any) -> Any:
         return x[:rows] if torch.is_tensor(x) and x.shape[:1] == param.shape[:1] else x
 
-    return Example(param.detach()[:rows], group, tree_map(first_rows, state))
+    value = copy_attributes(param, param.detach()[:rows])
+    return Example(value, group, tree_map(first_rows, state))
 
 
 def run_trial(
@@ -226,6 +237,8 @@ def _compare_splits(
     tracer, generator = OpTracer(), torch.Generator().manual_seed(0)
     all_options = options_of(optimizer)
     options = [all_options[group] for group in whole.groups]
+    for group in (group for group in options if "param_names" in group):
+        group["param_names"] = _HiddenNames()
     for number in range(steps + STEPS_PER_TARGET * len(targets)):
         if number == 1 and targets:
             early_options, early_states = copy.deepcopy((options, whole.states()))
@@ -274,6 +287,7 @@ class _Split:
             self._clones.append((copied, []))
             for i, span in part:
                 piece = torch.nn.Parameter(_piece(self.params[i], span))
+                copy_attributes(examples[i].value, piece)
                 self._clones[-1][1].append((i, span, piece))
                 if examples[i].state:
                     take = partial(_state_piece, self.params[i], span)

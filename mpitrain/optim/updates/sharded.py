@@ -84,7 +84,7 @@ class Sharded(Lasting):
         groups = [[] for _ in inner.param_groups]
         for piece in self._pieces:
             if piece.group is not None:
-                groups[piece.group].append(piece.tensor)
+                groups[piece.group].append(twin.copy_attributes(params[piece.index], piece.tensor))
         held = ((piece.tensor, inner.state.get(params[piece.index])) for piece in self._pieces)
         one = twin.clone(inner, twin.options_of(inner), groups, {t: has for t, has in held if has})
         result = twin.step(one)

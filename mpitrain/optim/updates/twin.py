@@ -33,6 +33,12 @@ def clone(optimizer: Optimizer, options: Options, params: list[list[torch.Tensor
     return twin
 
 
+def copy_attributes(param: torch.Tensor, piece: torch.Tensor) -> torch.Tensor:
+    """Give `piece` the immutable attributes of `param`, such as `no_weight_decay`; return it."""
+    vars(piece).update({k: value for k, value in vars(param).items() if isinstance(value, _FIXED)})
+    return piece
+
+
 def step(twin: Optimizer) -> Any:
     """Let a twin step, without the hooks that torch calls around every optimizer's step."""
     plain = type(twin).step

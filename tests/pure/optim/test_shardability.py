@@ -229,3 +229,33 @@ def test_a_norm_that_is_switched_on_later_is_found_in_huge_matrices(monkeypatch)
     monkeypatch.setattr("mpitrain.optim.updates.lasting.MAX_NUMEL", 100)
     with pytest.warns(UserWarning, match="NormOnRequest .* from step 3 on"):
         check("dear", one_step, make=NormOnRequest, build=Shapes, bucket_bytes=1 << 20)
+
+
+class NormIfMarked(Plain):
+    def _one(self, p, grad, group):
+        p.sub_(group["lr"] * grad / (grad.norm() if getattr(p, "adapt", False) else 1))
+
+
+@pytest.mark.long
+def test_an_optimizer_sees_the_attributes_of_sharded_parameters():
+    def build():
+        model = Shapes()
+        model.first.weight.adapt = True
+        return model
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        check("dear", usual, make=NormIfMarked, build=build)
+
+
+def test_an_optimizer_that_goes_by_names_is_not_updated_in_parts():
+    class SkipsBiases(Plain):
+        def _one(self, p, grad, group):
+            names = dict(zip(group["params"], group["param_names"], strict=False))
+            p.sub_(group["lr"] * grad * (names[p] != "bias"))
+
+    named = [(name, torch.nn.Parameter(torch.ones(100))) for name in ("a", "b", "bias")]
+    examples = [Example(param.detach(), 0, {}) for _, param in named[1:]]
+    assert run_trial(Plain(named), examples, 3, ahead=True).elementwise
+    with pytest.raises(NotShardable, match="reads the param_names"):
+        run_trial(SkipsBiases(named), examples, 3)
