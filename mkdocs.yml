@@ -70,6 +70,7 @@ nav:
       - validation.md
       - choosing.md
       - schedules.md
+      - large-batches.md
       - compressors.md
       - local-sgd.md
       - stragglers.md

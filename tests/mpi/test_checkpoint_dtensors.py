@@ -101,6 +101,22 @@ def grid(*names):
     return init_device_mesh("cpu", (dist.get_world_size() // last, last), mesh_dim_names=names)
 
 
+@pytest.mark.rare
+@pytest.mark.parametrize("cls", [mt.LARS, mt.LAMB])
+def test_layerwise_optimizers_take_the_norms_of_whole_tensors_and_resume(comm, cls, shared_path):
+    def make(model):
+        return cls(model.parameters(), lr=0.1, weight_decay=0.1, min_rms=0.16)
+
+    plain, first, second = Net(), fsdp(Net()), fsdp(Net(1))
+    train(plain, plain_optimizer := make(plain), range(4))
+    train(first, optimizer := make(first), range(2))
+    checkpoints = mt.Checkpoints(shared_path, comm=comm)
+    checkpoints.save(2, model=first, optimizer=optimizer)
+    checkpoints.load(model=second, optimizer=(optimizer := make(second)))
+    train(second, optimizer, range(2, 4))
+    assert_equal(whole(second, optimizer), whole(plain, plain_optimizer), atol=1e-10)
+
+
 @functools.cache
 def trained():
     model = fsdp(Net())

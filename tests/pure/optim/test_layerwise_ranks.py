@@ -1,6 +1,10 @@
 """Layer-wise optimizers on several ranks give what one process gives, and keep tensors whole."""
 
+import itertools
+import math
+import re
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,6 +14,8 @@ import mpitrain as mt
 from mpitrain import compressors
 from mpitrain.comm.threaded import run
 
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "large-batches.md").read_text()
+RECIPE, GROUPS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 SIZE, STEPS = 3, 4
 LARS = partial(mt.LARS, lr=0.3, weight_decay=0.01, trust_coefficient=0.1)
 LAMB = partial(mt.LAMB, lr=0.02, weight_decay=0.1, min_rms=0.11)  # between the two matrices
@@ -64,8 +70,8 @@ def test_layerwise_optimizers_of_another_package_give_one_process(name, foreach,
     [*((name, "wait_free") for name in compressors.TABLE), ("int8", "dear"), ("bf16", "priority")],
 )
 def test_compressed_gradients_get_the_update_of_one_process(make, compressor, schedule):
-    if compressor == "dgc" and make is LARS:  # DGC has a momentum of its own
-        make = partial(LARS, momentum=0.0)
+    if compressor == "dgc":  # it has a momentum of its own
+        make = partial(LARS, momentum=0.0) if make is LARS else partial(LAMB, betas=(0.0, 0.999))
     network()  # drawn before the threads start
 
     def program(comm):
@@ -150,6 +156,7 @@ def train_with_checkpoints(directory, make, size, stop, schedule, dtype=torch.fl
     return run(size, program)[0]
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @BOTH
 @pytest.mark.parametrize("old, new", [("dear", "dear"), ("dear", "at_end"), ("priority", "dear")])
@@ -159,6 +166,7 @@ def test_a_checkpoint_resumes_on_another_number_of_ranks(tmp_path, make, old, ne
     assert_close(found, one_process(make, [3, 3, 2, 2]))
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @BOTH
 @pytest.mark.parametrize("schedule", ["dear", "at_end"])
@@ -167,3 +175,34 @@ def test_a_checkpoint_keeps_the_float32_state_of_a_16_bit_model(tmp_path, make, 
     loaded = train_with_checkpoints(tmp_path, make, 2, 2, schedule, torch.bfloat16)
     torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
     assert {value.dtype for own in saved[1].values() for value in own.values()} == {torch.float32}
+
+
+def test_the_recipe_of_the_page_warms_up_to_the_scaled_rate_and_decays():
+    """480 samples in batches of 3 x 8 are 20 steps, of which 2 warm up."""
+    factors = [1 / 3, 2 / 3, *((1 + math.cos(math.pi * step / 18)) / 2 for step in range(18))]
+    rates = iter(0.01 * 3**0.5 * factor for factor in factors)
+
+    def scheduled(params):
+        lamb = mt.LAMB(params, weight_decay=0.1)
+        lamb.register_step_pre_hook(lambda *_: lamb.param_groups[0].update(lr=next(rates)))
+        return lamb
+
+    def program(comm):
+        inputs = (batch(comm.rank, step) for step in itertools.count())
+        names = {"mt": mt, "itertools": itertools, "comm": comm, "model": network()}
+        names |= {"batches": ((x, x[:, :16].sin()) for x in inputs), "samples": 480}
+        exec(RECIPE, names | {"batch_size": 8, "loss_of": torch.nn.functional.mse_loss})
+        return values(names["model"])
+
+    expected = one_process(scheduled, [SIZE] * 20)
+    for found in run(SIZE, program):
+        assert_close(found, expected)
+
+
+def test_the_groups_of_the_page_train_the_head_with_plain_sgd():
+    body, _, head = net = network()
+    exec(GROUPS, names := {"mt": mt, "body": body, "head": head})
+    loss_of(net, batch(0, 0)).backward()
+    expected = head.weight - 0.1 * head.weight.grad
+    names["lars"].step()
+    assert_close(head.weight, expected)
