@@ -157,7 +157,7 @@ def _find(file: h5py.File, key: str) -> h5py.Dataset:
         raise _refusal(group, f"{key!r} is a {type(found).__name__.lower()}, not a dataset")
     if not found.shape:
         raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
-    if "unsupported" in (name := _type_name(found.dtype)):
+    if "unsupported " in (name := _type_name(found.dtype)):
         raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
     if len(found) and _missing_filters(found):
         _read_piece(found, [0])  # may succeed: a writer skips an optional filter that it lacks

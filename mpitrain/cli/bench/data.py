@@ -51,7 +51,7 @@ OPTIONS = {
 
 def check(argv: list[str]) -> argparse.Namespace:
     parser = Parser(prog="mpitrain bench data", description=DESCRIPTION)
-    sizes = {"samples": 8192, "side": 64, "batch_size": 32, "samples_per_chunk": 8, "rounds": 5}
+    sizes = {"samples": 8192, "side": 64, "batch_size": 16, "samples_per_chunk": 8, "rounds": 5}
     folder = tempfile.gettempdir()
     add_options(parser, OPTIONS, chunks="64,auto,1", workers=2, directory=folder, **sizes)
     args = parser.parse(argv[1:])
@@ -166,7 +166,8 @@ class NextBatches:
 
 def warm_loader(dataset: Dataset[Any], sampler: Sampler, workers: int, images: Any) -> Any:
     """Return a DataLoader that has read the right samples, and whose loop takes SECONDS or more."""
-    batches = NextBatches(sampler, max(1, workers))
+    step = max(1, workers)  # so that all workers get the same number of batches
+    batches = NextBatches(sampler, step)
     loader = DataLoader(
         dataset, batch_sampler=batches, num_workers=workers, persistent_workers=workers > 0
     )
@@ -174,7 +175,7 @@ def warm_loader(dataset: Dataset[Any], sampler: Sampler, workers: int, images: A
         if not numpy.array_equal(found.numpy(), images[labels.numpy() % len(images)]):
             raise Error(f"wrong images were read for the samples {labels.tolist()}")
     while (seconds := time_loop(loader)[1]) < SECONDS:
-        batches.count *= min(8, math.ceil(SECONDS / seconds))
+        batches.count = step * math.ceil(batches.count / step * 1.2 * SECONDS / seconds)
     return loader
 
 

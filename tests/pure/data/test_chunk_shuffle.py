@@ -168,3 +168,16 @@ def test_three_ranks_decode_one_chunk_per_group(tmp_path, monkeypatch, decoded, 
     assert 31 <= chunks_per_epoch(chunks=chunks) <= 59 + 2
     assert chunks_per_epoch(chunks=chunks, samples_per_chunk=16) <= 29 + 2
     assert chunks_per_epoch() > 5 * 61
+
+
+def test_a_virtual_dataset_decodes_a_chunk_once_per_batch(tmp_path, decoded):
+    rows = numpy.arange(32 * 6).reshape(32, 6)
+    layout = h5py.VirtualLayout(rows.shape, rows.dtype)
+    with h5py.File(tmp_path / "source.h5", "w") as file:
+        source = file.create_dataset("x", data=rows, chunks=(16, 2), compression=COUNTING_FILTER)
+        layout[:] = h5py.VirtualSource(source)
+    with h5py.File(tmp_path / "virtual.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    indices = [30, 1, 17, 5, 20, 9]
+    samples = mt.HDF5Dataset(tmp_path / "virtual.h5", "x").__getitems__(indices)
+    assert numpy.array_equal(numpy.stack(samples), rows[indices]) and decoded.value == 2 * 3
