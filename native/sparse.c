@@ -1,11 +1,12 @@
 /* Sparse messages with low-bit values and Elias-Fano indices. See codes.h for the contract, and
  * mpitrain/compressors/fast_sgd.py for the format and for k, `low`, `bits` and `bitmap`.
- * It does not select the values: see select.c.
+ * The largest values of a whole tensor are selected in select.c.
  */
 #include "codes.h"
 
 enum {
     MAX_LEVELS = 128,
+    MAX_PER_BLOCK = 64,
     BATCH = 512  /* entries that are decoded at once */
 };
 
@@ -24,6 +25,34 @@ INLINE uint32_t read_bits(const uint32_t *words, int64_t offset, int64_t width)
     uint64_t wide = words[offset >> 5] | (uint64_t)words[(offset + width - 1) >> 5] << 32;
 
     return (uint32_t)(wide >> (offset & 31) & ((1ull << width) - 1));
+}
+
+/* Inserts `key` among n descending `keys`; the least ends up in keys[n]. */
+INLINE void insert(uint64_t *keys, int64_t n, uint64_t key)
+{
+    for (; n > 0 && keys[n - 1] < key; n--) keys[n] = keys[n - 1];
+    keys[n] = key;
+}
+
+/* Writes the `per_block` largest of each `block` of `values`, k in all, and their ascending indices.
+ * Ties go to the lower index. */
+void mt_select_blocks(const float *values, int64_t count, int64_t block, int64_t per_block,
+                      int64_t k, float *largest, int32_t *indices)
+{
+    for (int64_t start = 0, entry = 0; entry < k; start += block) {
+        const int64_t n = least(per_block, k - entry), end = least(start + block, count);
+        uint64_t keys[MAX_PER_BLOCK];
+        memset(keys, 0, (size_t)n * sizeof *keys);
+        for (int64_t i = start; i < end; i++) {
+            uint64_t key = (uint64_t)magnitude(values[i]) << 32 | ~(uint32_t)i;
+            if (key > keys[n - 1]) insert(keys, n - 1, key);
+        }
+        for (int64_t i = 0; i < n; i++) insert(keys, i, (uint32_t)keys[i]);  /* by index */
+        for (int64_t i = 0; i < n; i++, entry++) {
+            indices[entry] = (int32_t)~(uint32_t)keys[i];
+            largest[entry] = values[indices[entry]];
+        }
+    }
 }
 
 /* Encodes k `values` at ascending `indices`. residual: NULL, or where to write their errors. */

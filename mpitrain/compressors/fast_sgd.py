@@ -23,7 +23,7 @@ from mpitrain.compressors.protocol import Residual
 from mpitrain.compressors.top_k import Sparsifier, check_share, select, sum_sparse, write_residual
 from mpitrain.errors import UsageError
 
-MAX_BITS = 8
+MAX_BITS, MAX_PER_BLOCK = 8, 64  # as in native/sparse.c
 MAX_LOW = 32 - MAX_BITS  # so that a field touches at most two 32-bit words
 WORD = 0xFFFFFFFF
 
@@ -53,9 +53,9 @@ class Layout(NamedTuple):
 class FastSGD(Sparsifier):
     """Send the largest gradients of each tensor in few bits, with error feedback.
 
-    It selects what `TopK` selects. An index takes at most 2 + log2(1 / share) bits instead of 32,
-    so the default messages are a fifth as long. A value is a sign and one of 2 ** (bits - 1)
-    logarithmically spaced intervals of magnitude, and decodes to the mean of that interval.
+    An index takes at most 2 + log2(1 / share) bits instead of 32, so the default messages are a
+    fifth as long as those of `TopK`, for the same elements. A value is a sign and one of
+    2 ** (bits - 1) logarithmically spaced intervals of magnitude, and decodes to its mean.
 
     Source: FastSGD (arXiv 2112.04291). The paper filters by a threshold and delta-encodes the
     indices, so its messages vary in length. This takes a fixed share and the Elias-Fano code, so
@@ -64,6 +64,8 @@ class FastSGD(Sparsifier):
     Args:
         share: Fraction of the elements to send.
         bits: Bits per value, from 1 to 8. Each tensor also sends 2 ** (bits + 1) bytes of means.
+        per_block: Select this many, at most 64, from each block of `per_block / share` consecutive
+            elements. None selects from the whole tensor.
 
     Raises:
         UsageError: If an option is invalid.
@@ -74,13 +76,17 @@ class FastSGD(Sparsifier):
 
     share: float = 0.01
     bits: int = 4
+    per_block: int | None = None
     talk = staticmethod(gathered)
 
     def __post_init__(self) -> None:
-        check_options(self, self.share, self.bits)
+        check_options(self, self.share, self.bits, self.per_block)
 
     def layout(self, count: int) -> Layout:
-        entries = max(1, ceil(self.share * count))
+        if self.per_block:
+            entries = max(1, -(-count * self.per_block // round(self.per_block / self.share)))
+        else:
+            entries = max(1, ceil(self.share * count))
         low = min(max(1, count // entries).bit_length() - 1, MAX_LOW)  # gives the shortest code
         return Layout(entries, low, self.bits, entries + (count - 1 >> low))
 
@@ -92,11 +98,11 @@ class FastSGD(Sparsifier):
         largest = values.new_empty(layout.entries, dtype=torch.float32)
         indices = torch.empty_like(largest, dtype=torch.int32)
         if library := native.library_for(values):
-            select(values, largest, indices, left)
+            self._select(values, largest, indices, left)
             pointers = map(native.address, (largest, indices, left, message))
             library.mt_pack_sparse(*pointers, layout.nbytes, layout.entries, layout.low, self.bits)
             return
-        select(values, largest, indices, None)
+        self._select(values, largest, indices, None)
         write_residual(left, values, *pack(largest, indices, message, layout))
 
     def sum(self, messages: Tensor, total: Tensor) -> None:
@@ -104,6 +110,33 @@ class FastSGD(Sparsifier):
         if not native.try_rows("mt_sum_sparse", messages, total, *layout):
             values, indices = unpack(messages, layout)
             sum_sparse(torch.cat([values.view(torch.int32), indices], 1).view(torch.uint8), total)
+
+    def _select(self, values: Tensor, largest: Tensor, indices: Tensor, rest: Residual) -> None:
+        """Fill `largest` and `indices`. `rest` gets at least the values that are not selected."""
+        if not self.per_block:
+            select(values, largest, indices, rest)
+            return
+        block = min(round(self.per_block / self.share), values.numel())
+        select_blocks(values, largest, indices, block, min(self.per_block, block))
+        if rest is not None:
+            rest.copy_(values)
+
+
+def select_blocks(
+    values: Tensor, largest: Tensor, indices: Tensor, block: int, per_block: int
+) -> None:
+    """Do what `select` does in each block. The last block gets the entries that remain."""
+    count, entries = values.numel(), largest.numel()
+    if library := native.library_for(values):
+        outputs = largest.data_ptr(), indices.data_ptr()
+        library.mt_select_blocks(values.data_ptr(), count, block, per_block, entries, *outputs)
+        return
+    keys = values.float().abs().view(torch.int32).long().bitwise_left_shift_(32)
+    keys.sub_(torch.arange(count, device=values.device))  # so that ties go to the lower index
+    keys = torch.nn.functional.pad(keys, (0, -count % block), value=-WORD).view(-1, block)
+    chosen = (-keys.topk(per_block).values.flatten()[:entries] & WORD).sort().values
+    indices.copy_(chosen)
+    largest.copy_(values[chosen])
 
 
 def quantize(values: Tensor, count: int) -> tuple[Tensor, Tensor]:
@@ -170,9 +203,13 @@ def _read_bits(words: Tensor, offsets: Tensor) -> Tensor:
     return (words[:, first].long() & WORD | words[:, second].long() << 32) >> (offsets & 31)
 
 
-def check_options(owner: object, share: object, bits: object) -> None:
+def check_options(owner: object, share: object, bits: object, per_block: object) -> None:
     check_share(owner, share)
-    if isinstance(bits, bool) or not (isinstance(bits, int) and 1 <= bits <= MAX_BITS):
+    name = type(owner).__name__
+    if type(bits) is not int or not 1 <= bits <= MAX_BITS:
+        raise UsageError(f"{name}(bits={bits!r}): give the bits per value, from 1 to {MAX_BITS}")
+    if per_block is not None and not (type(per_block) is int and 1 <= per_block <= MAX_PER_BLOCK):
         raise UsageError(
-            f"{type(owner).__name__}(bits={bits!r}): give the bits per value, from 1 to {MAX_BITS}"
+            f"{name}(per_block={per_block!r}): give a number from 1 to {MAX_PER_BLOCK}, "
+            "or None to select from whole tensors"
         )

@@ -30,6 +30,7 @@ _FUNCTIONS = {
     "mt_pack_largest": [c_void_p, c_int64, c_int64, *[c_void_p] * 4, c_int64],
     "mt_above": [c_void_p, c_int64, c_float, c_void_p, c_void_p],
     "mt_sum_largest": [*_ROWS, c_int64],
+    "mt_select_blocks": [c_void_p, *[c_int64] * 4, c_void_p, c_void_p],
     "mt_pack_sparse": [*[c_void_p] * 4, *[c_int64] * 4],
     "mt_sum_sparse": [*_ROWS, *[c_int64] * 4],
 }

@@ -21,13 +21,13 @@ class SparseLoCo:
     """Take local steps, then average only the largest parameter deltas, in few bits.
 
     In each round a rank computes `residual = decay * residual + delta`, sends the residual through
-    `FastSGD(share, bits)` and keeps the rest. All ranks move by `lr` times the mean of what was
+    `FastSGD` and keeps the rest. All ranks move by `lr` times the mean of what was
     sent. The residual takes the place of DiLoCo's outer momentum. A `compressor` given to the
     optimizer replaces `FastSGD`. Memory: three copies of the parameters.
 
     Source: SparseLoCo (arXiv 2508.15706). Its authors' code selects within blocks of 64 x 64, has
-    evenly spaced intervals, and clips long updates. This selects within each tensor, does not clip,
-    and sends small tensors dense.
+    evenly spaced intervals, and clips long updates. This selects within shorter blocks of
+    consecutive elements, does not clip, and sends small tensors dense.
 
     Args:
         every: Steps per round.
@@ -36,25 +36,27 @@ class SparseLoCo:
         decay: Factor of the residual in each round; 1 is plain error feedback. The authors use
             0.95, which gives a higher loss in short runs.
         lr: Outer learning rate. Unless it is 1, a single rank also takes the outer step.
+        per_block: Elements selected from each block of `per_block / share`; see `FastSGD`.
         between: "nodes" averages gradients within each node in every step; see `LocalSGD`.
 
     Raises:
-        UsageError: If an option is invalid, or `share` or `bits` is set beside a `compressor`.
+        UsageError: If an option is invalid, or an option of `FastSGD` is set beside a `compressor`.
 
     Example:
         `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.SparseLoCo(every=30))`
     """
 
     every: int = 8
-    share: float = 0.035
+    share: float = 1 / 32
     bits: int = 2
     decay: float = 0.8
     lr: float = 1.0
+    per_block: int | None = 2
     between: str = "ranks"
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1)
-        check_options(self, self.share, self.bits)
+        check_options(self, self.share, self.bits, self.per_block)
         checks.in_range(self, lr=(0, inf))
         decay = self.decay
         if isinstance(decay, bool) or not (isinstance(decay, (int, float)) and 0 <= decay <= 1):
@@ -63,13 +65,13 @@ class SparseLoCo:
 
     @property
     def default_compressor(self) -> FastSGD:
-        return FastSGD(self.share, self.bits)
+        return FastSGD(self.share, self.bits, self.per_block)
 
     def check(self, size: int, compressor: CompressorOption) -> None:
         if compressor is not None and self.default_compressor != SparseLoCo().default_compressor:
             raise UsageError(
                 f"synchronizer={self!r} with compressor={compressor!r}: the compressor replaces "
-                "the one that share and bits describe; leave out these, or compressor"
+                "the one that share, bits and per_block describe; leave out these, or compressor"
             )
 
     def rounds(self, tools: Tools) -> Rounds:

@@ -335,6 +335,7 @@ NATIVE = {
             TopK(0.3),
             FastSGD(),
             FastSGD(0.9, 8),
+            FastSGD(0.03, 2, per_block=3),
         )
     },
 }

@@ -15,6 +15,7 @@ from tests.pure.compressors.test_compressors import answered, normal
 RANKS, STEPS, MATRIX = 3, 2, 24 * 32
 OPTIONS = {"power_sgd": PowerSGD(warmup=0), "dgc": DGC(0.02, warmup=0, clip=1.0)}
 OPTIONS["threshold"] = TABLE["threshold"](2.0)
+OPTIONS["fast_sgd in blocks"] = TABLE["fast_sgd"](0.05, per_block=2)
 WAITS = {"threshold": ["nonzero", "__int__"]}  # its message size depends on the values
 
 
@@ -55,7 +56,7 @@ def resume(steps, answer):
         return None
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", {**TABLE, **OPTIONS})
 def test_a_compressor_has_the_bits_of_the_cpu_without_waiting_for_the_device(fake, name):
     compressor = OPTIONS.get(name) or TABLE[name]()
     results = exchanges(compressor, on_device)

@@ -1,6 +1,7 @@
 """FastSGD's message, with the native kernels and with torch, against numpy in float64."""
 
 import math
+from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -20,9 +21,14 @@ def kernels(request, monkeypatch):
         pytest.skip("the native part is not built")
 
 
-def reference(values, share, bits):
+def reference(values, share, bits, per_block=None):
     """Return what is decoded of a flat float64 array."""
-    chosen = np.argsort(-np.abs(values), kind="stable")[: math.ceil(share * len(values))]
+    block = round(per_block / share) if per_block else len(values)
+    share, chosen = Fraction(per_block, block) if per_block else share, []
+    for start in range(0, len(values), block):
+        order = np.argsort(-np.abs(values[start : start + block]), kind="stable")
+        chosen.append(start + order[: math.ceil(share * len(order))])
+    chosen = np.concatenate(chosen)
     chosen, decoded = chosen[values[chosen] != 0], np.zeros_like(values)
     magnitudes = np.abs(values[chosen]).astype(np.float32).astype(np.float64)
     fractions, exponents = np.frexp(magnitudes)
@@ -52,10 +58,12 @@ def test_a_value_decodes_to_the_mean_of_its_interval(kernels, bits, expected):
 
 
 @pytest.mark.parametrize("share, bits", [(0.01, 4), (0.034, 2), (0.3, 1), (0.6, 3), (1, 8)])
-def test_the_codec_equals_numpy(kernels, share, bits):
+@pytest.mark.parametrize("per_block", [None, 2, 64])
+def test_the_codec_equals_numpy(kernels, share, bits, per_block):
     values = normal(3001) ** 3
-    decoded, residual = round_trip(FastSGD(share, bits), values)
-    expected = reference(values.double().numpy(), share, bits)
+    values[1000:2000] = values[1000:2000].round()  # ties and zeros
+    decoded, residual = round_trip(FastSGD(share, bits, per_block), values)
+    expected = reference(values.double().numpy(), share, bits, per_block)
     np.testing.assert_allclose(decoded, expected, rtol=2**-23)
     assert torch.equal(residual, values - decoded) and residual.norm() < values.norm()
 
@@ -96,14 +104,17 @@ def test_each_rank_sends_its_message_to_all_others():
 
 
 @pytest.mark.parametrize("wrong", [torch.nan, torch.inf, -torch.inf])
-def test_a_value_that_is_not_finite_arrives_at_its_index(kernels, wrong):
+@pytest.mark.parametrize("per_block", [None, 2])
+def test_a_value_that_is_not_finite_arrives_at_its_index(kernels, wrong, per_block):
     values = normal(1000)
     values[77] = wrong
-    decoded = round_trip(FastSGD(), values)[0]
+    decoded = round_trip(FastSGD(per_block=per_block), values)[0]
     assert not decoded[77].isfinite() and decoded.isfinite().sum() == 999
 
 
-@pytest.mark.parametrize("name, value", [("bits", 0), ("bits", 9), ("bits", 2.0), ("share", 0)])
+@pytest.mark.parametrize(
+    "name, value", [("bits", 0), ("bits", 9), ("bits", 2.0), ("share", 0), ("per_block", 65)]
+)
 def test_an_invalid_option_is_named(name, value):
     with pytest.raises(UsageError, match=rf"FastSGD\({name}={value}\): give"):
         FastSGD(**{name: value})

@@ -50,7 +50,7 @@ def plain_sparse_loco(method, steps, groups):
                 delta = sum(nets[rank].state_dict()[name] - anchor for rank in group) / len(group)
                 if anchor.dim() > 1:
                     error = method.decay * residuals.get((name, group), 0) + delta
-                    decoded = reference(error.flatten().numpy(), method.share, method.bits)
+                    decoded = reference(error.flatten().numpy(), method.share, method.bits, 2)
                     delta = torch.from_numpy(decoded).view_as(error)
                     residuals[name, group] = error - delta
                 sent.append(delta)
@@ -85,7 +85,7 @@ def test_one_rank_equals_the_plain_optimizer(between):
 
 def test_between_nodes_and_without_decay_it_is_local_sgd_with_the_codec():
     nodes, local_sgd = (0, 0, 1), mt.LocalSGD(every=2, between="nodes")
-    expected = final(nodes, 4, synchronizer=local_sgd, compressor=mt.FastSGD(0.1, 2))
+    expected = final(nodes, 4, synchronizer=local_sgd, compressor=mt.FastSGD(0.1, 2, 2))
     method = mt.SparseLoCo(every=2, share=0.1, bits=2, decay=1, between="nodes")
     assert torch.equal(final(nodes, 4, synchronizer=method), expected)
 
@@ -94,7 +94,7 @@ def test_a_compressor_replaces_the_codec():
     method, nodes = mt.SparseLoCo(every=2, decay=1), (0, 0, 0)
     expected = final(nodes, 4, synchronizer=mt.LocalSGD(every=2), compressor="top_k")
     assert torch.equal(final(nodes, 4, synchronizer=method, compressor="top_k"), expected)
-    with pytest.raises(UsageError, match="replaces the one that share and bits describe"):
+    with pytest.raises(UsageError, match="replaces the one that share, bits and per_block"):
         trained(1, 0, synchronizer=mt.SparseLoCo(bits=3), compressor="top_k")
 
 
