@@ -54,8 +54,8 @@ class FastSGD(Sparsifier):
     """Send the largest gradients of each tensor in few bits, with error feedback.
 
     An index takes at most 2 + log2(1 / share) bits instead of 32, so the default messages are a
-    fifth as long as those of `TopK`, for the same elements. A value is a sign and one of
-    2 ** (bits - 1) logarithmically spaced intervals of magnitude, and decodes to its mean.
+    fifth as long as those of `TopK`, for the same elements. A value is sent as its sign and one of
+    2 ** (bits - 1) logarithmically spaced intervals, and decodes to the mean in that interval.
 
     Source: FastSGD (arXiv 2112.04291). The paper filters by a threshold and delta-encodes the
     indices, so its messages vary in length. This takes a fixed share and the Elias-Fano code, so
@@ -64,8 +64,8 @@ class FastSGD(Sparsifier):
     Args:
         share: Fraction of the elements to send.
         bits: Bits per value, from 1 to 8. Each tensor also sends 2 ** (bits + 1) bytes of means.
-        per_block: Select this many, at most 64, from each block of `per_block / share` consecutive
-            elements. None selects from the whole tensor.
+        per_block: Select this many, at most 64, from each block of `round(per_block / share)`
+            consecutive elements. None selects from the whole tensor.
 
     Raises:
         UsageError: If an option is invalid.

@@ -21,9 +21,9 @@ class SparseLoCo:
     """Take local steps, then average only the largest parameter deltas, in few bits.
 
     In each round a rank computes `residual = decay * residual + delta`, sends the residual through
-    `FastSGD` and keeps the rest. All ranks move by `lr` times the mean of what was
-    sent. The residual takes the place of DiLoCo's outer momentum. A `compressor` given to the
-    optimizer replaces `FastSGD`. Memory: three copies of the parameters.
+    `FastSGD` and keeps the rest. All ranks move by `lr` times the mean of what was sent. The
+    residual takes the place of DiLoCo's outer momentum. A `compressor` given to the optimizer
+    replaces `FastSGD`. Memory: three copies of the parameters.
 
     Source: SparseLoCo (arXiv 2508.15706). Its authors' code selects within blocks of 64 x 64, has
     evenly spaced intervals, and clips long updates. This selects within shorter blocks of
@@ -31,7 +31,7 @@ class SparseLoCo:
 
     Args:
         every: Steps per round.
-        share: Fraction of each tensor to send in a round. Raise it for short runs.
+        share: Fraction of each tensor to send in a round.
         bits: Bits per value, from 1 to 8.
         decay: Factor of the residual in each round; 1 is plain error feedback. The authors use
             0.95, which gives a higher loss in short runs.
@@ -43,7 +43,7 @@ class SparseLoCo:
         UsageError: If an option is invalid, or an option of `FastSGD` is set beside a `compressor`.
 
     Example:
-        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.SparseLoCo(every=30))`
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.SparseLoCo(every=16))`
     """
 
     every: int = 8
