@@ -104,10 +104,11 @@ class MomentumExchange(DelayedGradients):
         """Update all used parameters, and leave this rank's `.grad` as it was."""
         params = self._tools.params
         own = [param.grad for param in params]
+        for param in params:
+            param.grad = None
         try:
             for slot in self._replica.arena.slots:
                 param = slot.param
-                param.grad = None
                 if slot.used and slot.index in self._codes:
                     self._update(param, groups[id(param)], slot.view)
                 elif slot.used:

@@ -107,7 +107,7 @@ class FrozenVariance(MomentumExchange):
         grad = grad.to(out.dtype)
         if group["maximize"]:
             grad = torch.neg(grad, out=out)
-        if group["weight_decay"] and not self._is_decoupled(group):
+        if group["weight_decay"] and not group["decoupled_weight_decay"]:
             grad = torch.add(grad, param, alpha=group["weight_decay"], out=out)
         torch.add(grad, momentum, alpha=beta / correction / (1 - beta), out=out)
         torch.addcdiv(out.new_zeros(()), out, denominator, value=(1 - beta) * weight, out=out)
@@ -117,7 +117,7 @@ class FrozenVariance(MomentumExchange):
         denominator, _, correction = self._factors(param, group)
         momentum, rate = self._tools.optimizer.state[param]["exp_avg"], float(group["lr"])
         torch.addcmul(result.new_zeros(()), result, denominator, value=correction, out=momentum)
-        if group["weight_decay"] and self._is_decoupled(group):
+        if group["weight_decay"] and group["decoupled_weight_decay"]:
             param.mul_(1 - rate * group["weight_decay"])
         param.add_(result, alpha=-rate)
 
@@ -132,7 +132,3 @@ class FrozenVariance(MomentumExchange):
             self._frozen[param] = Frozen(state["exp_avg_sq"], denominator, steps)
         frozen = self._frozen[param]
         return frozen.denominator, beta1, 1 - beta1**frozen.steps
-
-    def _is_decoupled(self, group: Group) -> bool:
-        is_adamw = isinstance(self._tools.optimizer, torch.optim.AdamW)
-        return bool(group.get("decoupled_weight_decay", is_adamw))
