@@ -71,7 +71,15 @@ class OneBitAdam:
     def rounds(self, tools: Tools) -> Rounds:
         if tools.comm.size == 1:
             return EveryStep()
-        return LocalRounds(tools, FrozenVariance(tools, self.codec, self.start), self.start)
+        return WarmUpRounds(tools, FrozenVariance(tools, self.codec, self.start), self.start)
+
+
+class WarmUpRounds(LocalRounds):
+    """Within `join`, backward cannot stop averaging, so the warm-up would never end there."""
+
+    def before_join(self) -> None:
+        if not self.local:  # `step()` continues the warm-up, as for a parameter that is added late
+            self._set_local(True)
 
 
 class Frozen(NamedTuple):

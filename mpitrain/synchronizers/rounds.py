@@ -67,6 +67,9 @@ class Rounds:
     def finish(self) -> None:
         """End the current round early. Collective."""
 
+    def before_join(self) -> None:
+        """Take the last chance to switch to local steps; see `stays`. All ranks call it."""
+
     def join(self, word: Callable[[], object]) -> AbstractContextManager[Any]:
         """Return a context for uneven step counts. `word` runs the control all-reduce."""
         return nullcontext()

@@ -3,6 +3,7 @@
 Compressor speeds are the column `all` of `mpitrain bench codes`. Synchronizer speeds are the CPU
 time beyond a plain torch step and the messages, for 102 MB of parameters, on a Zen 1 that copies
 0.63 times as fast (2026-12-23); cocod, easgd, stale and ssp were compared with the others at 25 MB.
+Those of majority_vote and one_bit_adam are estimates from their encoding times beside one_bit's.
 fast_sgd is scaled from its ratio to top_k, and sparse_loco adds its codec to local_sgd.
 
 Sources: BytePS, docs/gradient-compression.md (ResNet-18, CIFAR-100); ColossalAI, pull request 5928
@@ -74,8 +75,8 @@ SYNCHRONIZERS = {
     "ssp": Method(inf, UNKNOWN, 0.8),
     "backup": Method(1.3, UNKNOWN),
     "asp": Method(2.0, UNKNOWN),
-    "majority_vote": Method(inf, "needs Lion or Signum, with a learning rate of its own", 2.0),
-    "one_bit_adam": Method(inf, "needs Adam, and a dense warm-up that is not counted here", 2.0),
+    "majority_vote": Method(inf, "needs Lion or Signum, with a learning rate of its own", 2.5),
+    "one_bit_adam": Method(inf, "needs Adam, and a dense warm-up that is not counted here", 1.4),
     "gossip": Method(2.5, "published: ImageNet within 1.2 % (SGP)", 0.95),
 }
 METHODS = COMPRESSORS | SYNCHRONIZERS

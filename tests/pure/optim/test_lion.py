@@ -1,8 +1,11 @@
-"""Lion and Signum in one process, against their formulas in float64."""
+"""Lion and Signum, against their formulas in float64 and against pytorch_optimizer."""
+
+from functools import partial
 
 import numpy
 import pytest
 import torch
+from methods import batch, loss_of, network, trained, values
 
 import mpitrain as mt
 from mpitrain.errors import UsageError
@@ -42,6 +45,22 @@ def test_steps_follow_the_formula(kind, options, betas):
         momentum = betas[1] * momentum + (1 - betas[1]) * grad
     numpy.testing.assert_allclose(param, expected, rtol=0, atol=1e-13)
     assert unused.tolist() == [1, 1, 1] and unused not in optimizer.state
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("schedule", ["wait_free", "dear"])
+def test_lion_on_ranks_equals_pytorch_optimizer_in_one_process(schedule):
+    import pytorch_optimizer
+
+    options, net = {"lr": 0.01, "weight_decay": 0.3}, network()
+    theirs = pytorch_optimizer.Lion(net.parameters(), **options)
+    for step in range(6):
+        theirs.zero_grad()
+        loss_of(net, torch.cat([batch(rank, step) for rank in range(3)])).backward()
+        theirs.step()
+    found = trained(3, 6, partial(mt.Lion, **options), schedule=schedule)
+    torch.testing.assert_close(found[0][0], values(net), rtol=0, atol=1e-13)
+    assert found[0][1].sharded == (schedule == "dear")
 
 
 @pytest.mark.parametrize(

@@ -266,19 +266,22 @@ def test_an_overflow_is_left_out_and_the_loss_scale_changes_nothing(optimizer, s
 
 
 @both
+@pytest.mark.parametrize("first", [0, 1, 2])  # steps before the join; Adam's warm-up takes 2
 @pytest.mark.long
-def test_ranks_without_batches_do_not_weaken_the_update(optimizer, synchronizer):
+def test_ranks_without_batches_do_not_weaken_the_update(optimizer, synchronizer, first):
     def program(comm):
         net = torch.nn.ParameterList([torch.zeros(3, 256), torch.zeros(3)])
         inner = optimizer(net.parameters(), weight_decay=0)
         opt = mt.DistributedOptimizer(inner, net, comm, synchronizer=synchronizer)
         opt.register_state()
-        for steps, context in (2, nullcontext), (20 * (comm.rank == 1), opt.join), (2, nullcontext):
+        alone = (22 - first) * (comm.rank == 1)
+        for steps, context in (first, nullcontext), (alone, opt.join), (2, nullcontext):
             with context():
                 for _ in range(steps):
                     opt.zero_grad()
                     sum(param.sum() for param in net).backward()
                     opt.step()
+        assert opt.traffic.sent < 6 * 4096  # one dense step sends 4096 bytes
         return values(net), opt.state[net[0]]["exp_avg"].mean().item()
 
     found, momenta = zip(*run(3, program), strict=True)
