@@ -243,8 +243,8 @@ class GossipMixing(LocalMethod):
                 part.span.add_(received, alpha=in_weight)
             if out_weight:
                 part.span.sub_(own, alpha=out_weight)
-        if measure_drift:
-            self.drift = (distance_squared / norm_squared) ** 0.5 if norm_squared else 0.0
+        if norm_squared:  # a rank without a peer in this exchange keeps its last measurement
+            self.drift = (distance_squared / norm_squared) ** 0.5
         if self._push_sum:
             self._apply_push_sum(replica)
         else:
