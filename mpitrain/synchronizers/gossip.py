@@ -66,7 +66,7 @@ class Gossip:
         if not (self.waits or self.overlap):
             advice = "overlap=False waits for each message; leave out one of them"
             raise checks.option_error(self, "waits", advice)
-        if self.graph == "matcha":
+        if isinstance(self.graph, str) and self.graph == "matcha":  # it may be a numpy array
             object.__setattr__(self, "graph", "grid")
             object.__setattr__(self, "budget", 0.5 if self.budget is None else self.budget)
         if self.budget is not None:
@@ -87,7 +87,7 @@ class Gossip:
     def _check_budget(self) -> None:
         if type(self.budget) not in (int, float) or not 0 < (self.budget or 0) <= 1:
             raise checks.option_error(self, "budget", "give a fraction above 0 and at most 1")
-        if self.graph in ("one_peer", "pairs"):
+        if isinstance(self.graph, str) and self.graph in ("one_peer", "pairs"):
             advice = "MATCHA needs a fixed graph; give 'ring', 'grid', 'exponential' or a list"
             raise checks.option_error(self, "graph", advice)
 
@@ -127,7 +127,9 @@ class Gossip:
         if not isinstance(self.graph, str) and size > 1:
             if max(map(max, self.graph), default=inf) >= size:
                 raise checks.option_error(self, "graph", f"of {size} ranks the last is {size - 1}")
-            if replace(self, budget=None).gap(size) < 1e-9:
+            links, back = list(self.graph), [(b, a) for a, b in self.graph]
+            directions = [links + back] if self.budget else [links, back]
+            if any(len(topology.reachable(direction)) < size for direction in directions):
                 advice = f"add links until there is a path from each of the {size} ranks to each"
                 raise checks.option_error(self, "graph", advice)
         prefix = f"Gossip(graph={self.graph!r}) with compressor="

@@ -8,7 +8,7 @@ Sources: Lian et al., D-PSGD (NeurIPS 2017); Ying et al., Exponential graph is p
 (NeurIPS 2021); Boyd et al., Randomized gossip algorithms (2006).
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import isqrt
 from typing import NamedTuple
@@ -94,6 +94,17 @@ def from_links(links: Sequence[tuple[int, int]]) -> list[Edge]:
         return metropolis(links)
     degree = Counter(sender for sender, _ in links)
     return [Edge(sender, receiver, 1 / (degree[sender] + 1)) for sender, receiver in links]
+
+
+def reachable(links: Iterable[tuple[int, int]]) -> set[int]:
+    """Return the ranks to which a path of (sender, receiver) links leads from rank 0."""
+    receivers = defaultdict(list)
+    for sender, receiver in links:
+        receivers[sender].append(receiver)
+    found, newest = {0}, {0}
+    while newest := {peer for rank in newest for peer in receivers[rank]} - found:
+        found |= newest
+    return found
 
 
 def metropolis(links: Iterable[tuple[int, int]]) -> list[Edge]:

@@ -243,6 +243,8 @@ def test_a_rank_sends_its_model_once_to_each_peer(graph, messages):
         (2, {"synchronizer": mt.Gossip(), "compressor": "terngrad"}, "larger than its input"),
         (2, {"synchronizer": mt.Gossip(ONE_WAY)}, "the last is 1"),
         (3, {"synchronizer": mt.Gossip([(0, 1), (1, 0)])}, "add links"),
+        (3, {"synchronizer": mt.Gossip([(0, 1), (1, 2)])}, "add links"),  # no path back
+        (4, {"synchronizer": mt.Gossip([(0, 1), (2, 3)], budget=0.5)}, "add links"),
     ],
 )
 def test_pairs_that_cannot_work_are_refused_on_all_ranks(size, options, said):

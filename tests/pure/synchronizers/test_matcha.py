@@ -93,6 +93,22 @@ def test_training_mixes_over_the_active_links_and_counts_only_their_bytes():
     assert 0.25 < sum(messages) / (2 * size * steps) < 0.55  # the ring has two messages per rank
 
 
+@pytest.mark.parametrize("budget", [None, 0.5])
+def test_links_may_be_a_numpy_array(budget):
+    assert mt.Gossip(np.array(BRIDGE), budget=budget) == mt.Gossip(BRIDGE, budget=budget)
+
+
+def test_a_star_needs_each_link_once_and_its_idle_ranks_keep_their_drift():
+    gossip, drifts = mt.Gossip([(0, 1), (0, 2)], overlap=False, budget=0.5, seed=39), {}
+    assert [len(gossip.edges(3, turn)) for turn in (0, 16)] == [4, 2]  # these measure the drift
+
+    def record(step, net, opt):
+        drifts.setdefault(id(net), []).append(opt.traffic.drift)
+
+    trained(3, 17, between=record, synchronizer=gossip)
+    assert [min(found) > 0 for found in drifts.values()] == [True] * 3
+
+
 def test_a_resumed_run_draws_the_same_matchings():
     gossip, states = mt.Gossip("matcha"), []
     plain = partial(torch.optim.SGD, lr=0.3)  # no momentum, which would differ between the ranks
