@@ -93,13 +93,16 @@ class LAMB(LayerwiseOptimizer):
         torch._foreach_mul_(squares, beta2)
         torch._foreach_addcmul_(squares, grads, grads, value=1 - beta2)
 
-        # The bias corrections go into the scalars, which saves two passes over the tensors.
+        # Computed in one temporary: allocating a second one costs more than these extra passes.
         roots = [(1 - beta2**step) ** 0.5 for step in steps]
-        scales = [root / (1 - beta1**step) for root, step in zip(roots, steps, strict=True)]
-        denominators = torch._foreach_sqrt(squares)
-        torch._foreach_add_(denominators, [float(group["eps"]) * root for root in roots])
-        updates = torch._foreach_mul(params, batch.weight_decay)
-        torch._foreach_addcdiv_(updates, means, denominators, scales)
+        scales = [(1 - beta1**step) / root for root, step in zip(roots, steps, strict=True)]
+        updates = torch._foreach_sqrt(squares)
+        torch._foreach_add_(updates, [float(group["eps"]) * root for root in roots])
+        torch._foreach_mul_(updates, scales)
+        torch._foreach_reciprocal_(updates)
+        torch._foreach_mul_(updates, means)
+        if batch.weight_decay:
+            torch._foreach_add_(updates, params, alpha=batch.weight_decay)
         if batch.adapt:
             weight_norms = bounded_norms(torch._foreach_norm(params), batch, group)
             ratios = trust_ratios(weight_norms, torch._foreach_norm(updates))
