@@ -28,6 +28,7 @@ POLLING_LOAD = 0.14  # share of a core while messages are in flight
 CPU_PER_MESSAGE = 50e-6  # seconds: an all-reduce of 8 bytes without the delay, on a Zen 3
 SAME = "same result"
 UNKNOWN = "no published figure: try mpitrain compare"
+ADAM = "slow with AdamW"  # in the table of docs/choosing.md
 
 
 class Method(NamedTuple):
@@ -54,12 +55,12 @@ COMPRESSORS = {
     "qsgd": Method(inf, "published: full accuracy (QSGD)", 1.9),
     "terngrad": Method(inf, UNKNOWN, 2.3),
     "natural": Method(inf, UNKNOWN, 1.6),
-    "one_bit": Method(1.5, "published: CIFAR-100 70.6 %, dense 71.4 % (BytePS)", 1.1),
-    "ef_sign": Method(1.5, "published: CIFAR-100 70.6 %, dense 71.4 % (BytePS)", 1.9),
+    "one_bit": Method(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.1),
+    "ef_sign": Method(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.9),
     "sign": Method(inf, "needs a learning rate of its own", 2.3),
     "top_k": Method(1.5, "published: CIFAR-100 70.4 %, dense 71.4 % (BytePS)", 1.3, 29.6),
     "fast_sgd": Method(1.5, "selects like top_k", 1.2, 21.5),
-    "random_k": Method(1.7, "published: CIFAR-100 69.9 %, dense 71.4 % (BytePS)", 1.7),
+    "random_k": Method(1.7, f"published: CIFAR-100 69.9 %, dense 71.4 % (BytePS); {ADAM}", 1.7),
     "gtop_k": Method(1.5, "drops more than top_k", 0.5),
     "scale_com": Method(1.7, UNKNOWN, 1.1),
     "dgc": Method(inf, "published: ImageNet 76.3 .. 76.8 %, dense 76.2 % (its authors)", 1.4, 29.6),
