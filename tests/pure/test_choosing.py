@@ -42,10 +42,14 @@ def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
 def test_the_assumed_speeds_are_as_the_page_says():
     page = " ".join((DOCS / "choosing.md").read_text().split())
     speeds = dict(re.findall(r"`(\w+)` (\d+\.\d)", page))
-    summing = re.search(r"messages of `top_k` runs at (\d+\.\d)", page)[1]
+    summing = {
+        name: float(speed)
+        for speed, names in re.findall(r"at (\d+\.\d) for ([^,.]*)", page)
+        for name in re.findall(r"`(\w+)`", names)
+    }
     for name, row in constants.COMPRESSORS.items():
         assert row.speed == float(speeds[name])
-        assert row.sum_speed in (float("inf"), float(summing))
+        assert row.sum_speed == summing.get(name, float("inf"))
 
 
 def test_what_must_be_saved_is_as_the_page_says():
