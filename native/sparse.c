@@ -34,8 +34,8 @@ INLINE void insert(uint64_t *keys, int64_t n, uint64_t key)
     keys[n] = key;
 }
 
-/* Writes the `per_block` largest of each `block` of `values`, k in all, and their ascending indices.
- * Ties go to the lower index. */
+/* Writes the `per_block` largest of each `block` of `values`, k in all, and their ascending
+ * indices. Ties go to the lower index. */
 void mt_select_blocks(const float *values, int64_t count, int64_t block, int64_t per_block,
                       int64_t k, float *largest, int32_t *indices)
 {
