@@ -17,6 +17,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,6 +36,7 @@ BLOCK_NBYTES = 8 << 20
 RESERVE_NBYTES = 1 << 30  # stays free for other uses of the disk, or a twentieth of a small one
 POLL_SECONDS = 0.05
 STALL_SECONDS = 300.0  # a process whose copy has not grown for so long may be suspended
+SLOW_DISK_RATE = 50e6  # bytes per second
 SHARED_TYPES = frozenset(
     {"beegfs", "ceph", "cifs", "dvs", "gpfs", "lustre", "nfs", "nfs4", "panfs", "smb3", "wekafs"}
 )
@@ -90,7 +92,13 @@ def check_directory(stage: object) -> Path:
     """Return the argument `stage` as an absolute path, or raise UsageError."""
     if not isinstance(stage, str | os.PathLike) or not os.fspath(stage):
         raise UsageError(f"stage={stage!r:.80}: give a directory on each node's own disk, or None")
-    return Path(os.path.expanduser(os.fsdecode(stage))).absolute()
+    name = os.path.expanduser(os.fsdecode(stage))
+    if variable := re.search(r"\$[{(]?(\w+)", name):
+        raise UsageError(
+            f"stage={name!r}: variables are not expanded; build the path from "
+            f"os.environ[{variable[1]!r}]"
+        )
+    return Path(name).absolute()
 
 
 def find_sources(paths: Sequence[str]) -> list[Source]:
@@ -116,11 +124,14 @@ def stage(
     """Return this node's copy of each source, and warn once of those that have none.
 
     `unfit` gives the reason for each source that must not be copied. With `comm`, collective: only
-    its rank 0 warns.
+    its rank 0 warns, and the first rank that lacks a copy shows the progress.
     """
     rank = _job_rank() if comm is None else comm.rank
-    wanted = [source for source in sources if source not in unfit]
-    copies, failed = _copy_files(wanted, directory, show=rank == 0)
+    root = directory / f"mpitrain-staged-{os.geteuid()}-{os.uname().nodename}"
+    copies = {source: _place(source, root) for source in sources if source not in unfit}
+    missing = {source: copy for source, copy in copies.items() if not copy.is_complete()}
+    show = rank == 0 if comm is None else not any(comm.all_gather_object(bool(missing))[:rank])
+    failed = _copy_files(missing, root, show) if missing else {}
     problem = ""
     if failed := {**failed, **unfit}:
         first, reason = next(iter(failed.items()))
@@ -144,29 +155,23 @@ def _job_rank() -> int:
     return int(rank) if rank.isdecimal() else launch.identity().rank
 
 
-def _copy_files(
-    sources: Sequence[Source], directory: Path, show: bool
-) -> tuple[dict[Source, Copy], dict[Source, str]]:
-    """Make the missing copies; return the place of each, and the reason for each that failed."""
-    root = directory / f"mpitrain-staged-{os.geteuid()}-{os.uname().nodename}"
-    copies = {source: _place(source, root) for source in sources}
+def _copy_files(copies: Mapping[Source, Copy], root: Path, show: bool) -> dict[Source, str]:
+    """Make the copies; return the reason for each that failed."""
     try:
         _make_root(root)
     except OSError as error:
-        return copies, dict.fromkeys(sources, _reason(error))
-    failed = {}
-    if missing := [source for source, copy in copies.items() if not copy.is_complete()]:
-        # Until then a write could leave the version as it is, and the copy outdated for good.
-        time.sleep(max(source.version.tick_seconds for source in missing))
-        total = sum(source.version.nbytes for source in missing)
-        with contextlib.closing(Progress(total, f"staging to {directory}", show)) as progress:
-            for source in missing:
-                try:
-                    _copy_file(source, copies[source], progress.update)
-                    progress.finish_file(source.version.nbytes)
-                except OSError as error:
-                    failed[source] = _reason(error)
-    return copies, failed
+        return dict.fromkeys(copies, _reason(error))
+    # Until then a write could leave the version as it is, and the copy outdated for good.
+    time.sleep(max(source.version.tick_seconds for source in copies))
+    failed, total = {}, sum(copy.nbytes for copy in copies.values())
+    with contextlib.closing(Progress(total, f"staging to {root.parent}", show)) as progress:
+        for source, copy in copies.items():
+            try:
+                _copy_file(source, copy, progress.update)
+                progress.finish_file(copy.nbytes)
+            except OSError as error:
+                failed[source] = _reason(error)
+    return failed
 
 
 def _reason(error: OSError) -> str:
@@ -191,7 +196,7 @@ def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> Non
     node_state.make_private(str(copy.path.parents[1]))  # a cleaner of /tmp may have removed it
     copy.path.parent.mkdir(0o700, exist_ok=True)
     # Files are changed through `folder`: if it is removed, its path may come to name another's.
-    with _lock(copy.path.parent, report) as folder:
+    with _lock(copy, report) as folder:
         if copy.is_complete():
             return
         with _open_source(source) as reader:
@@ -224,17 +229,19 @@ def _check_unchanged(source: Source, found: Version) -> None:
 
 
 @contextlib.contextmanager
-def _lock(path: Path, report: Callable[[int], None]) -> Iterator[int]:
-    """Lock a directory and yield its descriptor; wait as long as the holder's copy grows."""
-    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+def _lock(copy: Copy, report: Callable[[int], None]) -> Iterator[int]:
+    """Lock a copy's directory and yield its descriptor; wait as long as the holder advances."""
+    folder = os.open(copy.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         nbytes, grown = 0, time.monotonic()
         while not _try_lock(folder):
             with contextlib.suppress(FileNotFoundError):
                 if (found := os.lstat(PARTIAL, dir_fd=folder).st_size) != nbytes:
                     nbytes, grown = found, time.monotonic()
-            if time.monotonic() - grown > STALL_SECONDS:
-                text = f"another process's copy has not grown for {STALL_SECONDS:g} s"
+            # The final fsync shows no progress, and may have to write the whole file.
+            limit = STALL_SECONDS + (nbytes / SLOW_DISK_RATE if nbytes == copy.nbytes else 0)
+            if time.monotonic() - grown > limit:
+                text = f"another process's copy has not grown for {limit:.0f} s"
                 raise OSError(errno.ETIMEDOUT, text)
             report(nbytes)
             time.sleep(POLL_SECONDS)

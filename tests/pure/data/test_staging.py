@@ -214,6 +214,23 @@ def test_a_suspended_copier_is_not_awaited_for_ever(source, local, monkeypatch):
     assert files(local) == [partial]
 
 
+def test_a_long_flush_of_a_large_copy_is_awaited(source, local, monkeypatch):
+    HDF5Dataset(source, "x", stage=local)
+    (copy,) = files(local)
+    partial, clock = copy.rename(copy.with_name("partial")), SimpleNamespace(now=0)
+
+    def flushes_for_ten_minutes(_):
+        clock.now += 60
+        return clock.now > 600 and partial.rename(copy)
+
+    monkeypatch.setattr(staging, "SLOW_DISK_RATE", partial.stat().st_size / 600)
+    monkeypatch.setattr(staging, "_try_lock", flushes_for_ten_minutes)
+    monkeypatch.setattr(staging, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=id))
+    dataset = HDF5Dataset(source, "x", stage=local)
+    source.unlink()
+    assert ends(dataset) == [0, ROWS - 1]
+
+
 @pytest.mark.parametrize("call, code", [("posix_fallocate", errno.EDQUOT), ("fsync", errno.ENOSPC)])
 def test_a_quota_or_a_late_write_error_leaves_no_file(source, local, monkeypatch, call, code):
     def refuse(*_):
@@ -272,6 +289,20 @@ def test_data_outside_the_file_is_read_in_place(source, local, key):
 def test_a_stage_that_is_no_path_is_refused(source, stage):
     with pytest.raises(UsageError, match=f"stage={stage!r}: give a directory"):
         HDF5Dataset(source, "x", stage=stage)
+
+
+@pytest.mark.parametrize("stage", ["$TMPDIR", "${TMPDIR}/data", Path("scratch/$TMPDIR")])
+def test_an_unexpanded_variable_is_refused(source, stage, monkeypatch):
+    monkeypatch.chdir(source.parent)
+    with pytest.raises(UsageError, match=re.escape("os.environ['TMPDIR']")):
+        HDF5Dataset(source, "x", stage=stage)
+    assert os.listdir() == [source.name]
+
+
+def test_a_new_node_shows_a_bar_if_rank_0_has_its_copies(source, local, capsys):
+    comm = SimpleNamespace(rank=1, all_gather_object=lambda own: [False, own, own])
+    staging.stage(staging.find_sources([str(source)]), local, {}, comm)
+    assert capsys.readouterr().err.count("100%|") == 1
 
 
 @pytest.mark.parametrize("rank, warns", [(0, 1), (1, 0)])
