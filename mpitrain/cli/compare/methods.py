@@ -19,9 +19,10 @@ class Method(NamedTuple):
 
 
 def default_methods() -> list[str]:
-    """Return every compressor, synchronizer and optimizer, dense first."""
+    """Return every compressor, synchronizer and optimizer, and MATCHA; dense first."""
     return [
         *method_spec.known(),
+        "gossip('matcha')",
         *(name for name in optimizers.TABLE if name != optimizers.DEFAULT),
     ]
 

@@ -5,6 +5,7 @@ import itertools
 import threading
 import time
 from collections.abc import Sequence
+from statistics import mean
 from typing import Any, NamedTuple
 
 import torch
@@ -28,7 +29,7 @@ class Run(NamedTuple):
     """The result of one training run. Losses are in the unit of the task."""
 
     losses: list[float]  # by step, averaged over the ranks
-    sent: list[float]  # cumulative bytes of one rank, by step
+    sent: list[float]  # cumulative bytes by step, averaged over the ranks
     final_loss: float  # on held-out samples
     dense: float  # bytes that dense training would have sent
     accuracy: float | None = None  # on held-out samples; missing in older --runs files
@@ -97,7 +98,8 @@ def train_ranks(
     losses, sent, dense = zip(*results, strict=True)
     means = [sum(step) / ranks * task.scale for step in zip(*losses, strict=True)]
     final_loss, accuracy = task.evaluate(models[0])
-    return Run(means, sent[0], final_loss, dense[0], accuracy)
+    mean_sent = [mean(step) for step in zip(*sent, strict=True)]
+    return Run(means, mean_sent, final_loss, dense[0], accuracy)
 
 
 def train_rank(
