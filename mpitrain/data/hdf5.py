@@ -99,10 +99,17 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return self._starts[-1]
 
     def __getitem__(self, index: int) -> Any:
-        return self.__getitems__([index])[0]
+        return self._samples([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        """Return the samples of a batch. Reading them in file order decodes each chunk once."""
+        """Return the samples of a batch; DataLoader calls this instead of `__getitem__`."""
+        kind, base = type(self), HDF5Dataset
+        if kind.__getitem__ is not base.__getitem__ and kind.__getitems__ is base.__getitems__:
+            return [self[index] for index in indices]  # a subclass changes single samples only
+        return self._samples(indices)
+
+    def _samples(self, indices: Sequence[int]) -> list[Any]:
+        """Read samples in file order, which decodes each chunk once, and transform them."""
         checked = [self._check_index(index) for index in indices]
         order = sorted(range(len(checked)), key=checked.__getitem__)
         samples: list[Any] = [None] * len(order)
