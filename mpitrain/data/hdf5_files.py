@@ -10,13 +10,13 @@ from __future__ import annotations
 import math
 import os
 import resource
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
 import h5py
 import numpy
+from h5py._objects import phil
 
 from mpitrain.errors import UsageError
 
@@ -290,7 +290,10 @@ class FileCache:
 
     def __init__(self) -> None:
         self._files: dict[tuple[object, int], OpenFile] = {}  # the oldest first
-        self._lock = threading.RLock()  # reentrant, since a dataset's __del__ calls `close`
+        # h5py's own reentrant lock. A second lock could deadlock with it, since a dataset's __del__
+        # can call `close` inside h5py. Also, h5py 3.10 does not take it for a fork, so a worker
+        # would inherit it locked from another thread, such as one that writes a checkpoint.
+        self._lock = phil
         os.register_at_fork(
             before=self._before_fork,
             after_in_parent=self._lock.release,

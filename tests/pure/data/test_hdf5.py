@@ -5,6 +5,8 @@ import os
 import pickle
 import random
 import re
+import signal
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -141,6 +143,20 @@ def test_a_batch_takes_few_reads(tmp_path, monkeypatch, chunks, reads):
 def test_a_transform_may_change_a_repeated_sample_in_place(tmp_path):
     dataset = mt.HDF5Dataset(write(tmp_path / "a.h5", x=X), "x", lambda x: x.add_(1))
     assert numpy.array_equal(batch(dataset), X[INDICES] + 1)
+
+
+def test_a_loader_calls_the_getitem_of_a_subclass(tmp_path):
+    class Shifted(mt.HDF5Dataset):
+        def __getitem__(self, index):
+            return super().__getitem__(index) + 10
+
+    class Batched(Shifted):
+        def __getitems__(self, indices):
+            return [value + 10 for value in super().__getitems__(indices)]
+
+    path = write(tmp_path / "a.h5", y=range(3))
+    for kind in (Shifted, Batched):
+        assert next(iter(DataLoader(kind(path, "y"), 3))).tolist() == [10, 11, 12]
 
 
 def test_it_works_inside_other_datasets(tmp_path):
@@ -298,6 +314,34 @@ def test_no_handle_crosses_a_fork_or_a_pickle(tmp_path):
         os._exit(len(descriptors(tmp_path)))
     assert os.waitpid(child, 0)[1] == 0
     assert numpy.array_equal(dataset[2], X[2])
+
+
+@pytest.mark.long
+def test_a_child_can_read_after_a_fork_beside_a_thread_that_writes(tmp_path):
+    """Older h5py, such as 3.10, does not take its lock for a fork."""
+
+    def save():
+        while not stop.is_set():
+            with h5py.File(tmp_path / "b.h5", "w", locking=False) as file:
+                started.set()
+                file.create_dataset("x", data=numpy.arange(10**5), compression="gzip")
+
+    dataset = mt.HDF5Dataset(write(tmp_path / "a.h5", y=range(3)), "y")
+    started, stop, codes = threading.Event(), threading.Event(), []
+    (thread := threading.Thread(target=save, daemon=True)).start()
+    assert started.wait(10)
+    while len(codes) < 3 and set(codes) <= {2}:
+        if (child := os.fork()) == 0:
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(5)
+                os._exit(int(dataset[2]))
+            finally:
+                os._exit(1)
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    stop.set()
+    thread.join()
+    assert codes == [2, 2, 2]
 
 
 @pytest.mark.parametrize(
