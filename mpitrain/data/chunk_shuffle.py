@@ -71,6 +71,8 @@ class ChunkShuffle:
         row = self._part_rows[part] + place - self._part_starts[part]
         file = part % len(self.files)
         size, chunk = self.files[file]
+        if chunk == 1:  # any samples can form a group; adjacent ones would do so in every epoch
+            chunk = size
         offset = row % chunk
         first, count = self._file_starts[file] + row - offset, min(chunk, size - row + offset)
         stride, shift = _affine_permutation(first, count, seed, epoch)

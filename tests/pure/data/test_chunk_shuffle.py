@@ -50,7 +50,7 @@ def test_a_resume_on_other_ranks_continues_the_same_order():
 
 def test_the_order_is_that_of_stored_checkpoints():
     sampler = mt.Sampler(203, 10, seed=1, chunks=FILES, samples_per_chunk=4)
-    assert drawn([sampler], 1) == [3, 14, 9, 4, 157, 150, 153, 156, 72, 73]
+    assert drawn([sampler], 1) == [3, 14, 9, 4, 157, 150, 153, 156, 69, 76]
     assert sampler.state_dict()["chunks"] == "groups of 4, chunk layout 0f908171"
 
 
@@ -62,6 +62,12 @@ def test_every_sample_is_sometimes_in_the_tail_and_its_group_changes():
     assert len(dropped) == 19 and max(dropped.values()) < 2 * 150 * 3 / 19
     groups = [epoch[start : start + 4] for epoch in epochs for start in range(0, 16, 4)]
     assert len({frozenset(group) for group in groups if 0 in group and max(group) < 8}) > 4
+
+
+def test_a_file_without_chunks_gets_new_groups_beside_a_chunked_one():
+    sampler = mt.Sampler(128, 8, chunks=[(64, 1), (64, 16)])
+    groups = [batch for _ in range(8) for batch in list(sampler) if 0 in batch]
+    assert len(set().union(*groups)) > 24 and max(map(max, groups)) < 64
 
 
 def test_a_batch_of_a_sorted_file_mixes_like_a_batch_of_its_groups():
