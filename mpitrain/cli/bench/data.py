@@ -7,6 +7,7 @@ import datetime
 import math
 import os
 import platform
+import shutil
 import tempfile
 import time
 from collections.abc import Iterator
@@ -147,7 +148,7 @@ class PerItem(Dataset[Any]):
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
         if not self.arrays:
-            file = h5py.File(self.path, locking=False)  # as ours, which shares the process
+            file = h5py.File(self.path)
             self.arrays = [file[key] for key in KEYS]
         images, labels = self.arrays
         return torch.from_numpy(images[int(index)]), int(labels[int(index)])
@@ -195,9 +196,11 @@ def measure_speeds(path: str, images: Any, args: argparse.Namespace) -> dict[str
             "chunks": ours.chunks,
             "samples_per_chunk": args.samples_per_chunk,
         }
+    # Without workers, all readers of one file would share the chunk cache of the first.
+    copy = shutil.copyfile(path, f"{path}.copy")
     loaders = {}
     for order, options in orders.items():
-        for name, dataset in (("per-item h5py", PerItem(path)), ("HDF5Dataset", ours)):
+        for name, dataset in (("per-item h5py", PerItem(copy)), ("HDF5Dataset", ours)):
             sampler = Sampler(len(ours), args.batch_size, comm=Alone(), **options)
             loaders[f"{name}, {order}"] = warm_loader(dataset, sampler, args.workers, images)
     speeds: dict[str, list[float]] = {name: [] for name in loaders}
@@ -205,6 +208,7 @@ def measure_speeds(path: str, images: Any, args: argparse.Namespace) -> dict[str
         for name, loader in loaders.items():
             samples, seconds = time_loop(loader)
             speeds[name].append(samples / seconds)
+    os.remove(copy)
     return speeds
 
 
