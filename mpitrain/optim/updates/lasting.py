@@ -67,7 +67,8 @@ class Lasting(ABC):
         groups = [group["params"] for group in self.inner.param_groups]
         number = {id(param): i for i, param in enumerate(self.gradients.params)}
         chosen = [(group, groups[group][place]) for group, place in choose_params(self.inner)]
-        if self._in_pieces and not new_options:  # huge ones were tried: do not gather their state
+        # Huge ones were tried. Gather their state only if new options may forbid cutting them.
+        if self._in_pieces and not (new_options and self.traits.elementwise):
             chosen = [(group, param) for group, param in chosen if param.numel() <= MAX_NUMEL]
         states = self._states([number[id(param)] for _, param in chosen])
         return [make_example(param, group, states.get(number[id(param)], {}))

@@ -186,15 +186,22 @@ def choose_params(optimizer: Optimizer) -> list[tuple[int, int]]:
 
 
 def make_example(param: Tensor, group: int, state: dict[Any, Any]) -> Example:
-    """Return an Example that shares the memory of `param`, or of its first rows if it is large."""
+    """Return an Example that shares the memory of `param`, or of its first rows if it is large.
+
+    Every dimension as long as the first is cut alike: the state of a square matrix does not show
+    which of its vectors belongs to the rows and which to the columns.
+    """
     if param.numel() <= MAX_NUMEL:
         return Example(copy_attributes(param, param.detach()), group, state)
-    rows = max(2, len(param) * MAX_NUMEL // param.numel())
+    length = len(param)
+    rows = max(2, int(length * (MAX_NUMEL / param.numel()) ** (1 / param.shape.count(length))))
 
     def first_rows(x: Any) -> Any:
-        return x[:rows] if torch.is_tensor(x) and x.shape[:1] == param.shape[:1] else x
+        if not torch.is_tensor(x) or length not in x.shape:
+            return x
+        return x[tuple(slice(rows if size == length else None) for size in x.shape)]
 
-    value = copy_attributes(param, param.detach()[:rows])
+    value = copy_attributes(param, first_rows(param.detach()))
     return Example(value, group, tree_map(first_rows, state))
 
 

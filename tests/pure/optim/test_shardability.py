@@ -237,6 +237,33 @@ class NormIfMarked(Plain):
 
 
 @pytest.mark.long
+class Factored(Plain):
+    """Keeps a vector for the rows and one for the columns, as Adafactor of Transformers does."""
+
+    def _one(self, p, grad, group):
+        if p.dim() > 1:
+            rows = self.state[p].setdefault("rows", p.new_ones(p.shape[0]))
+            columns = self.state[p].setdefault("columns", p.new_ones(p.shape[1]))
+            grad = grad / rows.add_(grad.abs().mean(1)).outer(columns.add_(grad.abs().mean(0)))
+        p.sub_(group["lr"] * grad)
+
+
+@pytest.mark.filterwarnings("error:.*falls back")
+@pytest.mark.parametrize("mode", ["dear", pytest.param("priority", marks=pytest.mark.rare)])
+def test_a_huge_square_matrix_with_factored_state_is_updated_in_parts(monkeypatch, mode):
+    def warm_up(model, opt, step, x):
+        opt.param_groups[0]["lr"] = 0.01 * step
+        usual(model, opt, step, x)
+
+    def build():
+        torch.manual_seed(0)
+        return torch.nn.Linear(6, 6).double()
+
+    for module in ("lasting", "shardability"):
+        monkeypatch.setattr(f"mpitrain.optim.updates.{module}.MAX_NUMEL", 20)
+    check(mode, warm_up, make=Factored, build=build)
+
+
 def test_an_optimizer_sees_the_attributes_of_sharded_parameters():
     def build():
         model = Shapes()
