@@ -20,7 +20,14 @@ from torch import Tensor
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import gathered
 from mpitrain.compressors.protocol import Residual
-from mpitrain.compressors.top_k import Sparsifier, check_share, select, sum_sparse, write_residual
+from mpitrain.compressors.top_k import (
+    Sparsifier,
+    check_indexable,
+    check_share,
+    select,
+    sum_sparse,
+    write_residual,
+)
 from mpitrain.errors import UsageError
 
 MAX_BITS, MAX_PER_BLOCK = 8, 64  # as in native/sparse.c
@@ -126,6 +133,7 @@ def select_blocks(
     values: Tensor, largest: Tensor, indices: Tensor, block: int, per_block: int
 ) -> None:
     """Do what `select` does in each block. The last block gets the entries that remain."""
+    check_indexable(values)
     count, entries = values.numel(), largest.numel()
     if library := native.library_for(values):
         outputs = largest.data_ptr(), indices.data_ptr()

@@ -13,6 +13,7 @@ from mpitrain.compressors.protocol import Residual, Segments
 from mpitrain.errors import UsageError
 
 _SAMPLE = 1 << 14  # SAMPLE in native/select.c
+MAX_ELEMENTS = 1 << 31  # indices are int32
 
 
 class Sparsifier:
@@ -76,6 +77,7 @@ def select(values: Tensor, largest: Tensor, indices: Tensor, residual: Residual)
 
     Ties go to the lower index. The native kernel needs about one pass over memory.
     """
+    check_indexable(values)
     count = largest.numel()
     if library := native.library_for(values):
         capacity = 2 * count + _SAMPLE
@@ -116,6 +118,14 @@ def select_segments(values: Tensor, segments: Segments, counts: list[int]) -> tu
 def write_residual(residual: Residual, values: Tensor, indices: Tensor, sent: Tensor) -> None:
     if residual is not None:
         residual.copy_(values).index_add_(0, indices, sent.to(residual.dtype), alpha=-1)
+
+
+def check_indexable(values: Tensor) -> None:
+    if values.numel() > MAX_ELEMENTS:
+        raise UsageError(
+            f"a gradient has {values.numel()} elements, but this compressor's indices reach only "
+            "2**31: choose another for that parameter, as in compressor={'NAME': 'int8', '*': ...}"
+        )
 
 
 def check_share(compressor: object, share: Any) -> None:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from mpitrain.compressors import FastSGD, native
+from mpitrain.compressors import FastSGD, TopK, native
 from mpitrain.compressors.fast_sgd import pack, unpack
 from mpitrain.errors import UsageError
 from tests.pure.compressors.test_compressors import meaned, normal
@@ -89,6 +89,13 @@ def test_the_largest_int32_index_survives():
     message = torch.empty(layout.nbytes, dtype=torch.uint8)
     pack(values, indices, message, layout)
     assert [x[0].tolist() for x in unpack(message[None], layout)] == [[1, -2, -4], indices.tolist()]
+
+
+@pytest.mark.parametrize("codec", [TopK(1e-9), FastSGD(1e-9), FastSGD(1e-9, per_block=2)], ids=repr)
+def test_a_tensor_beyond_int32_indices_is_refused(codec):
+    values = torch.empty(2**31 + 1, device="meta")
+    with pytest.raises(UsageError, match="2147483649 elements"):
+        codec.encode(values, torch.empty(codec.length(len(values)), dtype=torch.uint8), None)
 
 
 @pytest.mark.parametrize("share", [0.001, 0.01, 1 / 32, 0.05, 0.7])
