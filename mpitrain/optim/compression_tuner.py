@@ -34,6 +34,7 @@ class CompressionBenchmark:
     name: str
     gain: float = 0.0  # dense time / compressed time; 0 until it is measured
     steps: int = 0
+    remedy: str = "leave it out"
 
     def step(self, warns: bool) -> None:
         self.steps += 1
@@ -47,7 +48,7 @@ class CompressionBenchmark:
         if self.gain < 1 and warns:
             warn(
                 f"compressor={self.name} does not pay here: gradients take {1 / self.gain:.1f} "
-                "times as long with it, because encoding is slower than sending; leave it out"
+                f"times as long with it, because encoding is slower than sending; {self.remedy}"
             )
 
 

@@ -372,7 +372,8 @@ def _check_options(
     if isinstance(method, (ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale)):
         raise UsageError(
             f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
-            "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'cocod', 'easgd' or 'gossip'"
+            "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
+            "'easgd' or 'gossip'"
         )
     if hasattr(optimizer, "consolidate_state_dict"):
         raise UsageError(

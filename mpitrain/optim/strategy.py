@@ -107,6 +107,8 @@ class Strategy:
             elif codec is not None:
                 starts, device = (dense.start, self.transport.start), params[0].device
                 self._tuner = CompressionBenchmark(*starts, self._max, device, repr(codec))
+                if compressor is None:  # the synchronizer's own
+                    self._tuner.remedy = "use synchronizer='local_sgd', which does not compress"
 
     def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
         comm, params, options, buffers = self._comm, self._params, self._options, self.buffers
