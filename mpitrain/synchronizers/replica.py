@@ -11,6 +11,7 @@ the rank does not train while its delta is sent, one copy serves for both (`in_p
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+from zlib import crc32
 
 import torch
 
@@ -193,14 +194,27 @@ def norm(flats: Iterable[torch.Tensor]) -> float:
     return sum(value**2 for value in norms) ** 0.5
 
 
-def broadcast_anchors(replicas: Sequence[Replica], comm: Comm) -> None:
-    """Copy rank 0's anchors to all ranks, without a temporary copy. Collective."""
+def broadcast_anchors(replicas: Sequence[Replica], comm: Comm, if_different: bool) -> int:
+    """Copy rank 0's anchors to all ranks, without a temporary copy; return the bytes. Collective.
+
+    With `if_different`, the ranks first compare checksums, and equal anchors are not sent.
+    """
     flats = [flat for replica in replicas for flat in replica.anchors.values() if flat.numel()]
     layout = [f"{flat.numel()} of {flat.dtype}" for flat in flats]
     compare([("the number of trained elements", ", ".join(layout))], comm)
-    for flat in flats if comm.size > 1 else ():
-        for block in flat.split(PART_BYTES // flat.element_size()):
-            comm.broadcast(block, 0)
+    blocks = [block for flat in flats for block in flat.split(PART_BYTES // flat.element_size())]
+    if comm.size == 1 or if_different and len(set(comm.all_gather_object(_checksum(blocks)))) == 1:
+        return 0
+    for block in blocks:
+        comm.broadcast(block, 0)
+    return sum(block.nbytes for block in blocks)
+
+
+def _checksum(blocks: Iterable[torch.Tensor]) -> int:
+    checksum = 0
+    for block in blocks:
+        checksum = crc32(block.view(torch.uint8).cpu().numpy().data, checksum)
+    return checksum
 
 
 @torch.no_grad()

@@ -1,5 +1,7 @@
 """SparseLoCo with threads as ranks, against numbers and one process in plain torch."""
 
+from unittest import mock
+
 import pytest
 import torch
 from methods import batch, loss_of, network, sgd, trained, values
@@ -75,6 +77,28 @@ def test_the_bytes_of_each_round_are_counted():
     # For 768 and 512 weights: 9 bits an entry, in whole words, and two means. 48 dense biases.
     messages, biases = (32 + 8) + (24 + 8), 48 * 8
     assert traffic.sent == pytest.approx(2 * (2 * messages + 4 / 3 * biases), abs=1)
+
+
+def test_the_whole_model_is_sent_only_if_the_ranks_differ_and_then_it_is_counted():
+    def program(comm):
+        net, sent = network(), []
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer="sparse_loco")
+        with mock.patch.object(comm, "broadcast", wraps=comm.broadcast) as broadcast:
+            for change in 0, 0, comm.rank == 2:
+                net[0].weight.data[3, 4] += change
+                before = opt.traffic.sent
+                loss_of(net, batch(comm.rank, 0)).backward()
+                opt.step()
+                opt.synchronize()
+                sent.append(opt.traffic.sent - before)
+        nbytes = sum(call.args[0].nbytes for call in broadcast.call_args_list)
+        return values(net), sent, nbytes
+
+    found = run(3, program)
+    for parameters, sent, nbytes in found:
+        assert torch.equal(parameters, found[0][0])
+        assert parameters.nbytes <= nbytes < 1.1 * parameters.nbytes  # once, with padding
+        assert sent == pytest.approx([sent[0], sent[0], sent[0] + 2 / 3 * nbytes], abs=2)
 
 
 @pytest.mark.parametrize("between", ["ranks", "nodes"])
