@@ -54,6 +54,7 @@ class ErrorFeedback:
         (previous, residual), step = spans, context.turn
         postponed = _add_residual(values, previous, segments, context.scale)
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
+        check = check and not getattr(compressor, "bounded_residual", False)
         norm = torch.linalg.vector_norm(values) if check else None
         yield from exchange(compressor, values, residual, segments, context)
         if norm is not None:

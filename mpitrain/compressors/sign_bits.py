@@ -102,6 +102,9 @@ class ScaledSigns(SignBits):
 
     limit: float = torch.inf
     feedback: ClassVar[bool] = True
+    # A rank's error is smaller than its input, and the average's is within `limit`. The latter is
+    # stored times the number of ranks, which the check for a growing residual would misread.
+    bounded_residual: ClassVar[bool] = True
     scaled = True
 
     def talk(

@@ -179,6 +179,24 @@ def test_a_zero_variance_causes_no_large_step():
     assert path[:, 2:, 5].abs().max() < 6  # its errors cancel
 
 
+@pytest.mark.long
+@pytest.mark.filterwarnings("error:.*grows without end")
+def test_the_error_of_the_mean_is_not_taken_for_a_growing_residual():
+    def program(comm):
+        net = network().float()
+        inner = torch.optim.Adam(net.parameters(), 3e-3)
+        opt = mt.DistributedOptimizer(inner, net, comm, synchronizer=mt.OneBitAdam(start=8))
+        opt.register_state()
+        with opt.join():  # rank 0 then has no other input than that error
+            for step in range(34 if comm.rank else 10):
+                opt.zero_grad()
+                loss_of(net, batch(comm.rank, step).float()).backward()
+                opt.step()
+        return opt.traffic.residual
+
+    assert all(residual > 0 for residual in run(3, program))
+
+
 # -- both ----------------------------------------------------------------------------------------
 
 
