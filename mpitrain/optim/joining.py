@@ -62,7 +62,8 @@ class Joining:
         """
         check_choice("divide", divide, ("active", "world"))
         gradients = self._gradients
-        self._rounds.before_join()
+        if not self._norms:  # during local steps, finished ranks would not follow them
+            self._rounds.before_join()
         if self._rounds.local and gradients.attached:
             raise UsageError("opt.join() with between='nodes': ranks of a node need each other in "
                              "every backward; leave out `between`, or give all ranks the same "

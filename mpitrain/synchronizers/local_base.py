@@ -155,6 +155,12 @@ class LocalRounds(Rounds):
         else:
             self._leave_round()
 
+    def before_join(self) -> None:
+        """Begin local steps if `start` was reached within an earlier `join`."""
+        due = not self.local and self._steps >= self._start and not self.stays
+        if due and self._method.lockstep:  # otherwise `join` would refuse them
+            self._set_local(True)
+
     @contextlib.contextmanager
     def join(self, word: Callable[[], object]) -> Iterator[None]:
         if not self._method.lockstep:

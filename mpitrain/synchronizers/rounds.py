@@ -68,7 +68,7 @@ class Rounds:
         """End the current round early. Collective."""
 
     def before_join(self) -> None:
-        """Take the last chance to switch to local steps; see `stays`. All ranks call it."""
+        """Take the last chance to switch to local steps; see `stays`. On all ranks or none."""
 
     def join(self, word: Callable[[], object]) -> AbstractContextManager[Any]:
         """Return a context for uneven step counts. `word` runs the control all-reduce."""

@@ -396,6 +396,36 @@ def test_ranks_without_a_batch_take_part_until_all_are_done(synchronizer, counts
     assert all(each[2] == pytest.approx([0.3 * 0.9 ** (2 * max(counts))]) for each in found)
 
 
+@pytest.mark.parametrize(
+    "synchronizer, norm, begins",
+    [
+        (mt.LocalSGD(every=2, start=3), torch.nn.Identity, True),
+        (mt.Stale(start=3), torch.nn.Identity, True),
+        (mt.LocalSGD(every=2, start=3), torch.nn.BatchNorm1d, False),
+        (mt.Gossip(waits=False, start=3), torch.nn.Identity, False),
+    ],
+)
+def test_a_start_that_is_reached_within_join_takes_effect_at_the_next(synchronizer, norm, begins):
+    def program(comm):
+        net, grads = torch.nn.Sequential(*network(), norm(16)).double(), []
+        net = mt.SyncBatchNorm.convert(net, comm)
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=synchronizer)
+        opt.register_state()
+        for _ in range(3):
+            with opt.join():
+                for step in range(1 + comm.rank):
+                    opt.zero_grad()
+                    loss_of(net, batch(comm.rank, step)).backward()
+                    if step == 0:
+                        grads.append(net[0].weight.grad.clone())
+                    opt.step()
+        return grads, values(net)
+
+    (grads, ours), (other_grads, theirs) = run(2, program)
+    assert list(map(torch.equal, grads, other_grads)) == [True, True, not begins]
+    assert torch.equal(ours, theirs)
+
+
 def test_the_mean_is_over_the_ranks_that_have_trained_in_the_round():
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
