@@ -17,7 +17,7 @@ from mpitrain.cli.common.args import add_options
 from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.plotting import pyplot
 from mpitrain.cli.compare import plots, step_time, tables, time_to_loss
-from mpitrain.cli.compare.methods import check_method, default_methods, parse_method
+from mpitrain.cli.compare.methods import check_method, default_methods, parse_method, with_optimizer
 from mpitrain.cli.compare.plots import Results
 from mpitrain.cli.compare.pool import RunCache, RunSpec, TrainingPool
 from mpitrain.cli.compare.rate_search import Rate, best_rates
@@ -34,6 +34,7 @@ HELP = {
     "--methods": "a list such as 'int8,local_sgd(every=16)+int8,sgd(lr=0.3)+top_k'; each joins a "
     f"compressor, a synchronizer and an optimizer ({', '.join(optimizers.TABLE)}); "
     "default: %(default)s",
+    "--optimizer": "for methods without one of their own, such as 'adamw(betas=(0.6,0.95))'",
     "-n --ranks": "4, or 2..32 for powers of two; default %(default)s",
     "--steps": "default %(default)s",
     "--batch": "samples per rank and step; default %(default)s",
@@ -85,7 +86,8 @@ def make_parser() -> ArgumentParser:
 def parse(argv: Sequence[str]) -> Namespace:
     """Parse and validate the options before anything is trained."""
     args = make_parser().parse_args(argv)
-    args.methods = {name: parse_method(name) for name in method_spec.split(args.methods)}
+    names = method_spec.split(args.methods)
+    args.methods = {name: parse_method(with_optimizer(name, args.optimizer)) for name in names}
     args.options = {name: method.options for name, method in args.methods.items()}
     args.sizes = sizes(args.ranks)
     if not args.options or min(args.steps, args.seeds, args.batch, args.per_node) < 1:
@@ -159,6 +161,7 @@ def choose_rates(pool: TrainingPool, args: Namespace) -> Rates:
 def run_spec(
     args: Namespace, size: int, method: str, rate: float, steps: int, seed: int
 ) -> RunSpec:
+    method = with_optimizer(method, args.optimizer)
     spec = {"method": method, "steps": steps, "seed": seed, "ranks": size}
     spec |= {name: getattr(args, name) for name in ("batch", "width", "context")} | {"rate": rate}
     # Omitted at their defaults, so that --runs files without these keys still match.

@@ -45,6 +45,20 @@ def split_optimizer(method: str) -> tuple[str, str]:
     return [*given, *needed, optimizers.DEFAULT][0], "+".join(rest or [method_spec.DENSE])
 
 
+def with_optimizer(method: str, optimizer: str | None) -> str:
+    """Return `method` with `optimizer`, unless it names or needs one."""
+    if not optimizer:
+        return method
+    if split_optimizer(optimizer) != (optimizer, method_spec.DENSE):
+        raise UsageError(
+            f"--optimizer={optimizer!r}: give one of {', '.join(optimizers.TABLE)}, with options "
+            "as in sgd(momentum=0.9)"
+        )
+    part = split_optimizer(method)[0]
+    has_own = part != optimizers.DEFAULT or part in method_spec.part_names(method)
+    return method if has_own else f"{method}+{optimizer}"
+
+
 def parse_method(method: str) -> Method:
     """Parse a method such as sgd(momentum=0.9)+int8, or raise UsageError."""
     part, rest = split_optimizer(method)
