@@ -122,7 +122,8 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 		cloudpickle filelock fsspec jinja2 matplotlib networkx sympy tqdm typing_extensions
 	@set -- $(TORCH_ARGS); echo "installing torch, the largest: minutes $${1:+($$*)}"; \
 		$(PIP) install -c constraints.txt "$$@" torch
-	@$(PIP) install -c constraints.txt lightning rich torchdata  # after torch, which they would fetch
+	@$(PIP) install -c constraints.txt lightning rich torchdata \
+		pytorch-optimizer  # after torch, which they would fetch
 	@$(PIP) install -c constraints.txt --no-compile transformers accelerate  # little of it is imported
 	@touch $@
 
