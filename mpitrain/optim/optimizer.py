@@ -62,7 +62,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             name such as `{"embed.*": TopK(0.01), "*.weight": "int8"}`, where the first match
             counts. "auto" uses bf16 if that is faster. Small tensors are sent dense.
         synchronizer: "bsp" averages gradients in every step. Other names, and objects such as
-            `LocalSGD(every=16)`, synchronize less strictly.
+            `LocalSGD(every=16)`, synchronize less strictly or send less; `p.grad` can be local.
         shard_state: With "dear", False keeps the whole optimizer state on every rank.
         check_every: Compare all parameters bitwise between ranks every so many steps; 0 for never.
         buffers: How persistent buffers stay equal: "broadcast" from rank 0 as in DDP, "mean" for
