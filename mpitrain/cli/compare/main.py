@@ -55,8 +55,7 @@ HELP = {
     "--runs FILE": "cache the runs in this file, and train only those that are missing",
     "--plot FILE": "plot the loss against steps, bytes and, if known, time",
 }
-ROW = "{:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
-NAME_WIDTH = 28  # at least
+ROW = "{:<28} {:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
 EDGE = "*"  # marks a tuned rate that is the highest or lowest tried
 Rates = dict[tuple[int, str], Rate]  # by number of ranks and method
 
@@ -116,6 +115,10 @@ def parse(argv: Sequence[str]) -> Namespace:
             "--as-good reports a time, so it needs --links, such as '10 Gbit/s, 50 us'"
         )
     args.warnings = {name: check_method(name, method) for name, method in args.methods.items()}
+    args.rates = {
+        (size, name): Rate(each.fixed_rate or args.rate or each.usual_rate or TASKS[args.task].rate)
+        for size, (name, each) in product(args.sizes, args.methods.items())
+    }
     return args
 
 
@@ -123,10 +126,11 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
     task = TASKS[args.task](args.batch, args.sizes[0], args.width, args.context)
     if args.links:  # time the model before the workers fill the cores
         args.step = step_time.get_profile(args.profile, task)
-    rates = choose_rates(pool, args)
-    cases = product(rates.items(), range(args.seeds))
-    pool.submit([run_spec(args, *key, rate.value, args.steps, seed) for (key, rate), seed in cases])
-    results = {size: compare_at(size, pool, args, rates) for size in args.sizes}
+    if args.tune:
+        args.rates |= tune_rates(pool, args)
+    cases = product(args.sizes, args.options, [args.steps], range(args.seeds))
+    pool.submit([run_spec(args, *case) for case in cases])
+    results = {size: compare_at(size, pool, args) for size in args.sizes}
     runs = {size: result.runs for size, result in results.items()}
     seconds = {size: result.seconds for size, result in results.items()}
     if len(results) > 1:
@@ -141,27 +145,20 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
         plots.draw_curves(runs, results[args.sizes[-1]], task, args)
 
 
-def choose_rates(pool: TrainingPool, args: Namespace) -> Rates:
-    """Return the peak learning rates. With --tune, train the first seed at several."""
+def tune_rates(pool: TrainingPool, args: Namespace) -> Rates:
+    """Train the first seed at several peak learning rates, and return the best ones."""
 
     def final_losses(trials: list[tuple[tuple[int, str], float]]) -> list[float]:
-        specs = [run_spec(args, *key, rate, args.steps, 0) for key, rate in trials]
+        specs = [run_spec(args, *key, args.steps, 0) | {"rate": rate} for key, rate in trials]
         pool.submit(specs)
         return [pool.result(spec).final_loss for spec in specs]
 
-    rates, to_tune = {}, {}
-    for size, (name, method) in product(args.sizes, args.methods.items()):
-        rate = method.fixed_rate or args.rate or method.usual_rate or TASKS[args.task].rate
-        rates[size, name] = Rate(rate)
-        if args.tune and not method.fixed_rate:
-            to_tune[size, name] = rate
-    return rates | best_rates(to_tune, final_losses)
+    free = [key for key in args.rates if not args.methods[key[1]].fixed_rate]
+    return best_rates({key: args.rates[key].value for key in free}, final_losses)
 
 
-def run_spec(
-    args: Namespace, size: int, method: str, rate: float, steps: int, seed: int
-) -> RunSpec:
-    method = with_optimizer(method, args.optimizer)
+def run_spec(args: Namespace, size: int, method: str, steps: int, seed: int) -> RunSpec:
+    rate, method = args.rates[size, method].value, with_optimizer(method, args.optimizer)
     spec = {"method": method, "steps": steps, "seed": seed, "ranks": size}
     spec |= {name: getattr(args, name) for name in ("batch", "width", "context")} | {"rate": rate}
     # Omitted at their defaults, so that --runs files without these keys still match.
@@ -176,29 +173,27 @@ def train(spec: RunSpec) -> Run:
     return train_ranks(task, method.options, ranks, steps, seed, rate, slow, method.make_optimizer)
 
 
-def compare_at(size: int, pool: TrainingPool, args: Namespace, rates: Rates) -> Results:
+def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     """Train each method on `size` ranks, and print its row."""
 
     def get_runs(name: str, steps: int) -> list[Run]:
-        rate = rates[size, name].value
-        specs = [run_spec(args, size, name, rate, steps, seed) for seed in range(args.seeds)]
+        specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
         if steps != args.steps:
             pool.submit(specs)
         return [pool.result(spec) for spec in specs]
 
-    def print_row(name: str, cells: Sequence[str], rate: str) -> None:
-        width = max(NAME_WIDTH, *map(len, args.methods))
-        pool.print(f"{name:<{width}} {ROW.format(*cells)}" + f"  {rate}" * args.tune)
-
+    rates, width = args.rates, max(map(len, args.methods))
     methods, seeds = args.options, f"{args.seeds} seed{'s' * (args.seeds > 1)}"
     setup = f"{size} ranks in one process, {args.steps} steps of {args.batch} samples each, {seeds}"
     pool.print(f"# {setup}; {TASKS[args.task].unit} on held-out samples, min .. max")
-    print_row("method", ["loss", "", "vs. first", "accuracy", "bytes/step", "of dense"], "rate")
+    columns = "loss", "", "vs. first", "accuracy", "bytes/step", "of dense"
+    pool.print(ROW.format("method".ljust(width), *columns) + "  rate" * args.tune)
     runs, first = {}, next(iter(methods))
     for name in methods:
         runs[name] = get_runs(name, args.steps)
-        rate = f"{rates[size, name].value:g}" + EDGE * rates[size, name].at_edge
-        print_row(name, row_cells(runs[name], runs[first], args.steps), rate)
+        rate = f"  {rates[size, name].value:g}" + EDGE * rates[size, name].at_edge
+        row = format_row(name.ljust(width), runs[name], runs[first], args.steps)
+        pool.print(row + rate * args.tune)
     if any(rates[size, name].at_edge for name in methods):
         pool.print(
             f"# {EDGE} the highest or lowest rate tried; to search further, give it as --rate"
@@ -221,10 +216,10 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace, rates: Rates) -> 
     return Results(runs, seconds, {name: result.runs for name, result in reached.items()})
 
 
-def row_cells(runs: list[Run], baseline: list[Run], steps: int) -> list[str]:
+def format_row(name: str, runs: list[Run], baseline: list[Run], steps: int) -> str:
     losses = [run.final_loss for run in runs]
     gap = mean(run.final_loss - other.final_loss for run, other in zip(runs, baseline, strict=True))
     loss = f"{mean(losses):.3f}", f"{min(losses):.3f} .. {max(losses):.3f}", f"{gap:+.3f}"
     sent, dense = runs[0].sent[-1], runs[0].dense
     traffic = format_size(int(sent / steps)), f"{100 * sent / dense:.1f} %" if dense else "-"
-    return [*loss, tables.percent([run.accuracy for run in runs]), *traffic]
+    return ROW.format(name, *loss, tables.percent([run.accuracy for run in runs]), *traffic)

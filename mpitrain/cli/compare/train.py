@@ -21,7 +21,7 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.synchronizers.ssp import SSP
 
 TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
-ADAMW = optimizers.TABLE["adamw"].make
+adamw = optimizers.TABLE["adamw"].make
 History = tuple[list[float], list[float], float]  # a rank's `losses`, `sent` and `dense`
 
 
@@ -79,7 +79,7 @@ def train_ranks(
     seed: int,
     rate: float,
     slow: float = 1.0,
-    make_optimizer: MakeOptimizer = ADAMW,
+    make_optimizer: MakeOptimizer = adamw,
 ) -> Run:
     """Train on `ranks` threads. The last rank takes `slow` times as long for a step."""
     initial = task.model(seed)
@@ -90,9 +90,8 @@ def train_ranks(
     slow = slow if timing_matters else 1.0
 
     def program(comm: threaded.Comm) -> History:
-        model = models[comm.rank]
-        inner = SharedOptimizer(model, shared) if shared else make_optimizer(model.parameters())
-        return train_rank(comm, model, task, options, steps, seed, rate, slow, inner)
+        settings = steps, seed, rate, slow, shared, make_optimizer
+        return train_rank(comm, models[comm.rank], task, options, *settings)
 
     results = threaded.run(ranks, program, seconds=TIMEOUT, turns=not timing_matters)
     losses, sent, dense = zip(*results, strict=True)
@@ -111,10 +110,11 @@ def train_rank(
     seed: int,
     rate: float,
     slow: float = 1.0,
-    inner: Optimizer | None = None,
+    shared: SharedUpdate | None = None,
+    make_optimizer: MakeOptimizer = adamw,
 ) -> History:
     """Train one rank. The history is by global step: asynchronous ranks take more or fewer."""
-    inner = inner or ADAMW(model.parameters())
+    inner = SharedOptimizer(model, shared) if shared else make_optimizer(model.parameters())
     options = {"bucket_bytes": 1 << 20, "schedule": "at_end", **options}
     optimizer = DistributedOptimizer(inner, model, comm, **options)
     losses: list[float] = []

@@ -222,7 +222,7 @@ def test_a_method_gets_the_optimizer_that_it_needs_unless_it_names_one(monkeypat
 def test_the_option_optimizer_applies_to_methods_without_their_own():
     words = ["--methods=dense,int8,adamw,lamb+int8,majority_vote", "--optimizer=sgd(momentum=0.5)"]
     args = command.parse(words)
-    specs = [command.run_spec(args, 2, name, 0.1, 1, 0)["method"] for name in args.methods]
+    specs = [command.run_spec(args, 4, name, 1, 0)["method"] for name in args.methods]
     assert specs[:2] == ["dense+sgd(momentum=0.5)", "int8+sgd(momentum=0.5)"]
     assert specs[2:] == ["adamw", "lamb+int8", "majority_vote"]
     assert args.methods["int8"].usual_rate == optimizers.TABLE["sgd"].rate
