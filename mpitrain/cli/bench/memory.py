@@ -137,7 +137,8 @@ def run(method: str, args: argparse.Namespace, meter: PeakMeter, checkpoints: An
     torch.manual_seed(0)
     layers = (torch.nn.Linear(args.width, args.width) for _ in range(args.layers))
     model: torch.nn.Module = torch.nn.Sequential(*layers)
-    optimizer: Any = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    make_optimizer = method_spec.optimizer_class(method, torch.optim.AdamW)
+    optimizer: Any = make_optimizer(model.parameters(), lr=1e-5)
     wrapped = method not in (ALONE, DDP)
     if wrapped:
         optimizer = mpitrain.DistributedOptimizer(optimizer, model, **args.methods[method])

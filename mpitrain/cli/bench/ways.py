@@ -35,7 +35,7 @@ class Way:
         self.name = name
         self.model = model
         self.schedule = schedule    # of ours; None for others
-        self.optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+        self.optimizer = methods.optimizer_class(name, torch.optim.SGD)(model.parameters(), lr=1e-3)
         self._comm, self._longer = comm, longer
         self._loss = loss
         self._called = model        # what the loss is taken of

@@ -52,6 +52,12 @@ def options(method: str, other_names: Iterable[str] = ()) -> Options:
     return result
 
 
+def optimizer_class(method: str, default: optimizers.MakeOptimizer) -> optimizers.MakeOptimizer:
+    """Return `default`, unless `method` needs a certain optimizer."""
+    name = optimizers.needed_by(part_names(method))
+    return optimizers.TABLE[name].make if name else default
+
+
 def arguments(part: str) -> tuple[list[Any], dict[str, Any]]:
     """Return ([], {"every": 16}) for "local_sgd(every=16)"."""
     text = part.strip().partition("(")[2]

@@ -1,6 +1,6 @@
 """The optimizers that a method of `mpitrain compare` can name, as in sgd(momentum=0.9)+int8."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
@@ -21,7 +21,9 @@ class Entry(NamedTuple):
 
 DEFAULT = "adamw"
 TABLE = {
-    "adamw": Entry(partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1), None),
+    "adamw": Entry(
+        partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1), None, ("one_bit_adam",)
+    ),
     "sgd": Entry(torch.optim.SGD, 0.1),
     # min_rms, because the text model has matrices that start at zero
     "lars": Entry(partial(LARS, trust_coefficient=0.02, min_rms=0.1), 0.1),
@@ -29,3 +31,8 @@ TABLE = {
     "lion": Entry(partial(Lion, betas=(0.8, 0.9), weight_decay=0.3), 0.002, ("majority_vote",)),
     "signum": Entry(partial(Signum, weight_decay=0.3), 0.002),
 }
+
+
+def needed_by(parts: Collection[str]) -> str | None:
+    """Return the name of the optimizer that a method with these parts needs, if any."""
+    return next((name for name, row in TABLE.items() if set(row.default_for) & set(parts)), None)

@@ -41,8 +41,8 @@ def split_optimizer(method: str) -> tuple[str, str]:
             rest.append(part)
     if len(given) > 1:
         raise UsageError(f"method {method!r} has two optimizers; give one")
-    needed = [name for name, row in optimizers.TABLE.items() if set(row.default_for) & set(names)]
-    return [*given, *needed, optimizers.DEFAULT][0], "+".join(rest or [method_spec.DENSE])
+    default = optimizers.needed_by(names) or optimizers.DEFAULT
+    return given[0] if given else default, "+".join(rest or [method_spec.DENSE])
 
 
 def with_optimizer(method: str, optimizer: str | None) -> str:

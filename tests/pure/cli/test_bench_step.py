@@ -245,6 +245,15 @@ def test_horovod_is_left_out_with_a_word_if_it_cannot(monkeypatch, capsys):
     assert "horovod: left out" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    "method, optimizer",
+    [("majority_vote", "Lion"), ("one_bit_adam(start=1)", "AdamW"), ("int8", "SGD")],
+)
+def test_a_method_is_timed_with_the_optimizer_that_it_needs(method, optimizer):
+    way = Way(method, *models.replay(PROFILE, rank=0))
+    assert type(way.optimizer).__name__ == optimizer
+
+
 def test_a_way_that_has_warmed_up_begins_where_it_was_made():
     model, loss = models.replay(PROFILE, rank=0)
     way = Way("no_exchange", model, loss)
