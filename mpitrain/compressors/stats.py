@@ -9,7 +9,8 @@ class Traffic(NamedTuple):
     On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
 
     Attributes:
-        sent: Bytes sent for gradients or parameters.
+        sent: Bytes sent for gradients or parameters. Uncompressed local SGD also broadcasts the
+            model in its first round and after each `synchronize()`, which is not counted.
         dense: Bytes that an uncompressed all-reduce in every step would have sent.
         encoding: Seconds spent compressing and decompressing.
         residual: L2 norm of all error-feedback residuals.
