@@ -36,7 +36,7 @@ class OneBitAdam:
     It needs `torch.optim.Adam` or `AdamW`. The ranks' values and their mean each take 1.09 bits,
     with error feedback for both, and all ranks have the same model after each step. No value moves
     by more than 3 times the learning rate in a step, even if its variance is zero. Small tensors
-    stay with dense Adam. Memory: four more copies of the parameters.
+    stay with dense Adam. Memory: about five more copies of the parameters.
     Source: Tang et al., 1-bit Adam (arXiv 2102.02888).
 
     Args:
