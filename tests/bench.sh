@@ -12,10 +12,12 @@ run() {
 
 SIZES=(--sizes 8,1K,64K,1M,16M,64M --algorithms auto --pairs 16)
 run .venv/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi,gloo
-# Open MPI with the settings that make it fastest here
-run env OMPI_MCA_smsc=^cma \
-    GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240 \
-    .venv-openmpi/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi
+# Open MPI at its fastest. Whether single-copy transfers (CMA) help depends on the size and host.
+for copies in "" OMPI_MCA_smsc=^cma; do
+    run env $copies \
+        GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240 \
+        .venv-openmpi/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi
+done
 run .venv/bin/mpitrain bench all_gather -n 2 --sizes 16M --algorithms auto --pairs 16 --peers mpi
 for model in mlp resnet50; do
     run .venv/bin/mpitrain bench step -n 2 --model $model --schedule auto,dear \
