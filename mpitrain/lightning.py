@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from mpitrain import config
 from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
+from mpitrain.data import Sampler
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.runtime import steps
@@ -270,13 +271,16 @@ class MPITrainStrategy(DDPStrategy):
     def process_dataloader(self, dataloader: object) -> object:
         """After a resume, skip the batches that are done: Lightning would repeat them."""
         stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
-        if self._loaded is None or not self._trainer.training:
+        trainer, resumed = self._trainer, self._loaded is not None
+        if not (trainer.training and (resumed or _has_our_sampler(dataloader))):
             return dataloader
         if stateful:  # Lightning loads its position, but sets the epoch after it has begun to load
-            _set_epoch(dataloader, self._trainer.current_epoch)
+            _set_epoch(dataloader, trainer.current_epoch)
             return dataloader
         warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        return _ResumedLoader(dataloader, self._batches_done, self._restore_generators)
+        return _PositionedLoader(
+            dataloader, lambda: trainer.current_epoch, self._batches_done, self._restore_generators
+        )
 
     def _batches_done(self) -> int:
         trainer = self._trainer
@@ -313,19 +317,22 @@ class _AfterBatch(Callback):
             trainer.strategy._after_batch(batch_idx)
 
 
-class _ResumedLoader:
-    """`loader` without its first `batches_done()` batches.
+class _PositionedLoader:
+    """`loader` in `epoch()`, without its first `batches_done()` batches.
 
-    Both callbacks run when the first batch is fetched. By then Lightning has set the sampler's
+    The callbacks run when the first batch is fetched. By then Lightning has set the sampler's
     epoch and its own counters.
     """
 
     def __init__(
-        self, loader: Any, batches_done: Callable[[], int], restore_generators: Callable[[], None]
+        self,
+        loader: Any,
+        epoch: Callable[[], int],
+        batches_done: Callable[[], int],
+        restore_generators: Callable[[], None],
     ) -> None:
-        vars(self).update(
-            _loader=loader, _batches_done=batches_done, _restore_generators=restore_generators
-        )
+        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done)
+        vars(self).update(_restore_generators=restore_generators)
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
@@ -337,10 +344,16 @@ class _ResumedLoader:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        if _has_our_sampler(self._loader):  # Lightning does not set the epoch of a batch sampler
+            self._loader.batch_sampler.set_epoch(self._epoch())
         done = self._batches_done()
         batches = _skip(self._loader, done) if done else self._loader
         self._restore_generators()  # starting an iterator draws a seed, and skipping may draw more
         yield from batches
+
+
+def _has_our_sampler(loader: object) -> bool:
+    return isinstance(getattr(loader, "batch_sampler", None), Sampler)
 
 
 def _skip(loader: Any, count: int) -> Iterator[Any]:

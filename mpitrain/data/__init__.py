@@ -96,6 +96,7 @@ class Sampler(torch.utils.data.Sampler):
             then keeps groups of samples from one chunk together, so that fewer chunks are decoded.
         samples_per_chunk: With `chunks`, the size of these groups. Larger groups read faster and
             mix less; choose a divisor of `batch_size`.
+        drop_last: Must be True: the samples after an epoch's last full global batch are left out.
     """
 
     drop_last = True
@@ -114,7 +115,14 @@ class Sampler(torch.utils.data.Sampler):
     _noted = False      # whether `checks` knows the dataset
 
     def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None, weights=None,
-                 chunks=None, samples_per_chunk=8):
+                 chunks=None, samples_per_chunk=8, *, drop_last=True):
+        if isinstance(length, torch.utils.data.Sampler):  # as Lightning passes it
+            raise UsageError(f"length is a {type(length).__name__}, but mpitrain's Sampler divides "
+                             "the samples among the ranks itself: give it the number of samples, "
+                             "and give Lightning's Trainer use_distributed_sampler=False")
+        if not drop_last:
+            raise UsageError(f"drop_last={drop_last!r}: all ranks need a full batch in every step; "
+                             "leave it out, and use a plain DataLoader for validation")
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
                                      ("seed", seed, 0)):
             if type(value) is not int or not least <= value < 1 << 63:

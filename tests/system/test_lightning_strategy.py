@@ -6,7 +6,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
-CASES = "plain,methods,scaler,optimizers,resume,history,model_checkpoint"
+CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -29,7 +29,8 @@ def test_it_matches_the_references_and_resumes_on_gloo_and_our_backend(environ, 
 @pytest.mark.long
 @pytest.mark.rare
 def test_it_works_on_three_ranks_with_every_kind_of_loader(environ, tmp_path):
-    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, f"mpitrain:{CASES},loaders")
+    runs = f"mpitrain:{CASES},sampler_options,loaders"
+    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, runs)
 
 
 @pytest.mark.long

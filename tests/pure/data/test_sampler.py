@@ -242,6 +242,11 @@ def test_unusable_sizes_are_usage_errors(arguments):
         Sampler(*arguments, comm=Place())
 
 
+def test_a_short_last_batch_is_refused():
+    with pytest.raises(UsageError, match="drop_last=False: all ranks need a full batch"):
+        Sampler(10, 2, comm=Place(), drop_last=False)
+
+
 # ---- samples that are augmented at random --------------------------------------------------------
 
 

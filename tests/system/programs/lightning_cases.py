@@ -137,7 +137,9 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
         enable_model_summary=False,
         **options,
     )
-    loader, trainer.code = DataLoader(DATA, 2) if loader is None else loader, None
+    if loader is None and not isinstance(module, Sampled):
+        loader = DataLoader(DATA, 2)
+    trainer.code = None
     try:
         path = ckpt_path or last_checkpoint(trainer)
         trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=True)
@@ -291,6 +293,32 @@ def resume():
         stop_and_resume(f"epoch {at}", DILOCO, lambda: None, at, validate=True)
     trainer = fit("last step", Module(signal_at=2 * last + 1), TOP_K)
     assert trainer.code is None and trainer.global_step == EPOCHS * STEPS
+
+
+class Sampled(Module):
+    """With mpitrain's batch sampler, which needs the process group."""
+
+    workers = 0
+
+    def train_dataloader(self):
+        sampler = mt.Sampler(48, 2, comm=dist.group.WORLD, chunks=4, samples_per_chunk=2)
+        return DataLoader(DATA, batch_sampler=sampler, num_workers=self.workers)
+
+
+class SampledInWorker(Sampled):
+    workers = 1
+
+
+def sampler(name="sampler", kind=Sampled, **options):
+    options.update(kind=kind, max_epochs=3, use_distributed_sampler=False)
+    stop_and_resume(name, TOP_K, lambda: None, STEPS * ACCUMULATE, **options)
+
+
+def sampler_options():
+    sampler("short epochs", limit_train_batches=6)
+    sampler("sampler with a worker", SampledInWorker)
+    with pytest.raises(mt.errors.UsageError, match="use_distributed_sampler=False"):
+        fit("injected", Sampled(), {})
 
 
 def loaders():
