@@ -15,6 +15,7 @@ from zlib import crc32
 import numpy
 import torch
 
+from mpitrain.comm.process_group import comm_of
 from mpitrain.data import staging
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
 from mpitrain.errors import UsageError
@@ -43,8 +44,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         keys: The name of an array in every file, or a list of names. With a list, a sample is a
             tuple. The arrays of one file must have the same length.
         transform: A function that takes a sample and returns the sample to use.
-        comm: A Communicator whose ranks divide the checking of the files among themselves. All its
-            ranks must then call this with the same files. By default each rank checks every file.
+        comm: A Communicator or a torch process group, whose ranks divide the checking of the files
+            among themselves. All must then call this with the same files. By default each rank
+            checks every file.
         stage: A directory on each node's own disk. The files are copied there, once per node, and
             read from there. A file that cannot be copied is read in place, with a warning.
 
@@ -83,6 +85,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self.keys, self.transform = tuple(names), transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
+        if torch.distributed.is_available() and isinstance(comm, torch.distributed.ProcessGroup):
+            comm = comm_of(comm)
         self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
         self._layouts = [layout for layout, _ in checked]
         _check_layouts(self.paths, self.keys, self._layouts)

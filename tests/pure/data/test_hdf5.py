@@ -363,6 +363,16 @@ def test_persistent_workers_read_a_dataset_that_was_used_before(tmp_path, method
         assert sorted(y.tolist()) == list(range(20)) and numpy.array_equal(x.numpy(), X[y])
 
 
+def test_comm_may_be_a_process_group(tmp_path):
+    dist = torch.distributed
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        dataset = mt.HDF5Dataset(write_parts(tmp_path, [2, 3]), "y", comm=dist.group.WORLD)
+    finally:
+        dist.destroy_process_group()
+    assert list(map(int, dataset)) == list(range(5))
+
+
 def test_with_comm_each_file_is_opened_once_and_all_ranks_raise(tmp_path, monkeypatch):
     pattern, opened = write_parts(tmp_path, [2, 3, 4, 5, 6]), []
 
