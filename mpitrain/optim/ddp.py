@@ -17,7 +17,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from mpitrain import compressors, synchronizers, trace
+from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.comm.process_group import comm_of
 from mpitrain.compressors.stats import Traffic
@@ -25,7 +25,12 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.optim.options import Options, check_combination, warn_about_combination
+from mpitrain.optim.options import (
+    Options,
+    check_combination,
+    resolve_method,
+    warn_about_combination,
+)
 from mpitrain.optim.strategy import Strategy
 from mpitrain.synchronizers import ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
@@ -358,8 +363,14 @@ def _check_options(
     scaler: Any,
 ) -> Options:
     """Return the options of a `Strategy`; raise UsageError for an invalid one. Local."""
-    compressor, method = compressors.make_compressor(compressor), synchronizers.made(synchronizer)
-    options: Options = {"compressor": compressor, "synchronizer": method}
+    options = resolve_method(compressor, synchronizer)
+    compressor, method = options["compressor"], options["synchronizer"]
+    if isinstance(method, (ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale)):
+        raise UsageError(
+            f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
+            "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
+            "'easgd' or 'gossip'"
+        )
     options.update(schedule="wait_free", algorithm="auto")
     options.update(buffers="broadcast" if ddp.broadcast_buffers else "local")
     if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
@@ -369,12 +380,6 @@ def _check_options(
     compressors.assign_compressors(compressor, list(named.values()), list(named))
     if method is None:
         return options
-    if isinstance(method, (ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale)):
-        raise UsageError(
-            f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
-            "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
-            "'easgd' or 'gossip'"
-        )
     if hasattr(optimizer, "consolidate_state_dict"):
         raise UsageError(
             "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "

@@ -13,6 +13,7 @@ from mpitrain.config import check_choice, check_names
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
+from mpitrain.synchronizers import gossip
 from mpitrain.utils import user_code
 from mpitrain.utils.protocols import Comm
 
@@ -32,8 +33,7 @@ def check_options(
     if not isinstance(model, torch.nn.Module):
         raise UsageError(f"model={model!r}: pass the torch.nn.Module whose parameters it has")
     check_choice("schedule", options["schedule"], ("auto", *schedules.TABLE))
-    options["synchronizer"] = synchronizers.made(options["synchronizer"])
-    options["compressor"] = compressors.make_compressor(options["compressor"])
+    options.update(resolve_method(options["compressor"], options["synchronizer"]))
     check_choice("algorithm", options["algorithm"], ("auto", "library", *ALGORITHMS["all_reduce"]))
     check_choice("buffers", options["buffers"], ("broadcast", "mean", "local"))
     size, every = options["bucket_bytes"], options["check_every"]
@@ -51,6 +51,27 @@ def check_options(
             "False to keep the state whole on every rank there; else leave it out"
         )
     return options
+
+
+def resolve_method(compressor: Any, synchronizer: Any) -> Options:
+    """Return both options as objects. For a name of the other option, the error says so."""
+    if isinstance(compressor, str) and compressor in synchronizers.TABLE:
+        raise UsageError(
+            f"compressor={compressor!r}: this is a synchronizer; pass it as synchronizer=, or with "
+            "DDP to register_synchronizer"
+        )
+    if isinstance(synchronizer, str) and synchronizer in compressors.TABLE:
+        raise UsageError(
+            f"synchronizer={synchronizer!r}: this is a compressor; pass it as compressor=, or with "
+            "DDP to register_compression"
+        )
+    if isinstance(synchronizer, str) and synchronizer in gossip.GRAPHS:
+        raise UsageError(
+            f"synchronizer={synchronizer!r}: this is a topology; pass "
+            f"mpitrain.Gossip({synchronizer!r})"
+        )
+    method = synchronizers.made(synchronizer)
+    return {"compressor": compressors.make_compressor(compressor), "synchronizer": method}
 
 
 def check_storage(tensors: Mapping[str, torch.Tensor]) -> None:

@@ -15,6 +15,8 @@ from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
+GRAPHS = (*topology.TABLE, "matcha")
+
 
 @dataclass(frozen=True)
 class Gossip:
@@ -72,7 +74,7 @@ class Gossip:
         if self.budget is not None:
             self._check_budget()
         if isinstance(self.graph, str):
-            check_choice("graph", self.graph, (*topology.TABLE, "matcha"))
+            check_choice("graph", self.graph, GRAPHS)
             return
         try:
             links = [(int(a), int(b)) for a, b in self.graph]

@@ -358,6 +358,9 @@ def test_two_optimizers_have_a_method_each():
     [
         ({"compressor": "int9"}, "did you mean 'int8'"),
         ({"synchronizer": "localsgd"}, "did you mean 'local_sgd'"),
+        ({"compressor": "sparse_loco"}, "pass it as synchronizer="),
+        ({"synchronizer": "fast_sgd"}, "pass it as compressor="),
+        ({"synchronizer": "matcha"}, "this is a topology"),
         ({"synchronizer": mt.LocalSGD}, "LocalSGD"),
         ({"compressor": "top_k", "schedule": "dear"}, "choose schedule='wait_free'"),
         ({"synchronizer": "local_sgd", "compressor": "sign"}, "choose compressor='ef_sign'"),
