@@ -204,7 +204,9 @@ class GossipMixing(LocalMethod):
                     own = self._estimates["to", to, part.index]
                     estimates = own, self._estimates["from", source, part.index]
                     context = RankContext(rank, self._size, self._exchanges)
+                    start = time.perf_counter()
                     pair = encode_difference(compressor, part, own, context)
+                    self._tools.meter.seconds += time.perf_counter() - start
                     out_weight = sent_weight
                 work = self._channel.swap(pair, to, source, what=part.what)
                 if to != rank:
@@ -232,7 +234,9 @@ class GossipMixing(LocalMethod):
         for part, pair, work, in_weight, out_weight, estimates in self._in_flight:
             work.wait(block=True)
             if estimates is not None and (compressor := bucket_compressor(part)) is not None:
+                start = time.perf_counter()
                 add_decoded(compressor, part, pair[pair.numel() // 2 :], estimates[1])
+                self._tools.meter.seconds += time.perf_counter() - start
                 step_size = self._consensus or _default_consensus(compressor)
                 in_weight, out_weight = in_weight * step_size, out_weight * step_size
             own, received = estimates or pair.chunk(2)

@@ -234,6 +234,11 @@ def test_a_rank_sends_its_model_once_to_each_peer(graph, messages):
     assert traffic.sent == 3 * messages * 8 * values(network()).numel()
 
 
+def test_the_time_spent_compressing_is_reported():
+    method = {"synchronizer": "gossip", "compressor": mt.TopK(0.1)}
+    assert trained(3, 2, **method)[0][1].traffic.encoding > 0
+
+
 @pytest.mark.parametrize(
     "size, options, said",
     [
