@@ -66,7 +66,9 @@ def arguments(part: str) -> tuple[list[Any], dict[str, Any]]:
         args = [ast.literal_eval(value) for value in call.args]
         return args, {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
     except (SyntaxError, ValueError, AttributeError):
-        raise UsageError(f"method {part!r}: write options like local_sgd(every=16)") from None
+        raise UsageError(
+            f"method {part!r}: write options like local_sgd(every=16) or gossip('ring')"
+        ) from None
 
 
 def part_names(method: str) -> list[str]:

@@ -201,6 +201,8 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     for name, options in methods.items():
         if args.warnings[name]:
             print(f"# {name}: {args.warnings[name]}")
+        if (start := getattr(options.get("synchronizer"), "start", 0)) >= args.steps:
+            print(f"# {name}: all steps are in its dense warm-up; lower start={start}")
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
             effect = f"each exchange brings the replicas {100 * gap:.0f} % closer"

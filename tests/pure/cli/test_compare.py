@@ -237,6 +237,13 @@ def test_a_row_that_counts_momentum_twice_gets_a_note(capsys):
     assert len(notes) == 1 and notes[0].startswith("# dgc: ")
 
 
+def test_a_row_that_never_leaves_its_warm_up_gets_a_note(capsys):
+    words = ["compare", "--task=digits", "--steps=2", "--seeds=1", "--ranks=2"]
+    assert main([*words, "--methods=one_bit_adam(start=2),one_bit_adam(start=1)"]) == 0
+    notes = [line for line in capsys.readouterr().out.splitlines() if "warm-up" in line]
+    assert len(notes) == 1 and notes[0].startswith("# one_bit_adam(start=2): ")
+
+
 def test_other_commands_refuse_an_optimizer():
     with pytest.raises(UsageError, match="sgd is an optimizer, which only mpitrain compare takes"):
         method_spec.options("sgd+int8")
