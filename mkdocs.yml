@@ -44,7 +44,7 @@ plugins:
               - "!^_(?!_call__)"
               - "!^(chosen|fail|gradients|lane|note_step|retire)$"
               - "!^(check_state_dict|follow_scheduler|follow_state)$"
-              - "!^(channel|exchange|follow|forward|listen)$"
+              - "!^(exchange|follow|forward|listen)$"
               - "!communication_state$"
             heading_level: 3
             line_length: 80

@@ -85,11 +85,6 @@ class SyncBatchNorm(AnyBatchNorm):
         self._track(mean, variance, count)
         return _Normalise.apply(x, self.weight, self.bias, mean, variance, count, self.eps, self)
 
-    @property
-    def channel(self):
-        """The channel of this layer's collectives; None after unpickling. For `joining`."""
-        return self._ranks._lane
-
     def listen(self, heard):
         """Let heard(self, what) be called before each exchange; None: nobody. For `joining`."""
         self._ranks.heard = heard

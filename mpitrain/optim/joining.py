@@ -20,39 +20,12 @@ import contextlib
 
 import torch
 
-from mpitrain.batch_norm import STATISTICS, SyncBatchNorm
+from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.comm.objects import broadcast_object
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import flat_view
 from mpitrain.gradients.pending import Pending
-
-
-class FinishedRankCheck:
-    """Raises UsageError where SyncBatchNorm would wait for a rank that has ended its local steps.
-
-    It uses the layers' own channels, because they may span only some of the ranks.
-    """
-
-    def __init__(self, rank):
-        self._rank = rank
-        self._channels = {}  # by id; those that were used, which is the same on all their ranks
-
-    def before_exchange(self, norm, what):
-        if what != STATISTICS or norm.channel is None:
-            return
-        self._channels[id(norm.channel)] = norm.channel
-        finished = torch.tensor([-1], device="cpu")
-        norm.channel.all_reduce(finished, op="max", what="finished ranks").wait()
-        if finished.item() >= 0:
-            raise UsageError(f"in opt.join(), rank {finished.item()} has no more batches, but "
-                             "SyncBatchNorm needs all ranks in every local step: give all ranks "
-                             "the same number of batches, or use torch's plain batch norm")
-
-    def finish(self):
-        """Return the pending work: the others may need this rank for a round before they answer."""
-        return [channel.all_reduce(torch.tensor([self._rank], device="cpu"), op="max",
-                                   what="finished ranks") for channel in self._channels.values()]
 
 
 class Joining:
@@ -121,18 +94,8 @@ class Joining:
 
         They follow no backward and no clipping, for those are each rank's own.
         """
-        check = FinishedRankCheck(self._comm.rank)
-        for norm in self._norms:
-            norm.listen(check.before_exchange)
-        try:
-            with self._rounds.join(actions["end round"]):
-                yield
-                pending = check.finish()
-            for work in pending:
-                work.wait()
-        finally:
-            for norm in self._norms:
-                norm.listen(None)
+        with self._rounds.join(actions["end round"]):
+            yield
         if not self._rounds.local:
             return
         steps = self._comm.all_gather_object(actions["count"](0))

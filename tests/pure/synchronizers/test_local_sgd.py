@@ -426,38 +426,6 @@ def test_a_start_that_is_reached_within_join_takes_effect_at_the_next(synchroniz
     assert torch.equal(ours, theirs)
 
 
-def join_with_sync_batch_norm(synchronizer, counts, frozen_from=None):
-    def program(comm):
-        net = torch.nn.Sequential(*network(), torch.nn.BatchNorm1d(16)).double()
-        net = mt.SyncBatchNorm.convert(net, comm)
-        inner = mt.Signum(net.parameters(), lr=0.01)
-        opt = mt.DistributedOptimizer(inner, net, comm, synchronizer=synchronizer)
-        opt.register_state()
-        for _ in range(2):
-            net.train()
-            with opt.join():
-                for step in range(counts[comm.rank]):
-                    net[-1].train(frozen_from is None or step < frozen_from)
-                    opt.zero_grad()
-                    loss_of(net, batch(comm.rank, step)).backward()
-                    opt.step()
-        return values(net)
-
-    return run(len(counts), program)
-
-
-@pytest.mark.parametrize("synchronizer", [mt.LocalSGD(every=2), mt.MajorityVote()], ids=repr)
-def test_uneven_local_steps_with_sync_batch_norm_name_the_finished_rank(synchronizer):
-    with pytest.raises(UsageError, match="rank 1 has no more batches, but SyncBatchNorm"):
-        join_with_sync_batch_norm(synchronizer, [3, 2, 3])
-
-
-@pytest.mark.parametrize("counts, frozen_from", [([3, 3, 3], None), ([5, 2, 3], 2)])
-def test_join_allows_sync_batch_norm_in_the_local_steps_that_all_ranks_take(counts, frozen_from):
-    first, *others = join_with_sync_batch_norm(mt.LocalSGD(every=2), counts, frozen_from)
-    assert all(torch.equal(first, other) for other in others)
-
-
 def test_the_mean_is_over_the_ranks_that_have_trained_in_the_round():
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False).double()
