@@ -162,6 +162,7 @@ class MPITrainStrategy(DDPStrategy):
         self._watch()
         if self._loaded is not None:
             self._rescale_position(self._loaded.get("batches"))
+            self._leave_finished_epoch()
             self._restore_generators()
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -291,13 +292,22 @@ class MPITrainStrategy(DDPStrategy):
     def _rescale_position(self, before: float | None) -> None:
         """Continue at the same fraction of the epoch if it had another number of batches."""
         trainer = self._trainer
-        now, done = trainer.num_training_batches, self._batches_done()
+        now, done = trainer.num_training_batches, trainer.fit_loop.batch_idx + 1
         if before and before != now and math.isfinite(before + now) and done:
             scaled = int(done * now // before)
-            scaled -= scaled % trainer.accumulate_grad_batches
+            if not trainer.is_last_batch:
+                scaled -= scaled % trainer.accumulate_grad_batches
             progress = trainer.fit_loop.epoch_loop.batch_progress.current
             for name in ("ready", "started", "processed", "completed"):
                 setattr(progress, name, getattr(progress, name) + scaled - done)
+
+    def _leave_finished_epoch(self) -> None:
+        """With `max_steps`, Lightning would add a batch to the epoch at whose end it has saved."""
+        loop = self._trainer.fit_loop
+        if loop.restarted_on_epoch_end:
+            loop.epoch_progress.increment_completed()
+            loop.reset_restart_stage()
+            loop.epoch_loop.restarting = False
 
     def _restore_generators(self) -> None:
         generators = self._loaded.get("generators") if self._loaded else None

@@ -6,7 +6,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
-CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
+CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint,other_batch_size"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

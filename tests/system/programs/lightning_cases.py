@@ -366,15 +366,16 @@ def history():
 
 def model_checkpoint():
     """Every checkpoint of ModelCheckpoint resumes, within an epoch and at its end."""
-    for name, validate, when in [
-        ("steps", False, {"every_n_train_steps": STEPS // 2}),
-        ("epochs", False, {}),
-        ("validations", True, {}),
+    for name, settings, when in [
+        ("steps", {}, {"every_n_train_steps": STEPS // 2}),
+        ("epochs", {}, {}),
+        ("max_steps", {"max_epochs": -1, "max_steps": EPOCHS * STEPS}, {}),
+        ("validations", {"validate": True}, {}),
     ]:
 
-        def run(label, ckpt_path=None, validate=validate, when=when):
+        def run(label, ckpt_path=None, settings=settings, when=when):
             saver = ModelCheckpoint(out / backend / label, "{step:03d}", save_top_k=-1, **when)
-            options = {"callbacks": [saver], "enable_checkpointing": True, "validate": validate}
+            options = {"callbacks": [saver], "enable_checkpointing": True, **settings}
             return fit(label, Module(0.2), TOP_K, ckpt_path=ckpt_path, **options)
 
         whole = run(f"saved {name}")
@@ -384,6 +385,13 @@ def model_checkpoint():
             resumed = run(f"{name} {path.stem}", path).lightning_module
             assert resumed.seen == whole.lightning_module.seen[-len(resumed.seen) :], path
             assert torch.equal(flat(resumed), flat(whole.lightning_module)), path
+
+
+def other_batch_size():
+    """A checkpoint from an epoch's last batch is followed by the whole next epoch."""
+    fit("sizes", Module(), {}, callbacks=[SaveAt(STEPS)], max_steps=STEPS + 1)
+    seen = fit("sizes", Module(), {}, DataLoader(DATA, 1)).lightning_module.seen
+    assert [epoch for epoch, _ in seen] == [1] * (48 // SIZE)
 
 
 def stop_for_other_ranks():
