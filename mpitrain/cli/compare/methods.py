@@ -46,7 +46,7 @@ def split_optimizer(method: str) -> tuple[str, str]:
 
 
 def with_optimizer(method: str, optimizer: str | None) -> str:
-    """Return `method` with `optimizer`, unless it names or needs one."""
+    """Return `method` with `optimizer`, unless it names one or needs another."""
     if not optimizer:
         return method
     if split_optimizer(optimizer) != (optimizer, method_spec.DENSE):
@@ -54,8 +54,8 @@ def with_optimizer(method: str, optimizer: str | None) -> str:
             f"--optimizer={optimizer!r}: give one of {', '.join(optimizers.TABLE)}, with options "
             "as in sgd(momentum=0.9)"
         )
-    part = split_optimizer(method)[0]
-    has_own = part != optimizers.DEFAULT or part in method_spec.part_names(method)
+    names, (given,) = method_spec.part_names(method), method_spec.part_names(optimizer)
+    has_own = set(names) & set(optimizers.TABLE) or optimizers.needed_by(names) not in (None, given)
     return method if has_own else f"{method}+{optimizer}"
 
 

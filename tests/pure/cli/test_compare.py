@@ -230,6 +230,12 @@ def test_the_option_optimizer_applies_to_methods_without_their_own():
         command.parse(["--optimizer=int8"])
 
 
+@pytest.mark.parametrize("optimizer, suffix", [("lamb", ""), ("adamw(eps=0.1)", "+adamw(eps=0.1)")])
+def test_one_bit_adam_takes_only_adamw_from_the_default_optimizer(optimizer, suffix):
+    args = command.parse(["--optimizer", optimizer])
+    assert command.run_spec(args, 4, "one_bit_adam", 1, 0)["method"] == f"one_bit_adam{suffix}"
+
+
 def test_a_row_that_counts_momentum_twice_gets_a_note(capsys):
     words = ["compare", "--task=digits", "--steps=1", "--seeds=1", "--ranks=2"]
     assert main([*words, "--methods=dgc,sgd+dgc"]) == 0
