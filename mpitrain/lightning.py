@@ -162,7 +162,7 @@ class MPITrainStrategy(DDPStrategy):
         self._watch()
         if self._loaded is not None:
             self._rescale_position(self._loaded.get("batches"))
-            self._leave_finished_epoch()
+            self._correct_epoch_end()
             self._restore_generators()
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -270,7 +270,7 @@ class MPITrainStrategy(DDPStrategy):
             _reload_train_loader(self._trainer)
 
     def process_dataloader(self, dataloader: object) -> object:
-        """After a resume, skip the batches that are done: Lightning would repeat them."""
+        """Skip the batches that a resumed run has done, and set the epoch of an `mt.Sampler`."""
         stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
         trainer, resumed = self._trainer, self._loaded is not None
         if not (trainer.training and (resumed or _has_our_sampler(dataloader))):
@@ -301,13 +301,20 @@ class MPITrainStrategy(DDPStrategy):
             for name in ("ready", "started", "processed", "completed"):
                 setattr(progress, name, getattr(progress, name) + scaled - done)
 
-    def _leave_finished_epoch(self) -> None:
-        """With `max_steps`, Lightning would add a batch to the epoch at whose end it has saved."""
-        loop = self._trainer.fit_loop
-        if loop.restarted_on_epoch_end:
+    def _correct_epoch_end(self) -> None:
+        """With `max_steps`, Lightning counts an ended epoch as both finished and unfinished."""
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        if not loop.restarted_on_epoch_end:
+            return
+        if trainer.is_last_batch or loop.batch_idx + 1 >= trainer.num_training_batches:
             loop.epoch_progress.increment_completed()
             loop.reset_restart_stage()
             loop.epoch_loop.restarting = False
+        else:  # a lower `max_steps` ended it
+            progress: Any = loop.epoch_progress
+            progress.current.processed -= 1
+            progress.total.processed -= 1
+            loop.update_restart_stage()
 
     def _restore_generators(self) -> None:
         generators = self._loaded.get("generators") if self._loaded else None

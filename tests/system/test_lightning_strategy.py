@@ -6,7 +6,8 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
-CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint,other_batch_size"
+CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
+CASES += ",raised_max_steps,other_batch_size"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

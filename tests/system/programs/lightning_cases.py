@@ -387,6 +387,18 @@ def model_checkpoint():
             assert torch.equal(flat(resumed), flat(whole.lightning_module)), path
 
 
+def raised_max_steps():
+    """The checkpoint of a run that `max_steps` ended within an epoch continues that epoch."""
+
+    def run(name, steps):
+        options = {"max_epochs": -1, "max_steps": steps, "enable_checkpointing": True}
+        return fit(name, Module(0.2), {}, **options).lightning_module
+
+    first, second = run("raised", STEPS + 1), run("raised", 2 * STEPS + 1)
+    whole = run("not raised", 2 * STEPS + 1)
+    assert first.seen + second.seen == whole.seen and torch.equal(flat(second), flat(whole))
+
+
 def other_batch_size():
     """A checkpoint from an epoch's last batch is followed by the whole next epoch."""
     fit("sizes", Module(), {}, callbacks=[SaveAt(STEPS)], max_steps=STEPS + 1)
