@@ -136,12 +136,13 @@ def owner(rank, message):
     return int(match[1]), message[:match.start()] + message[match.end():]
 
 
-def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None):
+def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None, quiet_code=0):
     """Return the Cause, or None if no rank can be named.
 
     failures: {rank: Failure}; deaths: {rank: Death} as seen by the launcher, without those it
     caused itself; ended: ranks that ended regularly; mpiexec_said: Said or None; aborted: the rank
-    that called MPI_Abort, or None.
+    that called MPI_Abort, or None; quiet_code: the exit code of an mpiexec that ended by itself
+    and printed nothing, else 0.
     """
     explained = set(failures) | set(ended)
     silent = {rank: death for rank, death in deaths.items() if rank not in explained}
@@ -158,6 +159,9 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None):
         return Cause(rank, host, f"failed: {what}", first.trace, first.code)
     if aborted is not None and aborted not in failures:  # MPICH lets it go on, to a regular end
         return Cause(aborted, _host(aborted, processes), "called MPI_Abort", "", 0)
+    if not failures and quiet_code not in (0, signal.SIGKILL, 128 + signal.SIGKILL):
+        # after MPI_Abort, MPICH's mpiexec kills every rank and may lose the line that names it
+        silent = {rank: death for rank, death in silent.items() if death.signal != signal.SIGKILL}
     if silent:
         rank = min(silent, key=lambda rank: silent[rank].time)
         seen = silent[rank]

@@ -55,7 +55,7 @@ def test_an_mpi_abort_ends_all_with_its_code(run_launch):
     ended = run_launch(4, "fail.py", "abort")  # MPICH may lose what says which rank it was
     assert ended.code == 5, ended
     assert ended.seconds < FAILURE_SECONDS
-    assert ended.errors[-1].startswith("mpitrain launch: rank ")
+    assert ended.errors[-1].startswith("mpitrain launch: ") and "MPI_Abort" in ended.errors[-1]
 
 
 def test_a_usage_error_on_every_rank_is_one_line(run_launch):

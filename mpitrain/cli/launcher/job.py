@@ -378,8 +378,9 @@ class Job:
             host = next(iter(self.lost_nodes))
             self.first = cause.Cause(None, host, self.lost_nodes[host], "", 0)
             return code or 1
-        first = self.hang or cause.first_cause(seen.failures, self.deaths, seen.ended,
-                                               seen.processes, self._said(), self.aborted)
+        first = self.hang or cause.first_cause(
+            seen.failures, self.deaths, seen.ended, seen.processes, self._said(), self.aborted,
+            quiet_code=0 if self.ending or self.own_lines else code)
         mark = f"[{first.rank}] " if first and self.prefix else ""
         if first and self.restarts:
             first = cause.blame_missing(first, seen.processes)
@@ -387,7 +388,8 @@ class Job:
         if first is None:
             self._print_held()
             if code:
-                self.say(f"the job ended with exit code {code}; no rank left a cause")
+                self.say(f"the job ended with exit code {code}; no rank left a cause, as after "
+                         "MPI_Abort or os._exit()")
             return code
         sys.stderr.writelines(f"{mark}{line}\n" for line in first.trace.splitlines())
         line = first.line(self.size)

@@ -176,6 +176,16 @@ def test_what_the_launcher_saw_itself_goes_before_what_mpiexec_says(death, words
     assert words in first.line(4)
 
 
+def test_ranks_that_mpiexec_killed_after_an_abort_are_not_blamed():
+    killed = {2: Death(1.0, signal=9), 1: Death(1.1, signal=9)}
+    assert cause.first_cause({}, killed, set(), PROCESSES, None, quiet_code=5) is None
+    exited = {**killed, 3: Death(1.2, code=5)}
+    assert cause.first_cause({}, exited, set(), PROCESSES, None, quiet_code=5).rank == 3
+    for code in (0, 9, 137):  # these agree with a SIGKILL from outside
+        first = cause.first_cause({}, killed, set(), PROCESSES, None, quiet_code=code)
+        assert (first.rank, first.code) == (2, 137)
+
+
 def collect(mark, pieces, prefix=True, terminal=False):
     """Return what an Output writes and what it takes for mpiexec's own lines."""
     written, own = io.BytesIO(), []
