@@ -55,7 +55,9 @@ def test_an_mpi_abort_ends_all_with_its_code(run_launch):
     ended = run_launch(4, "fail.py", "abort")  # MPICH may lose what says which rank it was
     assert ended.code == 5, ended
     assert ended.seconds < FAILURE_SECONDS
-    assert ended.errors[-1].startswith("mpitrain launch: ") and "MPI_Abort" in ended.errors[-1]
+    told = any(re.match(r"\[1\] (Abort\(5\)|MPI_ABORT)", line) for line in ended.errors)
+    last = r"rank 1 of 4 on \S+ called MPI_Abort" if told else r"rank |.*no rank left a cause"
+    assert re.match(f"mpitrain launch: ({last})", ended.errors[-1]), ended
 
 
 def test_a_usage_error_on_every_rank_is_one_line(run_launch):
