@@ -8,6 +8,7 @@
 #
 # No systemd, nothing in /etc or /run: keys, sockets, state and logs are in one folder. Times are
 # short, so that a lost node is noticed within 25 s; a site has minutes. Root only.
+# TEST_SLURM chooses the version: 24.11 (default) or 22.05. Each node has two simulated GPUs.
 set -eu
 name=${MPITRAIN_CLUSTER:-mt}
 export MPITRAIN_CLUSTER=$name
@@ -15,14 +16,26 @@ home=${TMPDIR:-/tmp}/mpitrain-slurm-$name
 cluster=$(dirname "$(readlink -f "$0")")/../cluster/cluster.sh
 export SLURM_CONF=$home/slurm.conf
 
+case ${TEST_SLURM:-24.11} in
+    22.05) prefix= ;;
+    24.11) prefix=/opt/mpitrain-slurm-24.11 PATH=/opt/mpitrain-slurm-24.11/usr/bin:$PATH ;;
+    *) echo "TEST_SLURM=$TEST_SLURM: give 24.11 or 22.05" >&2; exit 2 ;;
+esac
+libraries=/usr/lib/$(uname -m)-linux-gnu
+
 on() { "$cluster" exec "$@"; }
 
 configure() {
     local count=$1
     # srun's PMIx servers must not share /tmp: nodes have a /dev/shm each
     echo "PMIxCliTmpDirBase=/dev/shm" > "$home/mpi.conf"
+    [ -z "$prefix" ] || echo "CgroupPlugin=disabled" > "$home/cgroup.conf"
+    mknod "$home/gpu0" c 1 3 && mknod "$home/gpu1" c 1 5
+    echo "Name=gpu File=$home/gpu[0-1]" > "$home/gres.conf"
     cat > "$SLURM_CONF" << END
 ClusterName=$name
+PluginDir=$prefix$libraries/slurm-wlm
+GresTypes=gpu
 SlurmctldHost=node1(10.77.0.1)
 SlurmUser=root
 SlurmdUser=root
@@ -55,7 +68,7 @@ MessageTimeout=10
 # no node forwards messages: a lost one would make others seem lost too
 TreeWidth=250
 UnkillableStepTimeout=10
-NodeName=node[1-$count] NodeAddr=10.77.0.[1-$count] CPUs=2 RealMemory=1000 State=UNKNOWN
+NodeName=node[1-$count] NodeAddr=10.77.0.[1-$count] CPUs=2 RealMemory=1000 Gres=gpu:2 State=UNKNOWN
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=train Nodes=ALL Default=YES MaxTime=01:00:00 DefaultTime=00:10:00 State=UP GraceTime=60
@@ -71,14 +84,17 @@ up() {
     mkdir "$home" "$home/state" "$home/log"
     mkdir -m 711 "$home/munge"
     chmod 711 "$home"
-    head -c 1024 /dev/urandom > "$home/munge/key"
-    chmod 400 "$home/munge/key"
-    for node in $(seq "$count"); do mkdir "$home/spool.node$node"; done
+    head -c 1024 /dev/urandom > "$home/key"
+    chmod 400 "$home/key"
+    for node in $(seq "$count"); do
+        mkdir "$home/spool.node$node"
+        on "$node" mount -t tmpfs -o mode=711 munge "$home/munge"
+        # Slurm loads PMIx from a fixed path, and refuses another version than it was built for.
+        [ -z "$prefix" ] || on "$node" mount --bind "$prefix$libraries/pmix2" "$libraries/pmix2"
+    done
     configure "$count" "${2:-}"
-    munged --key-file="$home/munge/key" --socket="$home/munge/socket" --force \
-        --pid-file="$home/munge/pid" --log-file="$home/log/munged.log" \
-        --seed-file="$home/munge/seed" 2>> "$home/log/munged.err"
-    on 1 slurmctld
+    start_munge 1
+    on 1 "$prefix/usr/sbin/slurmctld"
     for node in $(seq "$count"); do revive "$node"; done
     for _ in $(seq 480); do
         [ "$(on 1 sinfo --noheader --format=%T | sort -u)" = idle ] && return
@@ -88,12 +104,23 @@ up() {
     return 1
 }
 
-revive() { on "$1" slurmd -N "node$1"; }
+# One for each node: a shared one takes a step's credential on the second node for a replay.
+start_munge() {
+    on "$1" munge --no-input --socket="$home/munge/socket" > /dev/null 2>&1 ||
+        on "$1" munged --key-file="$home/key" --socket="$home/munge/socket" --force \
+            --pid-file="$home/munged.$1.pid" --log-file="$home/log/munged.$1.log" \
+            --seed-file="$home/munge/seed" 2>> "$home/log/munged.err"
+}
+
+revive() {
+    start_munge "$1"
+    on "$1" "$prefix/usr/sbin/slurmd" -N "node$1" -d "$prefix/usr/sbin/slurmstepd"
+}
 
 down() {
     local file
     on 1 timeout 10 scancel --user=root 2> /dev/null || true
-    for file in "$home"/slurmd.*.pid "$home/slurmctld.pid" "$home/munge/pid"; do
+    for file in "$home"/slurmd.*.pid "$home/slurmctld.pid" "$home"/munged.*.pid; do
         [ -s "$file" ] || continue
         kill "$(cat "$file")" 2> /dev/null || true
         for _ in $(seq 100); do
