@@ -36,6 +36,13 @@ def after(module, function):
     return _Handle(module, module.register_forward_hook(_Hook(function)))
 
 
+class LeftBehind:
+    """A hook that does nothing. Models pickled whole by the first release refer to this name."""
+
+    def __call__(self, *args):
+        return None
+
+
 class _Handle:
     def __init__(self, module, handle):
         self._module, self._handle = module, handle

@@ -3,7 +3,8 @@
 released/ was written there by `mpitrain launch -n 2 jobs/train_text.py --schedule=dear --width=8
 --layers=1 --context=16 --steps=6`: a checkpoint, metrics.jsonl and the run directory; and by
 `mpitrain tune -n 2`: table.json. sampler-COMMIT.pickle holds three Sampler(20, 2, seed=3) of that
-release: a new one, one that has loaded a position, and one in a loop. Never write them anew.
+release: a new one, one that has loaded a position, and one in a loop. models-COMMIT.pt holds whole
+models after a step on 2 ranks, by schedule or method, each with its output. Never write them anew.
 """
 
 import json
@@ -74,6 +75,18 @@ def test_a_pickled_sampler_continues(commit):
         assert list(sampler) == whole[done:] and sampler.epoch == 1
     sampler = pickle.loads(data)[1]
     assert [batch for _ in sampler.epochs(1) for _, batch in sampler.batches(sampler)] == whole[2:]
+
+
+@pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353", "897b5fa"])
+def test_a_model_saved_whole_runs_and_can_be_saved_again(commit):
+    models = torch.load(RELEASED / f"models-{commit}.pt", weights_only=False)
+    assert models.keys() >= {"auto", "wait_free", "priority", "dear"}
+    for model, output in models.values():
+        for each in (model, pickle.loads(pickle.dumps(model))):
+            result = each(torch.arange(8.0).view(4, 2))
+            torch.testing.assert_close(result.flatten(), torch.tensor(output))
+            result.sum().backward()
+            assert each.state_dict()
 
 
 def test_a_measured_table_is_read():
