@@ -41,6 +41,7 @@ on workers or ranks, wrap the dataset in `Seeded`.
 
 import random
 import sys
+from functools import cached_property
 from itertools import islice
 
 import numpy
@@ -157,9 +158,14 @@ class Sampler(torch.utils.data.Sampler):
 
     def __setstate__(self, state):
         vars(self).update({"_pace": SchedulerTracker(), "_begun": None, **state})
-        if "_marked" not in state:  # pickled by an earlier version
-            self._marked = Position(self.rank)
-            self._marked.seek(self._epoch, self._start)
+
+    @cached_property
+    def _marked(self):
+        """The position in a pickle that predates `epochs`. `__setstate__` may run before `_pass`
+        is restored, so it is computed at first use."""
+        marked = Position(self.rank)
+        marked.seek(*((self._epoch, self._start) if self._pending else self._position()))
+        return marked
 
     def epochs(self, count=None):
         """Yield the remaining epoch numbers below `count`, or without end if it is None.
@@ -230,8 +236,8 @@ class Sampler(torch.utils.data.Sampler):
             checks.note(dataset, self.rank, self.size)
 
     def __iter__(self):
+        marked = self._marked  # an old pickle's position must not include this loop
         if self._explicit:
-            marked = self._marked
             resumes = marked.phase is Phase.READY and (
                 self.length - marked.consumed >= self.global_batch)
             self._begun = marked.epoch, marked.consumed if resumes else 0

@@ -4,7 +4,8 @@ released/ was written there by `mpitrain launch -n 2 jobs/train_text.py --schedu
 --layers=1 --context=16 --steps=6`: a checkpoint, metrics.jsonl and the run directory; and by
 `mpitrain tune -n 2`: table.json. sampler-COMMIT.pickle holds three Sampler(20, 2, seed=3) of that
 release: a new one, one that has loaded a position, and one in a loop. models-COMMIT.pt holds whole
-models after a step on 2 ranks, by schedule or method, each with its output. Never write them anew.
+models after a step on 2 ranks, by schedule or method, each with its output.
+sampler-loops-COMMIT.pickle holds such samplers at further points of a loop. Never write them anew.
 """
 
 import json
@@ -73,8 +74,25 @@ def test_a_pickled_sampler_continues(commit):
     for sampler, done in zip(pickle.loads(data), (0, 2, 3), strict=True):
         assert (sampler.epoch, sampler.state_dict()["consumed"]) == (0, 2 * done)
         assert list(sampler) == whole[done:] and sampler.epoch == 1
-    sampler = pickle.loads(data)[1]
-    assert [batch for _ in sampler.epochs(1) for _, batch in sampler.batches(sampler)] == whole[2:]
+    for sampler, done in zip(pickle.loads(data), (0, 2, 3), strict=True):
+        assert remaining_batches(sampler, 1) == whole[done:]
+
+
+def remaining_batches(sampler, epochs):
+    return [batch for _ in sampler.epochs(epochs) for _, batch in sampler.batches(sampler)]
+
+
+@pytest.mark.parametrize("peek", [False, True])
+@pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353"])
+def test_epochs_continues_where_the_loop_of_a_pickled_sampler_stopped(commit, peek):
+    whole = remaining_batches(Sampler(20, 2, seed=3), 3)
+    done = {"second epoch": 14, "between epochs": 10, "in a loader": 4, "iterator": 4}
+    cases = pickle.loads((RELEASED / f"sampler-loops-{commit}.pickle").read_bytes())
+    cases["iterator"] = cases["iterator"].sampler  # unpickled before the iterator that it refers to
+    for name, sampler in cases.items():
+        if peek:
+            next(iter(sampler))
+        assert remaining_batches(sampler, 3) == whole[done[name] :], name
 
 
 @pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353", "897b5fa"])
