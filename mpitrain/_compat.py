@@ -459,11 +459,18 @@ def _released_name(name: str) -> str:
     return f"{_FORMER[parent]}.{child}" if parent in _FORMER else name
 
 
+def _pairs(row: str) -> dict[str, str]:
+    return dict(pair.split("=") for pair in row.split())
+
+
 def _find_attribute(released: str, name: str) -> Any:
     """Serve as `__getattr__` of a module of RENAMED."""
-    target = dict(pair.split("=") for pair in RENAMED[released].split()).get(name, name)
-    home, _, attribute = target.rpartition(":")
+    renamed = _pairs(RENAMED[released])
+    home, _, attribute = renamed.get(name, name).rpartition(":")
     module = importlib.import_module(f"mpitrain.{home or resolve(released)}")
+    if name == "__all__":  # for `import *`
+        public = [each for each in vars(module) if not each.startswith("_")]
+        return [*vars(module).get("__all__", public), *renamed]
     if attribute not in vars(module):
         raise AttributeError(f"module 'mpitrain.{released}' has no attribute {name!r}")
     return vars(module)[attribute]
@@ -476,6 +483,8 @@ class _RenamingLoader(SourceFileLoader):
         super().exec_module(module)
         released = _released_name(self.name.partition(".")[2])
         vars(module)["__getattr__"] = partial(_find_attribute, released)
+        if "__all__" in vars(module):
+            vars(module)["__all__"] = _find_attribute(released, "__all__")
 
 
 class _Finder:

@@ -38,6 +38,16 @@ def test_from_package_import_module_gives_the_same_names():
         assert [name for name in names if not hasattr(found, name)] == [], module
 
 
+def test_a_star_import_gives_the_released_names():
+    expected = {module: RELEASED.get(module, []) for module in _compat.RENAMED}
+    expected["compressors"] = ["Ask", "Run", "Seat", "Talk", "Kept", "Notes", "made", "TopK"]
+    del expected["private"]  # its `__all__` listed only some of its names
+    for module, names in expected.items():
+        scope = {}
+        exec(f"from mpitrain.{module} import *", scope)
+        assert set(names) <= scope.keys(), module
+
+
 def test_no_module_runs_twice_under_two_names():
     for module in RELEASED:
         importlib.import_module(f"mpitrain.{module}")
