@@ -2,6 +2,7 @@
 
 Names are relative to `mpitrain`. The modules of a moved package follow it without a row of their
 own. To rename a released module, class, function or constant, add it to one of the two tables.
+For arguments and class members, use `renamed_arguments` and `renamed_members`.
 """
 
 import importlib
@@ -10,6 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
 
@@ -539,6 +541,23 @@ def renamed_arguments(**new_names: str) -> Callable[[Function], Function]:
             return function(*args, **{new_names.get(key, key): kwargs[key] for key in kwargs})
 
         return cast(Function, call)
+
+    return decorate
+
+
+talk_keywords = renamed_arguments(code="codec", left="residual", runs="segments", seat="ctx")
+
+
+def renamed_members(row: str) -> Callable[[Function], Function]:
+    """Let a class keep the old names of its methods and attributes, given as "old=new ..."."""
+
+    def forward(name: str) -> property:
+        return property(attrgetter(name), lambda self, value: setattr(self, name, value))
+
+    def decorate(cls: Function) -> Function:
+        for old, new in _pairs(row).items():
+            setattr(cls, old, vars(cls).get(new, forward(new)))
+        return cls
 
     return decorate
 

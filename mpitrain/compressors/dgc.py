@@ -8,6 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors.exchange import dense, gathered
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, TopK, split_message
@@ -53,6 +54,7 @@ class DGC(Sparsifier):
     def small(self) -> DGC:
         return replace(self, share=1.0, warmup=0)  # dense, but with the same momentum
 
+    @talk_keywords
     def prepare(self, values: Tensor, segments: Segments, ctx: RankContext) -> None:
         for segment in segments:
             grad, momentum = values[segment.begin : segment.end], segment.notes.get("momentum")
@@ -68,6 +70,7 @@ class DGC(Sparsifier):
                     grad.add_(momentum.to(grad), alpha=self.momentum * ctx.scale)
                 segment.notes["momentum"] = grad / ctx.scale
 
+    @talk_keywords
     def talk(
         self, codec: DGC, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment
 
@@ -25,6 +26,8 @@ EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until
 WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
+_RELEASED = "drop=discard level=average named=state_dict load=load_state_dict"
+_released_keywords = renamed_arguments(chosen="selected", arena="layout", mean="all_reduce_mean")
 
 
 class GradientLayout(Protocol):
@@ -107,6 +110,7 @@ def has_feedback(kind: Kind) -> bool:
     return kind != "flags" and kind[2] is not None and kind[2].feedback
 
 
+@renamed_members(f"{_RELEASED} again=accumulating turn=steps notes=state")
 class ResidualBuffer:
     """Holds one number per gradient element, initially zero: its residual.
 
@@ -115,6 +119,7 @@ class ResidualBuffer:
     They are sums, so 16-bit gradients get 32 bits here.
     """
 
+    @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
         self.steps = 0
         self.state = CompressorState()
@@ -125,6 +130,7 @@ class ResidualBuffer:
         self._passes = 0  # since the last step
         self._loaded: dict[int, Tensor] = {}  # from a checkpoint, until the layout is known
 
+    @_released_keywords
     def begin(self, layout: GradientLayout, adds: bool) -> None:
         """Start a pass. `adds` says whether it accumulates onto an earlier pass's gradients."""
         if self._layout is None or self._layout.flats is not layout.flats:
@@ -166,6 +172,7 @@ class ResidualBuffer:
         for flat in self._committed.values():
             flat.mul_(factor)
 
+    @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
         for flat in self._committed.values():
@@ -237,6 +244,7 @@ class ResidualBuffer:
         }
 
 
+@renamed_members(f"{_RELEASED} of=for_param")
 class CompressorState:
     """Holds named tensors of any shape per parameter, such as PowerSGD's factor."""
 
@@ -264,6 +272,7 @@ class CompressorState:
     def discard(self) -> None:
         self._pending, self._passes = {}, 0
 
+    @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which must all call it and hold the same keys."""
         self._older |= self._last

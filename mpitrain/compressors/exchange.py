@@ -15,7 +15,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_arguments
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors.protocol import (
     Codec,
     Compressor,
@@ -29,10 +29,9 @@ from mpitrain.compressors.protocol import (
 from mpitrain.compressors.rows import decode_chunks, encode_chunks, longest_chunk, seeded
 
 ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
-_released_keywords = renamed_arguments(code="codec", left="residual", runs="segments", seat="ctx")
 
 
-@_released_keywords
+@talk_keywords
 def two_step(
     codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
@@ -73,6 +72,7 @@ def _round(codec: Codec, values: Tensor, residual: Residual) -> None:
     codec.sum(message, values)
 
 
+@talk_keywords
 def reduce_scatter(
     codec: Codec,
     values: Tensor,
@@ -90,6 +90,7 @@ def reduce_scatter(
     own.div_(ctx.size)
 
 
+@talk_keywords
 def all_gather(
     codec: Codec,
     values: Tensor,
@@ -115,7 +116,7 @@ def all_gather(
         zero_outside(segments, values, residual)
 
 
-@_released_keywords
+@talk_keywords
 def gathered(
     codec: Codec, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
@@ -135,6 +136,7 @@ def gathered(
     values.div_(ctx.size)
 
 
+@talk_keywords
 def dense(values: Tensor, residual: Residual) -> ExchangeSteps:
     """Average `values` without compression."""
     yield Request("all_reduce", values)
@@ -147,6 +149,7 @@ def mean_compressor(compressor: Compressor) -> Compressor:
     return getattr(compressor, "answer", None) or compressor
 
 
+@talk_keywords
 def break_even_bytes(values: Tensor, segments: Segments, size: int) -> int:
     """Return the message size at which an all-gather sends as much as a dense all-reduce."""
     return 2 * values.element_size() * sum(s.end - s.begin for s in segments) // size

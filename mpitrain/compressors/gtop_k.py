@@ -14,6 +14,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors.exchange import dense
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, select, select_segments, write_residual
@@ -46,6 +47,7 @@ class GTopK(Sparsifier):
         rounds = size.bit_length() - 1
         return rounds + 2 * (size > 1 << rounds)
 
+    @talk_keywords
     def talk(
         self, codec: GTopK, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -13,6 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors.exchange import dense, zero_outside
 from mpitrain.compressors.protocol import (
     ExchangeSteps,
@@ -51,6 +52,7 @@ class PowerSGD:
             if isinstance(value, bool) or not isinstance(value, int) or value < least:
                 raise UsageError(f"PowerSGD({name}={value!r}): give an integer, at least {least}")
 
+    @talk_keywords
     def talk(
         self,
         codec: PowerSGD,

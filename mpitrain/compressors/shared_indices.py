@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, select_segments
@@ -30,6 +31,7 @@ class RandomK(Sparsifier):
 
     share: float = 0.01
 
+    @talk_keywords
     def talk(
         self,
         codec: RandomK,
@@ -59,6 +61,7 @@ class ScaleCom(Sparsifier):
 
     share: float = 0.01
 
+    @talk_keywords
     def talk(
         self,
         codec: ScaleCom,

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
@@ -33,6 +34,7 @@ class Sign(Blocks):
     node_split: ClassVar[str] = "elements"
     grid = Grid(2, 1, Rule.ONE)
 
+    @talk_keywords
     def talk(
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -9,6 +9,7 @@ import pytest
 
 import mpitrain
 from mpitrain import _compat
+from mpitrain.errors import UsageError
 
 # One line for each released module: its name, then the names that it defined.
 LINES = (Path(__file__).parent / "released" / "names.txt").read_text().splitlines()
@@ -79,6 +80,15 @@ def test_the_documented_exchange_takes_its_released_keywords():
         exchange(code=mpitrain.Int8(), values=torch.ones(8), left=None, runs=[], seat=None).close()
         with pytest.raises(TypeError, match="nothing"):
             exchange(nothing=1)
+
+
+def test_a_process_set_has_its_released_members():
+    from mpitrain.horovod import ProcessSet
+
+    members = ProcessSet([5, 2])
+    assert members.place_of(5) == 1
+    with pytest.raises(UsageError, match="add_process_set"):
+        _ = members.rounds
 
 
 @pytest.mark.parametrize("name", ["nothing", "bench.nothing", "optimizer.nothing"])
