@@ -306,9 +306,9 @@ RENAMED = {
     "together": "Lane=Channel SECONDS=TIMEOUT Wishless=UntimedControl Words=ControlChannel",
     "turns": "Call=TurnEvent Turns=TurnQueue shut=held_lock",
     # compressors
-    "compressors": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps Named=ByName "
+    "compressors": "Ask=Request Run=Segment Seat=compressors.compat:Seat Talk=ExchangeSteps "
     "Kept=ResidualBuffer Notes=CompressorState all_of=list_compressors codes=assign_compressors "
-    "made=make_compressor",
+    "made=make_compressor Named=ByName",
     "compressors.auto": "used=is_active",
     "compressors.blocks": "halved=pairwise_sum in_blocks=to_blocks",
     "compressors.chosen": "Named=ByName all_of=list_compressors codes=assign_compressors "
@@ -318,7 +318,8 @@ RENAMED = {
     "compressors.kept": "Kept=ResidualBuffer TURN=STEPS_KEY",
     "compressors.native": "drawn=random_words fitting=library_for place=address summed=call_rows",
     "compressors.notes": "Notes=CompressorState",
-    "compressors.protocol": "Ask=Request Run=Segment Seat=RankContext Talk=ExchangeSteps",
+    "compressors.protocol": "Ask=Request Run=Segment Seat=compressors.compat:Seat "
+    "Talk=ExchangeSteps",
     "compressors.talks": "WIDE=ACCUMULATION_DTYPES answer=mean_compressor pieces=chunk_bounds "
     "scattered=reduce_scatter shorter=break_even_bytes spread=all_gather",
     "compressors.threshold": "above=indices_above",

@@ -16,8 +16,9 @@ from weakref import WeakKeyDictionary
 import torch
 
 from mpitrain import compressors
-from mpitrain.compressors import Compressor, RankContext
+from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
+from mpitrain.compressors.compat import context_type
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierarchy
 from mpitrain.compressors.pipeline import Pipeline
@@ -161,7 +162,8 @@ class Strategy:
         self, scale: Callable[[], float], hierarchy: Hierarchy | None
     ) -> CompressedTransport:
         fixed_order = getattr(self._comm, "reproducible", False)
-        rank = RankContext(self._comm.rank, self._comm.size, reproducible=fixed_order)
+        context = context_type(self.codecs.values())
+        rank = context(self._comm.rank, self._comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
         return CompressedTransport(
             self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy

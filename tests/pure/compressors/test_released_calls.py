@@ -1,11 +1,15 @@
 """Calls that earlier releases accepted through the compressor interface."""
 
+import pickle
+from dataclasses import dataclass
+
 import pytest
 import torch
+from methods import trained
 
 import mpitrain as mt
 from mpitrain import compressors
-from mpitrain.compressors import Kept, Notes, Run, Seat, talks
+from mpitrain.compressors import Kept, Notes, RankContext, Run, Seat, talks
 from mpitrain.gradients.arena import Arena
 
 
@@ -53,3 +57,34 @@ def test_kept_and_notes_have_their_released_members():
     notes.level(mean=lambda flat: flat.add_(1))
     notes.drop()
     assert Notes.named(notes, ["v"])[":m:v"].tolist() == [3, 3]
+
+
+def test_a_seat_unpacks_to_five_fields_and_keeps_the_sixth():
+    for seat in (Seat(0, 2, reproducible=True), Seat(0, 2, 0, 0, 1.0, True)):
+        moved = pickle.loads(pickle.dumps(seat._replace(turn=3)))
+        assert [*moved] == [0, 2, 3, 0, 1.0]
+        assert moved.reproducible and moved[5]
+    assert [*RankContext(0, 2)] == [0, 2, 0, 0, 1.0, False]
+
+
+@dataclass(frozen=True)
+class FiveFields:
+    unit, feedback = 1, False
+
+    def talk(self, code, values, left, runs, seat):
+        _rank, _size, _turn, _place, _scale = seat
+        yield from talks.dense(values, left=left)
+
+
+@dataclass(frozen=True)
+class SixFields:
+    unit, feedback = 1, False
+
+    def talk(self, codec, values, residual, segments, ctx):
+        _rank, _size, _turn, _place, _scale, _reproducible = ctx
+        yield from talks.dense(values, residual=residual)
+
+
+@pytest.mark.parametrize("codec", [FiveFields(), SixFields()], ids=repr)
+def test_a_compressor_unpacks_the_context_of_its_release(codec):
+    torch.testing.assert_close(trained(2, 2, compressor=codec)[0][0], trained(2, 2)[0][0])
