@@ -30,6 +30,7 @@ from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
 from mpitrain.synchronizers import LASG, SSP, Gossip, Stale, outer_momentum
 from mpitrain.synchronizers.bsp import BSP
+from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
@@ -137,7 +138,7 @@ class Strategy:
         if synchronizer is not None:
             parts = comm, self._optimizer, params, self.codecs, buffers, self._meter
             calls = self._reduce_gradients, self._lend_transport, self._register, self._open_channel
-            self.rounds = synchronizer.rounds(Tools(*parts, *calls, self._sync))
+            self.rounds = make_rounds(synchronizer, Tools(*parts, *calls, self._sync))
 
     def _poll_in_backward(self) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.
@@ -211,7 +212,7 @@ class Strategy:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
         if self._carryover.pending:
             step = partial(self._carryover.step, step)
-        if self.rounds.local and isinstance(self.rounds, LocalRounds):
+        if self.rounds.local and isinstance(self.rounds, LocalRounds | CustomRounds):
             return self.rounds.update(step, closure, amp)
         return step(closure)
 
