@@ -20,6 +20,7 @@ from mpitrain.checkpoint import (
 )
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.background import Background
+from mpitrain.checkpoint.claims import Claims
 from mpitrain.checkpoint.directory import LOG, Directory
 from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.layout import file_name
@@ -90,8 +91,11 @@ class Checkpoints:
         self._directory = Directory(directory)
         self._options = {"keep": keep, "keep_every": keep_every}
         self._removal = Removal()
+        self._claims = Claims(self._directory)
+        if self._comm.rank == 0:
+            self._claims.begin()
         self._pruner = Pruner(self._directory, **self._options, remove=self._removal,
-                              defer=self._removal.run)
+                              defer=self._removal.run, claims=self._claims)
         self._background = Background()
         self._streams = {}  # name -> of generators that belong to the program
         self._lister = Lister()
@@ -102,7 +106,8 @@ class Checkpoints:
         self._coherent = coherent
         self._choose_writers()
         self._snapshots = None if local is None else Snapshots(
-            self._comm, self._directory, self._pruner, local, self._finish, self._background.close)
+            self._comm, self._directory, self._pruner, local, self._finish, self._background.close,
+            self._claims.protected)
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
         if there and not (self._snapshots and self._snapshots.exist()):
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
@@ -135,7 +140,8 @@ class Checkpoints:
         Raises:
             UsageError: If a value cannot be stored.
             Disagreement: If the ranks hold different state.
-            SaveFailed: If writing fails. Older checkpoints stay intact.
+            SaveFailed: If writing fails, or another running job has saved this step. Older
+                checkpoints stay intact.
         """
         _check_step(step)
         steps.note_step(step)
@@ -266,6 +272,7 @@ class Checkpoints:
                 self._removal.wait()
         finally:
             self._background.close()
+            self._claims.release()
 
     def __enter__(self):
         return self
@@ -292,6 +299,7 @@ class Checkpoints:
     def _note_load(self, index, details, resumes, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""
         run_dir = environment().run_dir
+        self._claims.begin()
         if details.get("source") == "snapshot":
             if run_dir:
                 outcome.note_snapshot(run_dir, index.step)
@@ -305,6 +313,7 @@ class Checkpoints:
     def _prepare(self, model, state):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
         dtensors.reshard(model)
+        self._claims.me["rank"] = ranks.own_rank()
         if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
             self._finish()
             self._comm, self._may_join = comm_of(), False
@@ -361,7 +370,7 @@ class Checkpoints:
             exchange.create(task)
 
         on_all(comm, stage, SaveFailed)
-        background.submit(task, self._options)
+        background.submit(task, {**self._options, "claims": [self._claims.me, self._claims.start]})
         return task.final
 
     def _finish(self, step=None):

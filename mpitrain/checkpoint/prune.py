@@ -26,13 +26,14 @@ class Pruner:
     """Removes old checkpoints of one directory; remembers which files verified.
 
     remove(path): removes what has lost its name already, now or soon. defer(work): calls work(),
-    now or in a thread that ends before the next call of this object.
+    now or in a thread that ends before the next call of this object. claims: this job's `Claims`.
     """
 
     def __init__(self, directory, keep, keep_every=None, remove=files.remove,
-                 defer=lambda work: work()):
+                 defer=lambda work: work(), claims=None):
         self.directory, self.keep, self.keep_every = directory, keep, keep_every
         self._remove, self._defer = remove, defer
+        self._claims, self._foreign = claims, set()  # the names of other jobs' checkpoints
         self._verdicts = {}  # (name, (inode, size, mtime, ctime), ...) -> WRITTEN, VERIFIED, FAILED
         self._writes_work = False  # a save was read back, and none was found damaged since
         self._read_back = False    # the save being committed was
@@ -43,6 +44,12 @@ class Pruner:
             self._verdicts[self._key(name)] = VERIFIED if verified else WRITTEN
 
     def before_commit(self, path, name):
+        """Check what is to become `name`, and claim that name. Raises SaveFailed."""
+        self._check(path, name)
+        if self._claims:
+            self._claims.claim(name, path)
+
+    def _check(self, path, name):
         """Read back what is to become `name`, if it is the first or replaces the last verified one.
 
         Raises SaveFailed if it is damaged, or would replace a checkpoint unread.
@@ -75,7 +82,7 @@ class Pruner:
         """
         if not self._old(upto):
             return []
-        names = [name for step, name in self.directory.checkpoints() if step <= upto]
+        names = [name for _, name in self._own(upto)]
         if not self._any_verified(self._newest(upto)) and not any(map(self._verify, names)):
             return []
         needed = self._newest_sound(names, 2)
@@ -92,7 +99,8 @@ class Pruner:
 
     def after_commit(self, name, step, size, seconds):
         """Record and prune: the checkpoint is safe, so nothing here may fail the save."""
-        self.directory.record("saved", name, step=step, seconds=round(seconds, 3), ranks=size)
+        self.directory.record("saved", name, step=step, seconds=round(seconds, 3), ranks=size,
+                              **(self._claims.me if self._claims else {}))
         if fence.is_superseded():
             return
         if environment().run_dir:
@@ -100,6 +108,7 @@ class Pruner:
         with self._tidying(name):
             self.trust(name, self._read_back)
             self.directory.mark_latest(name)
+            self._foreign = self._claims.protected() if self._claims else set()
             if self._old(step) and not (self._any_verified(self._newest(step))
                                         or self._is_small(name)):
                 self._defer(self._tidying(name)(lambda: self.prune(step)))  # it has much to read
@@ -115,17 +124,21 @@ class Pruner:
                         "%s", name, described(error))
             self.directory.record("untidy", name, why=described(error))
 
+    def _own(self, upto):
+        """Return (step, name) of this run's checkpoints, newest first."""
+        return [(step, name) for step, name in self.directory.checkpoints()
+                if step <= upto and name not in self._foreign]
+
     def _newest(self, upto):
         """Return the names that stay because they are the newest."""
-        names = [name for step, name in self.directory.checkpoints() if step <= upto]
+        names = [name for _, name in self._own(upto)]
         return names[:self.keep and max(2, self.keep)]
 
     def _old(self, upto):
         """Return the names that no option keeps, newest first."""
         if self.keep is None:
             return []
-        found = [each for each in self.directory.checkpoints() if each[0] <= upto]
-        return [name for step, name in found[self.keep:]
+        return [name for step, name in self._own(upto)[self.keep:]
                 if not (self.keep_every and step % self.keep_every == 0)
                 and not self.directory.pinned(step)]
 

@@ -36,6 +36,11 @@ def torch_size() -> int:
     return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
 
 
+def own_rank() -> int:
+    """Return this process's rank in the whole job."""
+    return dist.get_rank() if torch_size() > 1 else launch.identity().rank
+
+
 def need_all(model: object, state: Mapping[str, object] | None) -> bool:
     """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
     return dtensors.is_sharded(model) or any(map(per_rank.is_collective, (state or {}).values()))

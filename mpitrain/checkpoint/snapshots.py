@@ -54,6 +54,7 @@ class Snapshots:
     Args:
         finish: Waits for a background save. Collective.
         wait: The same for this rank's part of it. Local.
+        foreign: Returns the names of other jobs' checkpoints, which do not stand for a snapshot.
     """
 
     def __init__(
@@ -64,8 +65,9 @@ class Snapshots:
         local: Any,
         finish: Callable[[], None],
         wait: Callable[[], None],
+        foreign: Callable[[], set[str]],
     ) -> None:
-        self._comm, self._shared, self._pruner = comm, shared, pruner
+        self._comm, self._shared, self._pruner, self._foreign = comm, shared, pruner, foreign
         self._finish, self._wait, self._pid = finish, wait, os.getpid()
         self._directory = _claim(comm, shared, local)
         self._writer = SnapshotWriter(comm, self._directory)
@@ -217,7 +219,8 @@ class Snapshots:
             return
         files = self._directory.names() if comm.local_rank == 0 else []
         names = self._list(comm, (self._token,))
-        saved = on_root(comm, lambda: self._newest_shared(self._damaged), Unreadable)
+        ignored = self._damaged | self._foreign() if self._comm.rank == 0 else self._damaged
+        saved = on_root(comm, lambda: self._newest_shared(ignored), Unreadable)
         if on_root(comm, fence.is_superseded, SaveFailed):
             return
         for name in (name for name in names if name.step > saved):

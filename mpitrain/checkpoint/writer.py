@@ -15,6 +15,7 @@ from math import inf
 
 from mpitrain.checkpoint import exchange, fence, files, sharded, shared
 from mpitrain.checkpoint.agree import described
+from mpitrain.checkpoint.claims import Claims
 from mpitrain.checkpoint.directory import LOG, Directory
 from mpitrain.checkpoint.job import Job
 from mpitrain.errors import Error
@@ -42,7 +43,9 @@ def main(descriptor, attempt="null"):
             if job.rank == 0 and pruner is None:
                 from mpitrain.checkpoint.prune import Pruner
 
-                pruner = Pruner(Directory(job.directory), **options)
+                directory = Directory(job.directory)
+                claims = Claims(directory, *options.pop("claims", ()))
+                pruner = Pruner(directory, **options, claims=claims)
             error = _run(job, memory, pruner) or ""
             failed = job if error and job.rank == 0 else None
             reply = {"error": error, "warnings": [record.getMessage() for record in log.buffer]}

@@ -34,6 +34,16 @@ def test_every_save_is_whole_on_the_server(bed, count, options):
     assert not list(folder.rglob(".tmp-*"))
 
 
+def test_jobs_on_two_nodes_keep_each_other_s_checkpoints(bed):
+    program = f"{plans.python('mpich')} {plans.ROOT}/tests/rdma/programs/two_jobs.py"
+    output = bed.run(f"ssh node2 {program} & {program} && wait $!")
+    assert "nfs4: refused, then saved" in output
+    assert "nfs3: saved, then saved" in output  # mounted without locks
+    folder = bed.server_copy("two_jobs")
+    for mount in ("nfs3", "nfs4"):
+        assert {path.read_text() for path in (folder / mount).rglob("step-*")} >= {"node1", "node2"}
+
+
 @pytest.mark.rare
 def test_the_read_back_finds_what_two_writers_of_one_file_lose(bed):
     assert "does not read back as it was written" in bed.launch("wrongly_coherent.py")
@@ -80,7 +90,7 @@ def test_a_killed_training_resumes_to_the_bits_of_an_uninterrupted_one(bed):
     assert "over TCP" not in bed.run(train("whole"))
     packets = sent_packets() - before
     bed.run(f"""{train("killed")} &
-        until grep -qs step-00000020 /export/killed/checkpoints/history.jsonl; do
+        until grep -qs 'saved.*step-00000020' /export/killed/checkpoints/history.jsonl; do
             kill -0 $! || exit 1; sleep 0.5
         done
         ssh node2 kill -9 $(grep -oP '"pid": \\K\\d+' /export/killed/rank.1)

@@ -85,7 +85,7 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
     ]
     for job in jobs:
         printed, _ = job.communicate(timeout=LIMIT)
-        assert job.returncode == 0, printed
+        assert job.returncode == 0 or "SaveFailed" in printed and "another job" in printed, printed
     assert len(names(directory)) >= 2
     assert all(name.startswith("step-") for name in names(directory))
     verified = mpitrain("ckpt", "verify", "--full", directory, environ=environ, code=0)
