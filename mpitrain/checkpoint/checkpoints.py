@@ -263,13 +263,12 @@ class Checkpoints:
         a failing exit, in a `with`, `finally` or `except` block, the snapshots stay for a restart.
 
         Raises:
-            SaveFailed: If either save fails. The snapshots then stay.
+            SaveFailed: If either save fails. The snapshots then stay, also after the launch.
         """
         try:
-            self._finish()
             if self._snapshots:
                 self._snapshots.close()
-                self._removal.wait()
+            self._finish()
         finally:
             self._background.close()
             self._claims.release()

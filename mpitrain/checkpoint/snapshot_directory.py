@@ -5,6 +5,8 @@
         .tmp-TOKEN                      a snapshot being written
         owner                           locked while the job's ranks run; names its run directory
         unused                          its time is when another job first found `owner` unlocked
+        unsaved                         the final save has not succeeded; the run's next job takes
+                                        the directory over, and nothing else removes it
 
 JOB is MPITRAIN_JOB_ID, and RUN a hash of the shared directory's path. Only the node's first rank
 changes the directory.
@@ -24,6 +26,7 @@ from mpitrain.runtime import cleanup, launch
 from mpitrain.utils import filesystem, node_state
 
 RESTART_SECONDS = 600.0  # a job without ranks for so long is dead, if its launcher cannot be seen
+_MARKS = ("owner", "unused", cleanup.UNSAVED)
 _NAME = re.compile(r"step-(\d{8,18})-([0-9a-f]+)-(\d+)\.h5")
 
 
@@ -48,7 +51,8 @@ class SnapshotDirectory:
 
     def __init__(self, root: str, run: str, host: str) -> None:
         self._root, self._prefix = root, cleanup.snapshot_prefix(launch.job_id() or "none")
-        self.path = os.path.join(root, f"{self._prefix}{run}-{host}")
+        self._suffix = f"{run}-{host}"
+        self.path = os.path.join(root, self._prefix + self._suffix)
         self._run_dir = launch.launched() and os.path.abspath(launch.launched())
         self._owner: IO[str] | None = None
         self._swept = -RESTART_SECONDS
@@ -74,6 +78,10 @@ class SnapshotDirectory:
                 os.write(self._owner.fileno(), json.dumps([self._run_dir, seen]).encode())
         files.remove(self.file("unused"))
 
+    def mark_unsaved(self) -> None:
+        with contextlib.suppress(OSError):
+            os.close(filesystem.open_regular(self.file(cleanup.UNSAVED), os.O_WRONLY | os.O_CREAT))
+
     def release(self) -> None:
         if self._owner is not None:
             self._owner.close()
@@ -83,7 +91,7 @@ class SnapshotDirectory:
         """Return the snapshots and temporary files."""
         with contextlib.suppress(OSError):
             if filesystem.is_private_directory(self.path):
-                return [name for name in os.listdir(self.path) if name not in ("owner", "unused")]
+                return [name for name in os.listdir(self.path) if name not in _MARKS]
         return []
 
     def remove(self, names: Iterable[str]) -> None:
@@ -95,12 +103,12 @@ class SnapshotDirectory:
         self.release()
         self.remove(names)
         if filesystem.is_private_directory(self.path) and not self.names():
-            self.remove(["owner", "unused"])
+            self.remove(_MARKS)
             with contextlib.suppress(OSError):
                 os.rmdir(self.path)
 
     def _sweep(self) -> None:
-        """Remove this node's directories of the user's dead jobs."""
+        """Remove this node's directories of the user's dead jobs; take over this run's unsaved."""
         prefix, host = re.escape(cleanup.snapshot_prefix()), re.escape(os.uname().nodename)
         pattern = re.compile(rf"{prefix}\w+-[0-9a-f]+-{host}(\+\d+)?")
         with contextlib.suppress(OSError):
@@ -108,8 +116,13 @@ class SnapshotDirectory:
                 path = os.path.join(self._root, name)
                 if path != self.path and filesystem.is_private_directory(path):
                     with contextlib.suppress(OSError):
-                        if self._is_dead(path):
-                            files.remove(path)
+                        owner = os.path.join(path, "owner")
+                        if not os.path.exists(os.path.join(path, cleanup.UNSAVED)):
+                            if self._is_dead(path):
+                                files.remove(path)
+                        elif name.endswith(self._suffix) and not _is_locked(owner):
+                            files.remove(owner)
+                            os.rename(path, self.path)
 
     def _is_dead(self, path: str) -> bool:
         owner, unused = os.path.join(path, "owner"), os.path.join(path, "unused")

@@ -12,10 +12,11 @@ import hashlib
 import json
 import os
 import secrets
+import shlex
 import sys
 import time
 import weakref
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from typing import Any
 
 import torch
@@ -31,6 +32,7 @@ from mpitrain.checkpoint.snapshot_load import Snapshot
 from mpitrain.checkpoint.snapshot_write import SnapshotWriter
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import ProcessGroupComm
+from mpitrain.config import environment
 from mpitrain.errors import CheckpointError, Damaged, SaveFailed, Unreadable, UsageError
 from mpitrain.runtime import cleanup, exit_hooks, launch
 from mpitrain.runtime.preemption import outcome
@@ -119,6 +121,8 @@ class Snapshots:
         """Note that the shared directory has a checkpoint of `step`."""
         self._saved = step
         self._damaged.discard(file_name(step))
+        if self._comm.local_rank == 0 and not self._is_unsaved():
+            self._directory.remove([cleanup.UNSAVED])
         if self._comm.rank == 0 and not fence.is_superseded():
             with contextlib.suppress(OSError):  # the record before it still holds
                 self._record(step)
@@ -186,7 +190,8 @@ class Snapshots:
             self.leave()
         elif self._is_open:
             try:
-                self._close(self._comm if self._can_communicate() else Alone())
+                comm = self._comm if self._can_communicate() else Alone()
+                self._close_or_keep(comm, self._finish)
             finally:
                 self.leave()
 
@@ -212,6 +217,31 @@ class Snapshots:
             atexit.register(self._at_exit)
             if self._comm.node_count > 1:
                 self._channel = self._comm.lane("snapshots")
+
+    def _close_or_keep(self, comm: Any, finish: Callable[[], None]) -> None:
+        """Call `finish` and `_close`. If either fails, keep the snapshots and fail the launch."""
+        # Mark first: the first rank that fails ends all. Of two nodes, rank 0's has every block.
+        is_needed = comm is self._comm or self._comm.rank == 0 or self._comm.node_count > 2
+        is_first = self._comm.local_rank == 0
+        if is_needed and is_first and self._is_unsaved() and not fence.is_superseded():
+            self._directory.mark_unsaved()
+        try:
+            finish()
+            self._close(comm)
+        except CheckpointError as error:
+            if self._newest is None or not self._is_unsaved():
+                raise
+            text = (
+                f"{error}. The snapshot of step {self._newest.step} is kept on the nodes, on "
+                f"{os.uname().nodename} in {self._directory.path}; remove the cause, then run the "
+                "same command on the same nodes"
+            )
+            if self._comm.node_count <= 2:
+                paths = shlex.join([self._directory.file(self._newest), self._shared.path])
+                text += f", or there `mpitrain ckpt convert {paths}`"
+            if run_dir := environment().run_dir:
+                outcome.write(run_dir, outcome.Outcome(outcome.FAILED, text))
+            raise SaveFailed(text) from error
 
     def _close(self, comm: Any) -> None:
         """Do what `close` does, with the ranks of `comm`: all, or this one alone."""
@@ -247,9 +277,11 @@ class Snapshots:
                 return self._comm.group is not None
         return self._awaits_shutdown or isinstance(self._comm, Alone)
 
+    def _is_unsaved(self) -> bool:
+        return self._newest is not None and self._newest.step > self._saved
+
     def _needs_other_nodes(self) -> bool:
-        is_unsaved = self._newest is not None and self._newest.step > self._saved
-        return self._is_open and is_unsaved and self._comm.node_count > 1
+        return self._is_open and self._is_unsaved() and self._comm.node_count > 1
 
     def _at_shutdown(self) -> None:
         """Close before MPI ends, if saving the newest snapshot may need other nodes."""
@@ -258,8 +290,8 @@ class Snapshots:
         elif self._needs_other_nodes():
             # A rank that exits early must not join a collective of the others' training loop.
             self._channel.all_reduce(torch.zeros(1, device="cpu"), what="exit").wait(block=True)
-            self._finish()
-            self.close()
+            with self._failing_the_exit():
+                self.close()
         self._awaits_shutdown = False
 
     def _at_exit(self) -> None:
@@ -268,11 +300,18 @@ class Snapshots:
             return
         if self._awaits_shutdown and self._needs_other_nodes():
             return  # `_at_shutdown` follows, unless the job has failed
+        with self._failing_the_exit():
+            self._close_or_keep(Alone(), self._wait)
+
+    @contextlib.contextmanager
+    def _failing_the_exit(self) -> Iterator[None]:
+        """Report an error without raising it: other objects may still have snapshots to save."""
         try:
-            self._wait()
-            self._close(Alone())
+            yield
         except CheckpointError as error:
-            LOG.warning("the snapshots in %s were not saved: %s", self._directory.path, error)
+            if self._comm.local_rank == 0:
+                LOG.error("the last snapshot was not saved: %s", error)
+            exit_hooks.fail_at_exit()
 
     def _save(self, snapshot: Snapshot) -> str:
         """Write `snapshot` into the shared directory, and return its path there."""

@@ -24,6 +24,7 @@ from mpitrain.utils import filesystem
 
 SHARED = "/dev/shm"
 SNAPSHOT_ROOTS = "snapshot-roots"  # in the run directory: each `local` of the job's Checkpoints
+UNSAVED = "unsaved"  # in a directory of snapshots: it may hold the only copy of a run's result
 # In /proc/PID/maps: the inode and path of a file of MPICH, Open MPI or UCX that is not unlinked.
 _MAPPED = re.compile(rf" (\d+) +({SHARED}/(?:mpich_|\w+_segment\.|ucx_)\S+)$", re.MULTILINE)
 
@@ -88,13 +89,14 @@ def record_snapshot_roots(run_dir: str | Path, job_id: str, roots: Iterable[str]
 
 
 def remove_snapshots(run_dir: str | Path, job_id: str) -> None:
-    """Remove this node's snapshots of a job that has ended. Never raises."""
+    """Remove this node's snapshots of a job that has ended, except unsaved ones. Never raises."""
     for root in snapshot_roots(run_dir, job_id):
         with contextlib.suppress(OSError):  # it may be another node's
             for name in os.listdir(root):
                 path = Path(root, name)
                 named = name.startswith(snapshot_prefix(job_id))
-                if named and filesystem.is_private_directory(path):
+                is_own = named and filesystem.is_private_directory(path)
+                if is_own and not (path / UNSAVED).exists():
                     shutil.rmtree(path, ignore_errors=True)
 
 

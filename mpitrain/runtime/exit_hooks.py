@@ -1,6 +1,7 @@
 """What a rank does when it ends: shutdown hooks, and errors that no caller can catch."""
 
 import contextlib
+import ctypes
 import os
 import sys
 import threading
@@ -60,6 +61,15 @@ def fail(error: Exception, rank: int = 0) -> NoReturn:
         _failure_handler(error)
     print(f"rank {rank}: {error}", file=sys.stderr, flush=True)
     os._exit(1)
+
+
+def fail_at_exit() -> None:
+    """Set the exit code to 1 from an exit handler. The other handlers and MPI_Finalize still run.
+
+    Python ignores an exception there, so the C library calls `_exit(1)` once Python has ended.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc._exit, ctypes.c_void_p(1), None)
 
 
 def on_unfinalized_exit(function: Callable[[BaseException | None], None]) -> None:

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -91,6 +92,32 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
     verified = mpitrain("ckpt", "verify", "--full", directory, environ=environ, code=0)
     assert verified.stdout.count("every byte agrees") == len(names(directory))
     assert "step-00000006.h5" in names(directory)
+
+
+@pytest.mark.parametrize(
+    "end", ["stop", *(pytest.param(end, marks=pytest.mark.long) for end in ("exit", "close"))]
+)
+def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_path, end):
+    program = PROGRAMS / "unsaved_snapshot.py"
+    command = "launch", "-n", 2, "--run-dir", tmp_path / "run", program, tmp_path
+    (tmp_path / "full").touch()
+    failed = mpitrain(*command, end, environ=environ, code=1)
+    (kept,) = (tmp_path / "local").iterdir()
+    assert "no space left" in failed.stderr and str(kept) in failed.stderr
+    assert (tmp_path / "run" / "outcome").read_text().startswith("failed")
+    (tmp_path / "full").unlink()
+    assert "loaded 20" in mpitrain(*command, "exit", environ=environ, code=0).stdout
+    assert names(tmp_path / "shared") == ["step-00000020.h5"]
+    assert not os.listdir(tmp_path / "local")
+
+
+def test_an_exit_with_an_unsaved_snapshot_fails_and_names_a_command(environ, tmp_path):
+    (tmp_path / "full").touch()
+    command = [sys.executable, PROGRAMS / "unsaved_snapshot.py", tmp_path, "exit"]
+    failed = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    assert failed.returncode == 1 and "exit handlers ran" in failed.stdout
+    mpitrain(*shlex.split(re.search("`mpitrain (.*)`", failed.stderr)[1]), environ=environ, code=0)
+    assert verify_file(str(tmp_path / "shared" / "step-00000020.h5")).step == 20
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from mpitrain.checkpoint import Checkpoints, blocks, files, hdf5
 from mpitrain.checkpoint.verify import read_back
 from mpitrain.comm import threaded
 from mpitrain.errors import SaveFailed, UsageError
-from mpitrain.runtime import attempts, launch
+from mpitrain.runtime import attempts, cleanup, launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.signals import polling
@@ -267,6 +267,25 @@ def test_snapshots_stay_if_close_cannot_save_them(cluster, monkeypatch):
         patch.setattr(files, "sync", sync)
         cluster.write("ab", 1, killed=False)
     assert cluster.load("ab") == 1 and steps_in(cluster.shared) == []
+
+
+def test_the_next_job_takes_over_unsaved_snapshots_on_every_node(cluster, monkeypatch):
+    def sync(_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(launch, "launched", lambda: str(cluster.path))
+    monkeypatch.setattr(launch, "job_id", lambda: "first")
+    with monkeypatch.context() as patch, pytest.raises(SaveFailed, match="step 1 is kept"):
+        patch.setattr(files, "sync", sync)
+        cluster.write("abc", 1, killed=False)
+    cleanup.remove_snapshots(cluster.path, "first")
+    monkeypatch.setattr(launch, "job_id", lambda: "other")
+    Checkpoints(cluster.path / "another run", local=cluster.path / "a").close()
+    assert cluster.load("abc") == 1  # and is killed
+    cleanup.remove_snapshots(cluster.path, "other")
+    monkeypatch.setattr(launch, "job_id", lambda: "last")
+    assert cluster.run("abc", Rank.load, killed=False) == [1] * 3
+    assert steps_in(cluster.shared) == [1] and not list(cluster.path.glob("[abc]/*"))
 
 
 @pytest.mark.parametrize("nodes", [[0, 0, 0], [0, 1, 2]])
