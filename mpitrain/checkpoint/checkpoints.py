@@ -68,8 +68,8 @@ class Checkpoints:
         waited (float): Seconds spent waiting for earlier saves.
 
     Raises:
-        UsageError: If the directory is not writable or not visible to every rank, or if a node
-            cannot write to `local`.
+        UsageError: If the directory cannot be created or is not visible to every rank, or if a node
+            cannot write to `local`. A read-only directory can be loaded from.
     """
 
     def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None,
@@ -151,6 +151,8 @@ class Checkpoints:
         optimizer = names.unwrapped_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
+        if self._directory.read_only:
+            self._choose_writers(required=True)
         if self._comm.rank == 0:
             self._look_beyond(step)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
@@ -327,9 +329,18 @@ class Checkpoints:
                         "its own random generators and state; to save together, give Checkpoints "
                         "comm=torch.distributed.group.WORLD", self._directory.path)
 
-    def _choose_writers(self):
+    def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""
-        mount_types, coherent = self._claim(), self._coherent
+        try:
+            mount_types, coherent = self._claim(), self._coherent
+        except SaveFailed as error:
+            if required:
+                raise
+            if self._comm.rank == 0:
+                LOG.warning("only load() will work: %s", error)
+            self._directory.read_only = True
+            return
+        self._directory.read_only = False
         if coherent is None:
             coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
         self._single_writer = not coherent and self.mode != "sharded"
@@ -402,7 +413,7 @@ class Checkpoints:
             self._snapshots.saved(task.step)
 
     def _claim(self):
-        """Return each rank's file system type; raise UsageError on all unless all can write."""
+        """Return each rank's file system type; raise on all ranks unless all can write."""
         path = self._directory.path
         token = on_root(self._comm, lambda: _usable(path, self._directory.prepare), UsageError)
         try:
@@ -429,5 +440,6 @@ def _usable(path, function, made=False):
         if made and isinstance(error, FileNotFoundError):
             raise UsageError(f"directory={path!r} is not the same directory on every rank: it must "
                              "be on a file system that all nodes share") from None
-        raise UsageError(f"directory={path!r} cannot be written: {error.strerror.lower()}; give "
-                         "one that can") from None
+        kind = SaveFailed if os.path.isdir(path) else UsageError  # a load may still work
+        raise kind(f"directory={path!r} cannot be written: {error.strerror.lower()}; give "
+                   "one that can") from None

@@ -25,6 +25,7 @@ class Directory:
 
     def __init__(self, path):
         self.path = os.path.abspath(os.fspath(path))
+        self.read_only = False
 
     def prepare(self):
         """Make the directory, remove what dead saves left; return a token for `probe`."""
@@ -120,6 +121,8 @@ class Directory:
 
     def record(self, event, name, **details):
         """Add a line to the history; never a reason to fail."""
+        if self.read_only:
+            return
         line = json.dumps({"time": round(time.time(), 3), "event": event, "checkpoint": name,
                            **details}) + "\n"
         try:

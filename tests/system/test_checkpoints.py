@@ -120,6 +120,14 @@ def test_an_exit_with_an_unsaved_snapshot_fails_and_names_a_command(environ, tmp
     assert verify_file(str(tmp_path / "shared" / "step-00000020.h5")).step == 20
 
 
+def test_a_directory_that_cannot_be_written_loads_and_names_the_path(environ, tmp_path):
+    if subprocess.run(["unshare", "-rm", "true"]).returncode and "CI" not in os.environ:
+        pytest.skip("this user cannot mount a small file system")
+    command = ["unshare", "-rm", sys.executable, PROGRAMS / "unwritable.py", tmp_path]
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == 0 and "history.jsonl" not in done.stderr, done.stderr
+
+
 @pytest.mark.long
 def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
     program = Path(__file__).parent / "programs" / "small_disk.py"

@@ -41,9 +41,9 @@ def read_only():
     checkpoints = Checkpoints(directory, keep=None)
     checkpoints.save(1, model=model)
     subprocess.run(["mount", "-o", "remount,ro", directory], check=True)
-    for attempt in (lambda: checkpoints.save(2, model=model), lambda: Checkpoints(directory)):
+    for each in (checkpoints, Checkpoints(directory)):
         try:
-            attempt()
+            each.save(2, model=model)
         except (SaveFailed, UsageError) as error:
             print(error)
     assert os.listdir(directory).count("step-00000001.h5") == 1
