@@ -58,7 +58,11 @@ def to_torch(index, out):
 
     with Reader(index) as reader:
         state = reader.tree("model")
-    torch.save(state, out)
+    with open(out, "wb") as file:
+        try:
+            torch.save(state, file)
+        except RuntimeError as error:  # torch fails again as it ends the archive
+            raise error.__context__ or error from None
     return len(state)
 
 

@@ -4,6 +4,7 @@ A CHECKPOINT is a path to one, or to a directory of them, whose newest sound one
 """
 
 import argparse
+import contextlib
 import importlib.util
 import json
 import os
@@ -179,11 +180,17 @@ def export(argv):
     if not os.path.isdir(os.path.dirname(out) or "."):
         raise UsageError(f"{out!r}: there is no folder {os.path.dirname(out)!r}")
     index = verified(arguments.checkpoint)
-    if arguments.safetensors:
-        count = conversion.to_safetensors(index, out + ".part", arguments.tied_once)
-    else:
-        count = conversion.to_torch(index, out + ".part")
-    os.replace(out + ".part", out)
+    try:
+        if arguments.safetensors:
+            count = conversion.to_safetensors(index, out + ".part", arguments.tied_once)
+        else:
+            count = conversion.to_torch(index, out + ".part")
+        os.replace(out + ".part", out)
+    except OSError as error:
+        raise CheckpointError(f"{out!r} is not written: {error}") from error
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(out + ".part")
     print(f"{out}: {count} tensors of step {index.step}")
     return 0
 

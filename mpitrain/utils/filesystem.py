@@ -84,9 +84,10 @@ def replace_file(path: str | Path, data: bytes, durable: bool = False, mode: int
                 file.flush()
                 os.fsync(file.fileno())
         os.replace(temporary, path)
-    except OSError:
+    except OSError as error:
         with contextlib.suppress(OSError):
             temporary.unlink()
+        error.filename = error.filename or str(path)  # a failed write names no file
         raise
 
 

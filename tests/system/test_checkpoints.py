@@ -126,6 +126,7 @@ def test_a_directory_that_cannot_be_written_loads_and_names_the_path(environ, tm
     command = ["unshare", "-rm", sys.executable, PROGRAMS / "unwritable.py", tmp_path]
     done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 0 and "history.jsonl" not in done.stderr, done.stderr
+    assert done.stderr.count("out' is not written: [Errno 28] No space left on device\n") == 2
 
 
 @pytest.mark.long

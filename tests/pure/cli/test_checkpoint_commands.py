@@ -234,9 +234,8 @@ def test_nothing_to_prune_is_said(run, capsys):
 
 
 def test_an_export_is_whole_or_not_there(run, tmp_path, capsys, monkeypatch):
-    def broken(state, out):
-        with open(out, "wb") as file:
-            file.write(b"half")
+    def broken(state, file):
+        file.write(b"half")
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(torch, "save", broken)

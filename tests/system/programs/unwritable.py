@@ -26,3 +26,13 @@ with Checkpoints(disk) as checkpoints:
         checkpoints.save(2, model=model)
     subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
     checkpoints.save(2, model=model)
+
+with contextlib.suppress(OSError):
+    (disk / "fill").write_bytes(bytes(4 << 20))
+with Checkpoints(disk, local=disk.parent) as checkpoints:
+    with pytest.raises(SaveFailed, match=f"no space left on device: '{disk}/"):
+        checkpoints.snapshot(3, model=model)
+os.truncate(disk / "fill", (disk / "fill").stat().st_size - 8192)  # an export fails midway
+for option in ("--torch", "--safetensors"):
+    assert inspect.main(["export", option, f"{disk}/out", str(disk)]) == 1
+    assert not list(disk.glob("out*"))
