@@ -12,6 +12,8 @@ import mmap
 import os
 import shutil
 
+from mpitrain.utils import filesystem
+
 REPLACED = ".replaced"  # ends the name of a checkpoint while `rename` puts another in its place
 
 
@@ -47,9 +49,11 @@ def open_direct(path):
     """Return a descriptor that writes past the page cache; None where that is no gain.
 
     The file systems of disks have a device with a number of its own; those of memory and networks
-    have major number 0.
+    have major number 0, except Lustre, whose number is a hash.
     """
     if not hasattr(os, "O_DIRECT") or os.major(os.stat(path).st_dev) == 0:
+        return None
+    if filesystem.mount_type(path) == "lustre":
         return None
     try:
         return os.open(path, os.O_WRONLY | os.O_DIRECT)

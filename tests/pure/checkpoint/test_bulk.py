@@ -160,6 +160,15 @@ def test_every_byte_lands_in_its_place_by_each_way(by, tmp_path, monkeypatch, di
     assert (tmp_path / "file").read_bytes() == whole
 
 
+@pytest.mark.parametrize("kind", ["ext4", "lustre"])
+def test_lustre_is_not_taken_for_a_local_disk(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(files.filesystem, "mount_type", lambda path: kind)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "major", lambda device: 3953)
+        patch.setattr(os, "open", lambda path, flags: "direct")
+        assert files.open_direct(tmp_path) == (None if kind == "lustre" else "direct")
+
+
 def test_what_the_file_system_refuses_to_write_directly_goes_through_the_cache(
     tmp_path, monkeypatch
 ):
