@@ -10,10 +10,11 @@ The methods differ in their `OuterUpdate`.
 import time
 from collections.abc import Callable, Iterator, Sequence
 from math import ceil, isfinite, sqrt
-from typing import Any
+from typing import Any, cast
 
 import torch
 
+from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalMethod
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state, average_tensors
@@ -84,6 +85,7 @@ def period_from_timing(exchange: float, step: float, waiting: float) -> int:
     return max(1, ceil(exchange / max(step, 1e-9) * (1 - waiting) / waiting - 1e-9))
 
 
+@renamed_members("levels=synchronizes keeps=needs_own_delta land=apply")
 class OuterUpdate:
     """Averages the deltas of any fragment and applies the mean, which is in `replica.flats`.
 
@@ -121,6 +123,14 @@ class OuterUpdate:
         replica.apply_delta()
 
 
+def _from_rule(rule: Any) -> OuterUpdate:
+    """Adapt the released form of an outer update, which serves a single fragment."""
+    outer: Any = OuterUpdate()
+    outer.synchronizes, outer.needs_own_delta = rule.levels, rule.keeps
+    outer.apply, outer.finish = rule.land, rule.finish
+    return cast(OuterUpdate, outer)
+
+
 class Fragment:
     """The parameters whose deltas are sent together."""
 
@@ -153,24 +163,26 @@ class Fragment:
 class Averaging(LocalMethod):
     """Event EXCHANGE + 2i sends fragment i, and the next number applies its mean.
 
-    `moments` is as in `LocalSGD`.
+    `moments` is as in `LocalSGD`. A callable `outer` creates each fragment's rule: `_from_rule`.
     """
 
     drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
 
+    @renamed_arguments(pace="period", rule="outer")
     def __init__(
         self,
         tools: Tools,
         period: Period,
-        outer: OuterUpdate,
+        outer: OuterUpdate | Callable[[], Any] = OuterUpdate,
         parts: int = 1,
         delay: int = 0,
         moments: int = 0,
     ) -> None:
-        self._tools, self._period, self._outer = tools, period, outer
+        self._outers = [_from_rule(outer()) if callable(outer) else outer for _ in range(parts)]
+        self._tools, self._period, self._outer = tools, period, self._outers[0]
         self._parts, self._delay, self._moments = parts, delay, moments
         self._blocking = parts == 1 and not delay  # the whole model is averaged at once
-        self._in_place = outer.synchronizes and not delay
+        self._in_place = not callable(outer) and outer.synchronizes and not delay
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
         self._anchors_equal = False
@@ -186,8 +198,8 @@ class Averaging(LocalMethod):
         orders = orders or partition(params, trainable(params), self._parts)
         self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
-            replicas = map(self._new_replica, orders)
-            self._fragments = [Fragment(each, tools.carry(), self._outer) for each in replicas]
+            pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
+            self._fragments = [Fragment(each, tools.carry(), outer) for each, outer in pairs]
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
         self._anchors_equal, self._loaded_anchors = False, {}

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from mpitrain._compat import renamed_members
 from mpitrain.compressors import (
     Compressor,
     ExchangeSteps,
@@ -44,6 +45,7 @@ PROBE_STEP = 1 << 30  # the step number of a timing probe: after every warm-up
 MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as the longest
 
 
+@renamed_members("kept=residuals turn=next_phase level=clear_rounding_errors")
 class CompressedTransport:
     """A `Transport` that uses the compressor of each bucket.
 

@@ -15,6 +15,7 @@ from zlib import crc32
 
 import torch
 
+from mpitrain._compat import renamed_members
 from mpitrain.comm.replicas import compare
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
@@ -28,6 +29,10 @@ CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
 
+@renamed_members(
+    "settle=apply_delta advance=advance_anchors shift=add_to_params hold=set_anchors "
+    "back=reset_to_anchors read=read_params write=write_params measure=compute_delta"
+)
 class Replica:
     """The `params` whose indices are in `order`, their anchors, and the work buffer `flats`."""
 
@@ -72,6 +77,10 @@ class Replica:
             torch.as_strided(flats[kind], view.size(), view.stride(), view.storage_offset())
             for kind, view in zip(self.arena.kinds, self._views, strict=True)
         ]
+
+    def frozen(self) -> list[torch.Tensor]:
+        """Return the views of `flats` whose parameters are frozen, for users' outer updates."""
+        return [slot.view for slot in self.arena.slots if not slot.param.requires_grad]
 
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
         anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views

@@ -1,17 +1,24 @@
-"""Synchronizers that users wrote against the interface of f9b6353."""
+"""Synchronizers that users wrote against the interface of f9b6353.
 
+released/synchronizers-f9b6353/ holds unchanged source files of that release, as users copied them.
+"""
+
+import runpy
 from contextlib import nullcontext
 from dataclasses import dataclass
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from methods import batch, loss_of, network, sgd, trained, values
+from methods import batch, loss_of, network, saved, sgd, trained, values
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.synchronizers.rounds import EveryStep
+
+SOURCES = Path(__file__).parents[1] / "released" / "synchronizers-f9b6353"
 
 
 @dataclass(frozen=True)
@@ -107,3 +114,40 @@ def test_custom_local_steps_unscale_gradients_and_skip_an_overflow():
         return values(net)
 
     torch.testing.assert_close(run(2, program)[0], expected)
+
+
+@pytest.mark.parametrize(
+    "file, name, options",
+    [
+        ("local_sgd", "LocalSGD", {"start": 1}),
+        ("cocod", "CoCoD", {}),
+        ("easgd", "EASGD", {}),
+        ("diloco", "DiLoCo", {"fragments": 2}),
+    ],
+)
+def test_a_copy_of_a_released_synchronizer_trains_and_resumes(file, name, options):
+    copied = runpy.run_path(str(SOURCES / f"{file}.txt"))[name]
+
+    def resumed(synchronizer):
+        states = []
+
+        def save(number, net, opt):
+            if number == 4:
+                states.append(saved(net, opt))
+
+        trained(2, 5, between=save, synchronizer=synchronizer)
+        return trained(2, 4, first=5, state=states[0], synchronizer=synchronizer)[0][0]
+
+    expected = resumed(getattr(mt, name)(every=2, **options))
+    torch.testing.assert_close(resumed(copied(every=2, **options)), expected)
+
+
+def test_a_lent_transport_has_its_released_members():
+    def rounds(tools):
+        transport = tools.carry()
+        transport.turn()
+        transport.level()
+        assert transport.kept is transport.residuals
+        return EveryStep()
+
+    trained(2, 1, synchronizer=Custom(rounds))
