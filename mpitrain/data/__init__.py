@@ -49,7 +49,7 @@ import torch
 
 from mpitrain.comm import world
 from mpitrain.comm.alone import communicator_or_alone
-from mpitrain.data import checks
+from mpitrain.data import checks, worker_signals
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
@@ -203,11 +203,12 @@ class Sampler(torch.utils.data.Sampler):
         if limit is not None:
             wanted = min(whole, limit - consumed // self.global_batch)
         if wanted <= 0:
-            next(iter(loader), None)  # a prefetching thread must draw its seed now, not later
+            # a prefetching thread must draw its seed now, not later
+            next(worker_signals.start(loader), None)
             torch.set_rng_state(self._marked.generator)
             return
         self._note(getattr(loader, "dataset", None))
-        items, count = iter(loader), 0
+        items, count = worker_signals.start(loader), 0
         for count, item in enumerate(islice(items, wanted), 1):
             if count == 1 and self._begun != (epoch, consumed):
                 raise UsageError(f"batches({loader!r:.60}): it did not start a loop over this "
