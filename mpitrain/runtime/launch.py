@@ -415,6 +415,7 @@ class Allocation:
     nodelist: str = ""   # 'node[1-4]', as at the job's start: lost nodes stay in it
     node: str = ""       # Slurm's name of this host, if it is one of them
     tasks_per_node: int = 0  # 0 if the job does not say
+    gpus: str = ""       # the job's --gpus, of all nodes together
 
 
 def allocation(variables=os.environ):
@@ -428,7 +429,8 @@ def allocation(variables=os.environ):
                       variables.get("I_MPI_PMI_LIBRARY", ""), "SLURMD_NODENAME" in variables,
                       "SLURM_STEP_ID" in variables, variables.get("SLURM_JOB_NODELIST", ""),
                       variables.get("SLURMD_NODENAME", ""),
-                      _count(variables.get("SLURM_NTASKS_PER_NODE")) or 0)
+                      _count(variables.get("SLURM_NTASKS_PER_NODE")) or 0,
+                      variables.get("SLURM_GPUS", ""))
 
 
 def job_end(variables=os.environ, names=("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME")):
@@ -459,7 +461,7 @@ def rank_environment(settings, variables=os.environ):
     """
     mine = {name for row in LAUNCHERS.values() for name in row if not name.startswith("SLURM_")}
     mine |= {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MPITRAIN_RESTART_COUNT"}
-    mine |= {"MPITRAIN_FIRST_NODE"}
+    mine |= {"MPITRAIN_FIRST_NODE", "SLURM_EXPORT_ENV"}  # the latter for the srun of --by or Hydra
     mine |= {"MASTER_ADDR", "MASTER_PORT"} if "MPITRAIN_LAUNCH" in variables else set()
     theirs = {name: value for name, value in variables.items() if name not in mine
               and (not name.startswith(("PMI_", "PMIX_")) or "_MCA_" in name)}

@@ -42,6 +42,7 @@ OF_SRUN = {
     "--ntasks-per-node",
     "--exclude",
     "--label",
+    "--export",
     "--kill-on-bad-exit",
 }
 # What a rank does first: it becomes one of Slurm's, and every line of its output gets its number.

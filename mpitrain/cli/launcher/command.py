@@ -22,6 +22,7 @@ CRAY = "Cray MPICH"  # which has no mpiexec of its own: srun starts its ranks
 # Debian's two MPIs lie in one folder: plain mpiexec belongs to whichever is preferred
 MPIEXECS = ("mpiexec", "mpirun", "mpiexec.hydra", "mpiexec.mpich", "mpiexec.openmpi")
 MAX_WORD = 130_000  # bytes: Linux allows 128 KiB for one argument
+EXPORT = "--export=ALL"  # after sbatch --export=NONE, srun would pass on none of our variables
 OURS = re.compile(r"MPITRAIN_.*")
 # all variables, as Hydra and horovodrun pass on, but those that describe this host or login
 PORTABLE = re.compile(r"(?!(?:HOSTNAME|PWD|OLDPWD|_|SSH_\w*|SLURM\w*)$)\w+")
@@ -199,10 +200,27 @@ def slurm(srun, library, ranks, program, allocation, nodes=None, exclude=()):
         settings["I_MPI_PMI_LIBRARY"] = allocation.pmi or pmi2_library(srun)
     if nodes:
         where = [*where, f"--nodes={nodes}", f"--ntasks-per-node={-(-ranks // nodes)}"]
+        where += gpu_share(allocation, nodes) if nodes < allocation.nodes else []
     if exclude:
         where = [*where, f"--exclude={','.join(exclude)}"]
-    return Command((srun, f"--ntasks={ranks}", *where,
+    return Command((srun, f"--ntasks={ranks}", *where, EXPORT,
                     "--kill-on-bad-exit=1", "--label", *program), settings, output.SRUN)
+
+
+def gpu_share(allocation, nodes):
+    """Return the flags that give a step on so many `nodes` their share of the job's --gpus.
+
+    Slurm would ask for the job's total on any number of nodes, and give a step with --overlap only
+    one GPU on most of them.
+    """
+    match = re.fullmatch(r"([^,]+:)?(\d+)", allocation.gpus)  # [type:]count
+    if not match:
+        return []
+    kind, total = match[1] or "", int(match[2])
+    flags = [f"--gpus={kind}{max(1, total * nodes // allocation.nodes)}"]
+    if total % allocation.nodes == 0:
+        flags.append(f"--gpus-per-node={kind}{total // allocation.nodes}")
+    return flags
 
 
 def slurm_on(srun, library, layout, program, allocation, is_ordered):
@@ -221,6 +239,7 @@ def slurm_on(srun, library, layout, program, allocation, is_ordered):
         plain = slurm(srun, library, ranks, program, allocation)
         where = ["--distribution=arbitrary", f"--nodelist={by_rank}"]
         settings["MPITRAIN_FIRST_NODE"] = nodes[0]
+    where += [flag for flag in gpu_share(allocation, len(nodes)) if flag not in plain.argv]
     return Command((srun, *where, *plain.argv[1:]), plain.settings | settings, plain.mark)
 
 

@@ -11,6 +11,7 @@ from functools import partial
 
 from mpitrain import config
 from mpitrain.cli.launcher import exclude, layout, remote
+from mpitrain.cli.launcher.command import EXPORT
 from mpitrain.cli.launcher.layout import Layout, Request
 from mpitrain.cli.launcher.limit import ASK_SECONDS
 from mpitrain.cli.launcher.output import say
@@ -98,6 +99,8 @@ def _step(srun: str, program: Sequence[str], nodes: Sequence[str]) -> remote.Ste
     """Return the step that runs `program` once on each of `nodes`, beside any other step."""
     argv = [srun, "--job-name=mpitrain-cleanup", f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}"]
     argv += ["--ntasks-per-node=1", f"--nodelist={','.join(nodes)}", "--mem=0", "--mpi=none"]
+    # Slingshot has network resources for only a few steps on a node.
+    argv += [EXPORT, "--gres=none", "--network=no_vni"]
     argv += ["--kill-on-bad-exit=0", "--wait=0", *remote.announced(program, "$SLURMD_NODENAME")]
     environ = config.child_environment(OF_THE_RANKS, SLURM_OVERLAP="1")
     return remote.Step(argv, environ, {node: node for node in nodes})
