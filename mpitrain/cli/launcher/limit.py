@@ -24,11 +24,16 @@ QUESTIONS = {
 def job_end():
     """Return when this job is ended, in seconds since the epoch, or None if nobody knows."""
     system, job = launch.batch_job()
-    known = launch.job_end()
+    given = launch.job_end(names=["MPITRAIN_JOB_END"])
     if system and launch.launch_name():  # a rank of another job may have submitted this one,
-        known = launch.job_end(names=["SLURM_JOB_END_TIME"])  # with what it was told itself
-    if known or not system:
-        return known
+        given = None                     # with what it was told itself
+    # Slurm's variable comes last: it keeps its value when the limit is changed.
+    return given or _ask(system, job) or launch.job_end(names=["SLURM_JOB_END_TIME"])
+
+
+def _ask(system, job):
+    if not system:
+        return None
     try:
         told = subprocess.run([word.format(job) for word in QUESTIONS[system]], check=False,
                               capture_output=True, text=True, errors="replace",

@@ -178,6 +178,7 @@ def squeue(tmp_path, monkeypatch):
     [
         {},
         {"SLURM_TIME_FORMAT": "%H:%M"},
+        {"SLURM_JOB_END_TIME": "1700000000"},  # from before the limit was raised
         {"MPITRAIN_LAUNCH": "a rank that has submitted this job", "MPITRAIN_JOB_END": "1700000000"},
     ],
 )
