@@ -34,6 +34,7 @@ from mpitrain.runtime import (
     mpi_lifecycle,
     pmi_proxy,
     records,
+    relay,
     standby,
     supervisor,
 )
@@ -53,6 +54,7 @@ def main(argv):
     """Run the program that `argv` names. Does not return if it fails."""
     me = launch.identity()
     run_dir, attempts.own = launch.launched(), launch.attempt()
+    relay.is_rank = bool(run_dir)
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)
@@ -216,7 +218,10 @@ def _fail(run_dir, me, kind, message, trace, code):
         with contextlib.suppress(OSError):  # a full disk must not hide the cause
             finish()
     if run_dir:  # mpiexec ends the other ranks when one leaves with a code, and says less then
-        records.failed(run_dir, me.rank, kind, message, trace, code)
+        if not records.failed(run_dir, me.rank, kind, message, trace, code):
+            with contextlib.suppress(OSError):
+                print(trace or f"{kind or 'exit'}: {message}\n", end="", file=sys.stderr)
+            mpi_lifecycle.drain_output()
         os._exit(code)
     rank, message = cause.owner(me.rank, message)
     said = f"{kind}: {message}" if kind else message

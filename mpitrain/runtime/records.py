@@ -8,8 +8,8 @@
     stop       not by a rank: asks the job to save and to end (any step's boundary)
 
 A record is written under another name and renamed: a reader never sees half of one, and one that it
-has read does not change. A record that cannot be written is left out: it must not hide the failure
-that it would have described.
+has read does not change. On a full disk it goes through `relay`. Any other that cannot be written
+is left out: it must not hide the failure that it would have described.
 """
 
 import contextlib
@@ -18,16 +18,18 @@ import json
 import os
 import re
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 
-from mpitrain.runtime import attempts, steps
+from mpitrain.runtime import attempts, relay, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
 STOP = "stop"
 LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
 LIST_ENTRIES = 1000  # of a larger directory, so many entries are listed in that time
+BRIEF = 100  # characters of a message that are relayed
 MAX_RECORD = 1 << 24  # bytes
 _NAME = re.compile(r"(rank|failed|ended)\.(\d+)")
 
@@ -75,10 +77,11 @@ def started(run_dir, rank, pid=None):
 
 
 def failed(run_dir, rank, kind, message, trace, code):
-    """Leave failed.R."""
+    """Leave failed.R; return False if the launcher cannot read `trace` and all of `message`."""
     failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, code,
                       steps.current(), steps.sample())
-    _write(run_dir, f"failed.{rank}", asdict(failure))
+    brief = replace(failure, message=message[:BRIEF], trace="")
+    return _write(run_dir, f"failed.{rank}", asdict(failure), json.dumps(asdict(brief)).encode())
 
 
 def ended(run_dir, rank):
@@ -116,13 +119,9 @@ def hold(run_dir, rank):
         pass  # not on the launcher's host
 
 
-def _write(run_dir, name, record):
-    if attempts.is_obsolete_rank():
-        return
-    try:
-        filesystem.replace_file(Path(run_dir, name), json.dumps(record).encode())
-    except OSError:
-        pass
+def _write(run_dir, name, record, brief=b""):
+    return attempts.is_obsolete_rank() or relay.write(run_dir, name, json.dumps(record).encode(),
+                                                      brief=brief)
 
 
 class Reader:
@@ -155,6 +154,11 @@ class Reader:
                 self._read_new()
         except OSError:
             pass  # a file system that hangs or is gone: another look may see more
+        for name, data in list(relay.unwritten(self.run_dir).items()):
+            self.finalize_timed_out |= name == outcome.FINALIZE_TIMEOUT
+            if match := _NAME.fullmatch(name):
+                with contextlib.suppress(ValueError, TypeError):
+                    self._read(lambda data=data: data, match[1], int(match[2]))
         return self
 
     def _read_new(self):
@@ -170,14 +174,15 @@ class Reader:
                     continue
                 # Torn, if a node was lost.
                 with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-                    self._read(entry, match[1], int(match[2]))
+                    read = partial(filesystem.read_file, entry.path, MAX_RECORD)
+                    self._read(read, match[1], int(match[2]))
                     self._inodes[entry.name] = entry.inode()
 
-    def _read(self, entry, kind, rank):
+    def _read(self, read, kind, rank):
         if kind == "ended":
             self.ended.add(rank)  # its name says all
             return
-        record = json.loads(filesystem.read_file(entry.path, MAX_RECORD))
+        record = json.loads(read())
         if kind == "rank":
             self.processes[rank] = Process(**record)
         else:
@@ -212,6 +217,9 @@ def count_ended(run_dir):
 
 def clear(run_dir, keep_stop=False):
     """Remove what an earlier launch left, and nothing else; keep_stop: keep a request to stop."""
+    for name in list(relay.unwritten(run_dir)):
+        if _NAME.fullmatch(name):
+            outcome.remove(run_dir, name)
     for pattern in ("rank.*", "failed.*", "ended.*", "alive.*", "made.*",
                     *([] if keep_stop else [STOP])):
         for path in Path(run_dir).glob(pattern):

@@ -14,13 +14,14 @@ import subprocess
 import sys
 import time
 import uuid
+from functools import partial
 
 from mpitrain.cli.launcher import tree, why
 from mpitrain.cli.launcher.health import Health
 from mpitrain.cli.launcher.logs import Logs
 from mpitrain.cli.launcher.output import Output, Screen
 from mpitrain.cli.launcher.terminal import Terminal
-from mpitrain.runtime import cause, cleanup, launch, records
+from mpitrain.runtime import cause, cleanup, launch, records, relay
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import WARNINGS
 from mpitrain.utils import filesystem
@@ -129,7 +130,8 @@ class Job:
         for pipe, stream in ((self.process.stdout, sys.stdout), (self.process.stderr, sys.stderr)):
             stream.flush()
             self.selector.register(pipe, selectors.EVENT_READ, Output(
-                self.command.mark, self.screen, stream.buffer, self._saw, self.prefix))
+                self.command.mark, self.screen, stream.buffer, self._saw, self.prefix,
+                partial(relay.receive, self.run_dir)))
         return self
 
     def __exit__(self, *_):
@@ -351,11 +353,14 @@ class Job:
         try:
             self.run_dir.mkdir(parents=True, exist_ok=True)  # /tmp is tidied up in long runs
             outcome.note_signal(self.run_dir, number)
-            if number in WARNINGS and not request.exists():
+            if number not in WARNINGS:
+                reason = outcome.TERMINATED if number == signal.SIGTERM else ""
+                outcome.ask(self.run_dir, outcome.STOP, reason)
+            elif not request.exists():  # what a batch script has written there stays
                 outcome.ask(self.run_dir, outcome.REQUEUE, f"warned by {name}")
-            elif request.exists():  # what a batch script has written there stays
+            if request.exists():
                 os.utime(request, follow_symlinks=False)
-            else:
+            else:  # a full disk may still have room for an empty file
                 filesystem.replace_file(request, b"")
         except OSError as error:
             self.say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
@@ -387,7 +392,10 @@ class Job:
         self.first = first
         if first is None:
             self._print_held()
-            if code:
+            left = outcome.read(self.run_dir)
+            if code and left and left.verdict == outcome.FAILED:
+                self.say(left.why)
+            elif code:
                 self.say(f"the job ended with exit code {code}; no rank left a cause, as after "
                          "MPI_Abort or os._exit()")
             return code

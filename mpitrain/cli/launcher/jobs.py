@@ -15,6 +15,7 @@ from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
 LINES = 20  # that `tail` shows
+OF_A_RUN = ("logs", "rank.0", "batch-job", "preflight")  # the last two exist before the launch
 
 
 def main(argv):
@@ -42,7 +43,7 @@ def _check(run):
     if not os.path.isdir(run):
         raise UsageError(f"{run!r} is no directory; give the --run-dir of the launch")
     there = set(os.listdir(run))
-    if there and not there & {"logs", "rank.0", outcome.OUTCOME, outcome.STARTS, records.STOP}:
+    if there and not there & {*OF_A_RUN, outcome.OUTCOME, outcome.STARTS, records.STOP}:
         raise UsageError(f"{run!r} is not the run directory of a launch; give its --run-dir")
 
 
@@ -57,11 +58,13 @@ def _status(options):
 def status(run, now):
     """Return the lines of `mpitrain jobs status`, from the files of the run."""
     left = outcome.read(run)
+    left = left and outcome.overruled(left, outcome.asked(run))
     began = outcome.starts(run)
     step, seconds = outcome.read_saved(run)
     seen = records.Reader(run).look()
     hosts = sorted({process.host for process in seen.processes.values()})
-    state = f"{left.verdict} (exit code {left.code}): {left.why}" if left else "running, or lost"
+    state = f"{left.verdict} (exit code {left.code}): {left.why}" if left else (
+        f"{outcome.state(run)}, or lost")
     lines = [f"outcome   {state}", f"saved     step {step}, {seconds:.1f} s a save",
              f"starts    {len(began)}" + f", from step {', '.join(map(str, began))}" * bool(began),
              f"ranks     {len(seen.processes)} started on {', '.join(hosts) or 'no node'}, "

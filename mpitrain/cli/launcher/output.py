@@ -81,12 +81,12 @@ class Output:
 
     mark: one of the patterns above, or None: every line passes as it is. saw(rank, line): called
     with each line as text; rank None: mpiexec's own, which is written by nobody else.
-    prefix: write '[rank] ' before each line of a rank.
+    prefix: write '[rank] ' before each line of a rank. sift(line): what to keep of it, or None.
     """
 
-    def __init__(self, mark, screen, stream, saw, prefix=True):
+    def __init__(self, mark, screen, stream, saw, prefix=True, sift=lambda line: line):
         self.mark, self.screen, self.stream, self.saw = mark, screen, stream, saw
-        self.prefix = prefix
+        self.prefix, self.sift = prefix, sift
         self.held = b""   # read, but perhaps the beginning of a mark
         self.rank = None  # whose text comes next; None: mpiexec's
         self.lines = {}   # rank: its unfinished line
@@ -155,6 +155,8 @@ class Output:
             self.screen.live(self.stream, self._name(rank) + _last_state(bytes(self.lines[rank])))
 
     def _line(self, rank, line):
+        if (line := self.sift(line)) is None:
+            return
         if self.mark:
             self.saw(rank, line.decode(errors="replace"))
         if rank is not None or not self.mark:

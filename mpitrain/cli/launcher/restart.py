@@ -191,18 +191,21 @@ class Launch:
 
     def _give_up(self, job: Job, code: int, obstacle: str) -> int:
         """Leave the outcome of a launch that `obstacle` keeps from restarting; return its code."""
-        asked, timed_out = outcome.asked(job.run_dir), self._has_timed_out()
+        timed_out = self._has_timed_out()
         interrupted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP} & set(self._signals)
-        result = asked.verdict if asked else outcome.STOP if interrupted or timed_out else REQUEUE
+        if interrupted:
+            reason = outcome.TERMINATED if interrupted == {signal.SIGTERM} else ""
+            outcome.ask(job.run_dir, outcome.STOP, reason)
         text = f"{verdict.describe(job, code)}; not restarted: {obstacle}"
-        outcome.write(job.run_dir, Outcome(result, text))
+        outcome.write(job.run_dir, Outcome(outcome.STOP if timed_out else REQUEUE, text))
         return verdict.settle(job, TIMED_OUT if timed_out else code, restarted=True)
 
 
 def _not_started(run_dir: Path, obstacle: str) -> int:
     """Leave the outcome of a launch whose next attempt cannot start; return its exit code."""
     starts, step = outcome.counted_starts(run_dir), outcome.read_saved(run_dir)[0]
-    result = outcome.worth_another(Outcome(REQUEUE, f"not started: {obstacle}"), starts, step)
+    first = outcome.overruled(Outcome(REQUEUE, f"not started: {obstacle}"), outcome.asked(run_dir))
+    result = outcome.worth_another(first, starts, step)
     say(result.why)
     outcome.write(run_dir, result)
     return result.code

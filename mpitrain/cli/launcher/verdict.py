@@ -6,6 +6,8 @@ lost is a reason to run the job again, an exception of the program is not.
 
 import sys
 
+from mpitrain.cli.launcher.output import say
+from mpitrain.runtime import relay
 from mpitrain.runtime.cause import SIGNAL
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
@@ -42,11 +44,15 @@ def settle(job, code, restarted=False):
               "directory", file=sys.stderr, flush=True)
     first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
                    heeded == outcome.SIGNALLED)
+    first = outcome.overruled(first, request)
     planned = code == 0 or (request is not None and request.verdict == REQUEUE)
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own
         outcome.note_requeued(job.run_dir)
     result = outcome.worth_another(first, outcome.counted_starts(job.run_dir), step)
     outcome.write(job.run_dir, result)
+    if relay.unwritten(job.run_dir):
+        say(f"no space is left in {str(job.run_dir)!r}, so its logs and records are incomplete; "
+            f"the outcome is {result.verdict}")
     if result != first:
         print(f"mpitrain launch: {result.why}", file=sys.stderr, flush=True)
     return code or result.code

@@ -19,22 +19,25 @@
 
 The file decides, the exit codes stand beside it: an mpiexec mixes the codes of its ranks, and a
 batch system those of its steps. Every file appears by rename: no reader sees half of one. When a
-run stops is decided in `ending`. Standard library only.
+run stops is decided in `ending`, and what may follow in `lifecycle`. Standard library only.
 """
 
 import os
 from typing import NamedTuple
 
-from mpitrain.runtime import attempts
+from mpitrain.runtime import attempts, relay
+from mpitrain.runtime.preemption import lifecycle
+from mpitrain.runtime.preemption.lifecycle import DONE, FAILED, REQUEUE, STOP
 from mpitrain.utils import filesystem
 
-DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
 CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 FINALIZE_TIMEOUT, SNAPSHOT = "finalize-timeout", "snapshot"
 SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
+# The reason for a stop that a batch script may revise: schedulers also preempt by SIGTERM.
+TERMINATED = "ended by SIGTERM"
 MAX_BYTES = 1 << 20  # that are read of a file
 RESTARTS = 2  # so many restarts without a new step: the next would not help either
 
@@ -65,8 +68,13 @@ def read(run_dir):
 
 
 def ask(run_dir, verdict, why):
-    """Ask the ranks to save and stop, and say what their outcome will be: the file `stop`."""
-    _write(run_dir, "stop", f"{verdict}\n{why}\n")
+    """Ask the ranks to save and stop, and say what their outcome will be: the file `stop`.
+
+    A request to stop stays as it is, except that a person's replaces a SIGTERM.
+    """
+    before = asked(run_dir)
+    if before is None or before.verdict == REQUEUE or (before.why, verdict) == (TERMINATED, STOP):
+        _write(run_dir, "stop", f"{verdict}\n{why}\n")
 
 
 def asked(run_dir):
@@ -75,10 +83,31 @@ def asked(run_dir):
     An empty file, as `touch` makes it, asks to stop.
     """
     filesystem.LookupCache(run_dir).refresh()
-    if not os.path.exists(os.path.join(run_dir, "stop")):
+    if not (os.path.exists(os.path.join(run_dir, "stop")) or "stop" in relay.unwritten(run_dir)):
         return None
     verdict, _, why = _read(run_dir, "stop").strip().partition("\n")
     return Outcome(REQUEUE if verdict == REQUEUE else STOP, why.strip())
+
+
+def state(run_dir):
+    """Return the run's state in `lifecycle`."""
+    left, request = read(run_dir), asked(run_dir)
+    if left is not None:
+        return overruled(left, request).verdict
+    if request is None:
+        return lifecycle.RUNNING
+    event = lifecycle.WARNING if request.verdict == REQUEUE else lifecycle.STOP_REQUEST
+    return lifecycle.next_state(lifecycle.RUNNING, event)
+
+
+def overruled(outcome, request):
+    """Return `outcome`, but `stop` for a `requeue` if `request` asks for that. Pure."""
+    if request is None or request.verdict != STOP:
+        return outcome
+    verdict = lifecycle.next_state(outcome.verdict, lifecycle.STOP_REQUEST)
+    if verdict == outcome.verdict:
+        return outcome
+    return Outcome(verdict, f"{request.why or 'asked to stop'}; {outcome.why}")
 
 
 def note_signal(run_dir, number):
@@ -99,6 +128,7 @@ def clear(run_dir):
 
 def remove(run_dir, name):
     """Remove one file, if it exists."""
+    relay.unwritten(run_dir).pop(name, None)
     try:
         os.unlink(os.path.join(run_dir, name))
     except OSError:
@@ -191,15 +221,13 @@ def worth_another(outcome, began, step):
 
 
 def _write(run_dir, name, text):
-    if attempts.is_obsolete_rank():
-        return
-    try:
-        filesystem.replace_file(os.path.join(run_dir, name), text.encode(), durable=True)
-    except OSError:
-        pass
+    if not attempts.is_obsolete_rank():
+        relay.write(run_dir, name, text.encode(), durable=True)
 
 
 def _read(run_dir, name):
+    if name in relay.unwritten(run_dir):
+        return relay.unwritten(run_dir)[name].decode(errors="replace")
     filesystem.LookupCache(run_dir).refresh()  # rank 0 may be on another node than whoever asks
     try:
         return filesystem.read_file(os.path.join(run_dir, name), MAX_BYTES).decode(errors="replace")

@@ -1,0 +1,61 @@
+"""The states of a run, and the events that change them.
+
+The launcher and the batch scripts follow this table, and jobs/README.md prints it. Two rules shape
+it: a person's request to stop wins over every automatic restart, and only a person starts a run
+again whose outcome is final.
+"""
+
+# States that the file `outcome` can hold, under these names.
+DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
+# States without an outcome. In the last two, the file `stop` holds a request.
+RUNNING, WARNED, STOPPING = "running", "warned", "asked to stop"
+
+STOP_REQUEST = "stop request"  # Ctrl-C, scancel, `mpitrain jobs stop`
+WARNING = "warning"  # of the time limit
+PREEMPTION = "preemption"  # the scheduler takes the nodes away, however the ranks then end
+FINISH = "finish"  # the program exits with 0 and has not acted on a request
+EARLY_EXIT = "early exit"  # it exits on request
+LOSS = "loss"  # of a rank, a node or the launcher
+EXCEPTION = "exception"
+NO_PROGRESS = "no progress"  # three starts have saved no new step
+RESTART = "automatic restart"  # a requeue, the next link of a chain, a successor
+SUBMISSION = "submission"  # a person starts the run
+
+TRANSITIONS: dict[str, dict[str, str]] = {
+    RUNNING: {
+        STOP_REQUEST: STOPPING,
+        WARNING: WARNED,
+        PREEMPTION: REQUEUE,
+        FINISH: DONE,
+        LOSS: REQUEUE,
+        EXCEPTION: FAILED,
+        RESTART: RUNNING,
+    },
+    WARNED: {
+        STOP_REQUEST: STOPPING,
+        PREEMPTION: REQUEUE,
+        FINISH: DONE,
+        EARLY_EXIT: REQUEUE,
+        LOSS: REQUEUE,
+        EXCEPTION: FAILED,
+        RESTART: RUNNING,
+    },
+    STOPPING: {
+        WARNING: STOPPING,
+        PREEMPTION: STOP,
+        FINISH: DONE,
+        EARLY_EXIT: STOP,
+        LOSS: STOP,
+        EXCEPTION: FAILED,
+        RESTART: STOP,
+    },
+    REQUEUE: {STOP_REQUEST: STOP, NO_PROGRESS: STOP, RESTART: RUNNING, SUBMISSION: RUNNING},
+    STOP: {RESTART: STOP, SUBMISSION: RUNNING},
+    FAILED: {RESTART: FAILED, SUBMISSION: RUNNING},
+    DONE: {RESTART: DONE, SUBMISSION: RUNNING},
+}
+
+
+def next_state(state: str, event: str) -> str:
+    """Return the state after `event`. An event that the table does not list changes nothing."""
+    return TRANSITIONS[state].get(event, state)
