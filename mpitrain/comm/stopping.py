@@ -23,6 +23,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -58,7 +59,8 @@ def should_stop(group: Any = None) -> bool:
     The first call replaces the handlers of these signals; a second signal of a kind reaches the
     previous handler. Each call starts a 16-byte all-reduce and reads that of the call before, so a
     request shows one call late, and a rank waits only for ranks that are a whole call behind.
-    While calls are more than 10 s apart, they are not late.
+    While calls are more than 10 s apart, they are not late. In an interactive session of one
+    process, only one call returns True.
 
     Args:
         group: A torch process group of any backend, or a Communicator. Default: the ranks of
@@ -78,7 +80,13 @@ def should_stop(group: Any = None) -> bool:
     key = StopMonitor if group is None else group  # None cannot be referenced weakly
     if key not in _monitors:
         _monitors[key] = StopMonitor(group)
-    return _monitors[key].should_stop()
+    stop = _monitors[key].should_stop()
+    # A notebook trains again after a stop, and resets the handler of SIGINT for each cell.
+    if hasattr(sys, "ps1") and _monitors[key].comm.size == 1:
+        is_reset = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if stop or is_reset:
+            _monitors.pop(key).close()
+    return stop
 
 
 class StopMonitor:
@@ -159,7 +167,7 @@ class StopMonitor:
             self.comm.retire(self._channel, lambda: None)
             self._channel = None
         self._ending.close()
-        self.comm.control.stop = False
+        self.comm.control.stop, self.comm.control.reason = False, 0
 
     def _agree(self) -> bool:
         """Return whether any rank has asked for a stop. Collective."""
@@ -201,7 +209,9 @@ class StopMonitor:
 
     def _record_at_exit(self) -> None:
         """Stand in for the launcher, unless an exception such as a failed save ends the program."""
-        if not hasattr(sys, "last_value") and (self.outcome or not outcome.read(self._run_dir)):
+        left = outcome.read(self._run_dir)
+        has_failed = hasattr(sys, "last_value") or (left and left.verdict == outcome.FAILED)
+        if not has_failed and (self.outcome or not left):
             outcome.write(self._run_dir, self.outcome or outcome.Outcome(outcome.DONE))
 
 

@@ -27,6 +27,7 @@ from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
+from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
@@ -500,8 +501,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @property
     def stop_requested(self) -> bool:
-        """Whether any rank was asked to save and stop. All ranks see it at the same step."""
-        return polling.read(self.comm.control.word.stop)
+        """Whether to save and exit: `should_stop` without a collective call of its own.
+
+        It turns True on all ranks at the same step after a signal, `mpitrain jobs stop`, or when
+        the time limit is near; with local steps, at the end of a round. The first read installs
+        the signal handlers, so read it on every rank. The program's own handlers of SIGINT and
+        SIGTERM are still called, and those of SIGUSR1 and SIGUSR2 stay in place.
+        """
+        return stop_flag.read(self.comm)
 
     @property
     def save_requested(self) -> bool:

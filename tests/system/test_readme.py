@@ -1,35 +1,13 @@
 """The README is true: its diff is a program that runs."""
 
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from launched import LIMIT, Launch
+from support.readme import program
 
-ROOT = Path(__file__).resolve().parents[2]
-README = (ROOT / "README.md").read_text()
-
-BEFORE = """
-from torch.utils.data import DataLoader, TensorDataset
-torch.manual_seed(0)
-Model = lambda: torch.nn.Linear(4, 1)
-dataset = TensorDataset(torch.randn(640, 4), torch.randn(640, 1))
-loss_of = torch.nn.functional.mse_loss
-"""
 AFTER = "\nprint('steps', step, 'weights', *model.weight.flatten().tolist())\n"
-
-
-def diff():
-    return re.search("```diff\n(.*?)```", README, re.DOTALL)[1].splitlines()
-
-
-def program(sign):
-    """Return the side of the diff whose lines carry `sign`, with what it takes for granted."""
-    lines = [line[1:] for line in diff() if not line or line[0] in (" ", sign)]
-    start = lines.index("model = Model()")
-    return "\n".join([*lines[:start], BEFORE, *lines[start:]]).replace("% 1000", "% 30")
 
 
 @pytest.mark.long
@@ -43,7 +21,8 @@ def test_the_loop_before_the_diff_runs():
 
 def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ, tmp_path):
     script = tmp_path / "train.py"
-    script.write_text(program("+").replace("runs/mine", str(tmp_path / "mine")) + AFTER)
+    code = program("+").replace("% 1000", "% 30").replace("runs/mine", str(tmp_path / "mine"))
+    script.write_text(code + AFTER)
     printed = []
     for ranks in (2, 1):  # it may go on with fewer
         folder = tmp_path / str(ranks)

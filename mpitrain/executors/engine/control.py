@@ -55,6 +55,9 @@ class Control:
     def __init__(self, lane, lanes, run_dir="", place=(0, 1)):
         self._place = place
         self.stop = False
+        self.reason = 0        # of `stop`, if known: from 2 on, and the strongest is the highest
+        self.agreed_reason = 0  # the same of `word`: 1 if no rank knows one
+        self.ending = None     # the Ending that sets `stop` on a signal
         self.save = False
         self._keys = 0         # who may wish, by number
         self._wishes = []      # for the next words, one each
@@ -107,7 +110,7 @@ class Control:
             return
         self._look()
         digest, told = self._digest, self._told.digest if self._told else 0
-        self._buffer[:] = (digest, -digest, self.stop, self.save,
+        self._buffer[:] = (digest, -digest, self.stop and max(1, self.reason), self.save,
                            self._wishes[0] if self._wishes else 0, fresh, told, -told)
         self.save = False  # what is asked from here on is for the next word
         self._work = self._lane.all_reduce(self._buffer, "max", what="control word")
@@ -150,6 +153,7 @@ class Control:
         if agreed != -other:
             before.explain()
         self.word = Word(bool(stop), bool(save), layout)
+        self.agreed_reason = stop
         self.saves += self.word.save
         if layout:
             self._granted[layout // WISHES] = layout % WISHES

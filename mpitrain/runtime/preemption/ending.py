@@ -39,8 +39,9 @@ REASONS = {
     "asked": Outcome(STOP, "asked to stop"),
     "limit": Outcome(REQUEUE, "the time limit is near"),
     "warned": Outcome(REQUEUE, "warned by a signal"),
-    "terminated": Outcome(STOP, "ended by SIGTERM"),
+    "terminated": Outcome(STOP, outcome.TERMINATED),
 }
+BY_STRENGTH = ("", "", *reversed(REASONS))  # by `Control.reason`
 OF_SIGNAL = {signal.SIGINT: "asked", signal.SIGTERM: "terminated",
              signal.SIGUSR1: "warned", signal.SIGUSR2: "warned"}
 
@@ -105,7 +106,10 @@ class Ending:
         if first:  # 0 may only be the default
             steps.note_step(first)
         polling.active = True
-        self._restore = self._catch() if signals else lambda: None
+        self._restore = lambda: None
+        comm.control.ending = self
+        if signals:
+            self.catch(SIGNALS)
 
     @property
     def reasons(self):
@@ -115,6 +119,8 @@ class Ending:
     def close(self):
         """Restore the signal handlers. Local."""
         self._restore()
+        if self.comm.control.ending is self:
+            self.comm.control.ending = None
 
     def look(self):
         """Check the clock; call it before each step. Local: only rank 0's clock counts."""
@@ -183,19 +189,25 @@ class Ending:
 
     def _ask(self, reason):
         self._reasons.add(reason)
+        self.comm.control.reason = max(map(BY_STRENGTH.index, self._reasons))
         self.comm.control.stop = True
 
-    def _catch(self):
-        """Let the first signal ask for a stop; a second of its kind does what it did before."""
+    def catch(self, numbers, chain=False):
+        """Let the first signal ask for a stop; a second of its kind does what it did before.
+
+        chain: the first one also calls a handler that the program has installed.
+        """
         def ask(number, frame):
             self._ask(OF_SIGNAL[number])
-            # Under srun, torchrun repeats the SIGTERM that every process of the job gets.
-            if not (number == signal.SIGTERM and launch.by_torchrun()):
+            # Slurm and torchrun repeat their SIGTERM, which must not end a save. SIGKILL follows.
+            repeats = launch.by_torchrun() or launch.allocation().job
+            if not (number == signal.SIGTERM and repeats):
                 signal.signal(number, before[number])
-            if hasattr(before[number], "restore"):  # of another Ending, which must know too
+            is_own = callable(before[number]) and before[number] is not signal.default_int_handler
+            if hasattr(before[number], "restore") or (chain and is_own):  # the first: an Ending's
                 before[number](number, frame)
 
-        def restore(numbers=SIGNALS):
+        def restore(numbers=numbers):
             for number in numbers:
                 if signal.getsignal(number) is ask:
                     signal.signal(number, before[number])
@@ -205,6 +217,6 @@ class Ending:
                 handler.restore([signal.SIGTERM])
 
         ask.restore = restore
-        before = {number: signal.signal(number, ask) for number in SIGNALS}
+        before = {number: signal.signal(number, ask) for number in numbers}
         os.register_at_fork(after_in_child=restore_in_child)
-        return restore
+        self._restore = restore
