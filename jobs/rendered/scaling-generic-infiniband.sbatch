@@ -26,6 +26,7 @@ for ((nodes = 1; nodes <= SLURM_JOB_NUM_NODES; nodes *= 2)); do
     run_dir=$base/$nodes-nodes
     ranks=$((nodes * SLURM_NTASKS_PER_NODE))
     export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+    export SLURM_EXPORT_ENV=ALL
     export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
     ulimit -c 0
     mkdir -p "$run_dir"

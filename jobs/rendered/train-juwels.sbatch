@@ -35,32 +35,94 @@ preflight=yes
 cd "$SLURM_SUBMIT_DIR"
 ranks=$((nodes * SLURM_NTASKS_PER_NODE))
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+export SLURM_EXPORT_ENV=ALL
 export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
 ulimit -c 0
 mkdir -p "$run_dir"
 touch "$run_dir/exclude"
 
+# Signals reach this shell only: the file `stop` asks all ranks to save after the same step.
+create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
+replace() { create "$run_dir/.$1" "${@:2}" && mv -f "$run_dir/.$1" "$run_dir/$1"; }
+sigterm="ended by SIGTERM"
+stop_asked() { [[ -f $run_dir/stop ]] && ! grep -qxE "requeue|$sigterm" "$run_dir/stop"; }
+ask() { stop_asked || replace stop "$@" || true; }
+job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
+job=${job:-$SLURM_JOB_ID}
+ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is doing to the job
+    fate=""
+    shown=" $(scontrol show job "$job" | tr '\n' ' ')" || return 0
+    if [[ $shown =~ \ Restarts=([0-9]+) ]] && ((BASH_REMATCH[1] > ${SLURM_RESTART_COUNT:-0})); then
+        fate="requeued by Slurm"
+    elif [[ $shown == *" Reason=TimeLimit "* ]]; then
+        fate="ended at the time limit"
+    elif [[ $shown == *" Reason=NodeDown "* && $shown != *" JobState=RUNNING "* ]]; then
+        fate="ended by a node failure"
+    elif [[ $shown =~ \ PreemptTime=([0-9][^ ]*) ]] &&
+        [[ $shown == *" JobState=RUNNING "* || $shown == *" EndTime=${BASH_REMATCH[1]} "* ]]; then
+        fate=preempted
+    elif [[ $shown =~ \ JobState=(COMPLETING|CANCELLED) ]]; then
+        fate=cancelled
+    fi
+}
+follow_slurm() {
+    ask_slurm
+    case $fate in
+        "") ;;
+        cancelled) ask stop cancelled ;;
+        *) ask requeue "$fate" ;;
+    esac
+}
+trap 'ask requeue "warned of the time limit"' USR1
+trap 'ask stop "$sigterm"; follow_slurm' TERM
+read_outcome() {
+    outcome="" why=""
+    [[ ! -f $run_dir/outcome ]] || { read -r outcome; read -r why; } < "$run_dir/outcome" || true
+}
+set_outcome() { outcome=$1 why=$2 && replace outcome "$1" "$2" || true; }
+
+restarted=no
+[[ ${SLURM_RESTART_COUNT:-0} == 0 || ! -f $run_dir/batch-job ]] ||
+    [[ $(< "$run_dir/batch-job") != "$SLURM_JOB_ID" ]] || restarted=yes
+if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is final
+    read_outcome
+    [[ $why != "$sigterm"* ]] || outcome=requeue
+    if [[ ${outcome:-requeue} == requeue ]] && stop_asked; then
+        set_outcome stop "asked to stop before this start"
+    fi
+    if [[ ${outcome:-requeue} == requeue ]] && ((SLURM_RESTART_COUNT > max_requeues)); then
+        set_outcome stop "max_requeues=$max_requeues is reached"
+    fi
+    if [[ ${outcome:-requeue} != requeue ]]; then
+        echo "nothing to do: the run is $outcome; to resume anyway, submit a new job"
+        case $outcome in done) exit 0 ;; stop) exit 76 ;; *) exit 1 ;; esac
+    fi
+fi
+rm -f "$run_dir/stop" "$run_dir/outcome"
+replace batch-job "$SLURM_JOB_ID" || true
+follow_slurm
+
 again() {  # run the job again, from the newest checkpoint
+    follow_slurm
+    if stop_asked || [[ $fate == cancelled ]]; then
+        set_outcome stop "${fate:-asked to stop}"
+        exit 76
+    fi
     if ((${SLURM_RESTART_COUNT:-0} >= max_requeues)); then
         echo "not requeued: max_requeues=$max_requeues is reached"
         exit 76
     fi
     trap "" TERM
-    scontrol requeue "$job"
-    bad=$(paste -sd, "$run_dir/exclude")
-    [[ -z $bad ]] || scontrol update JobId="$job" ExcNodeList="$bad" || true
+    if [[ $shown != *JobState=* || $shown == *" JobState=RUNNING "* || $fate == *"time limit" ]]; then
+        scontrol requeue "$job" || echo "not requeued: submit a new job to resume"
+    fi
+    if [[ -s $run_dir/exclude ]]; then
+        bad=$(paste -sd, "$run_dir/exclude")
+        [[ ! $shown =~ \ ExcNodeList=([^ \(]+) ]] || bad=${BASH_REMATCH[1]},$bad
+        scontrol update JobId="$job" ExcNodeList="$bad" || true
+    fi
     exit 75
 }
-
-rm -f "$run_dir/stop"
-# Signals reach this shell only: the file asks all ranks to save after the same step.
-create() { rm -f "$1" && (set -C && printf '%s\n' "${@:2}" > "$1"); }
-ask() { create "$run_dir/.stop" "$1" "$2" && mv -f "$run_dir/.stop" "$run_dir/stop"; }
-trap 'ask requeue "warned of the time limit"' USR1
-job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
-job=${job:-$SLURM_JOB_ID}
-preempted() { [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]; }
-trap 'if preempted; then ask requeue preempted; else ask stop cancelled; fi' TERM
 
 # With --no-kill, Slurm keeps a job running that has lost the node of this script. So the other
 # nodes take turns to check, one of them every 30 s.
@@ -79,7 +141,7 @@ watch_batch_host() {
             hosts=$(grep -vxF "$(down "$list")" <<< "$hosts")
             left=$(wc -l <<< "$hosts")
             timeout 60 srun --nodes="$left" --ntasks="$left" --ntasks-per-node=1 --overlap \
-                --nodelist="$(paste -sd, <<< "$hosts")" --mem=0 --mpi=none \
+                --nodelist="$(paste -sd, <<< "$hosts")" --mem=0 --mpi=none --gres=none --network=no_vni \
                 "$python" -m mpitrain.cli.launcher.node_cleanup "$run_dir" - last
             "${@:2}" "$job"
         fi
@@ -100,16 +162,19 @@ if ((max_restarts > 0)); then
         (
             unset "${!SLURM_GPUS@}" "${!SLURM_NTASKS_PER_@}" "${!SLURM_CPU_BIND@}" "${!SQUEUE_@}" \
                 "${!SINFO_@}" SLURM_DISTRIBUTION SLURM_HOSTFILE
-            exec srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
+            srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
                 --ntasks-per-node=1 --exclude="$SLURMD_NODENAME" --overlap --mem=0 --mpi=none \
+                --gres=none --network=no_vni \
                 --no-kill --wait=0 --kill-on-bad-exit=0 --quiet --input=none --output=none \
                 bash -c "$(declare -f watch_batch_host; declare -p job log python run_dir); \"\$@\"" \
-                - watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}"
+                - watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}" ||
+                echo "watch-batch-host has ended with exit code $?: if $SLURMD_NODENAME is lost," \
+                    "the job idles until its time limit"
         ) &
     fi
 fi
 
-if [[ $preflight == yes ]] && ((SLURM_JOB_NUM_NODES > 1)); then
+if [[ $preflight == yes ]] && ((SLURM_JOB_NUM_NODES > 1)) && ! stop_asked; then
     checked=0 needed=$nodes
     if ((max_restarts > 0)); then
         needed=$min_nodes
@@ -127,29 +192,50 @@ fi
 ((max_restarts == 0)) || cp --remove-destination "$run_dir/exclude" "$run_dir/exclude.current"
 
 rm -f "$run_dir/outcome"
-"$python" -m mpitrain launch -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" \
-    ${restart_options[@]+"${restart_options[@]}"} \
-    --keep-stop --run-dir "$run_dir" "${program[@]}" &
-launched=$!
-while kill -0 "$launched" 2> /dev/null; do
-    wait "$launched" || true
-done
-code=0
-wait "$launched" || code=$?
-
-# The file decides: an exit code may be one rank's of many. Without it, the launcher itself is lost.
-outcome=lost why="no outcome was left, exit code $code"
-if [[ -s $run_dir/outcome ]]; then
-    { read -r outcome; read -r why; } < "$run_dir/outcome" || true
-elif ((code > 0 && code < 128)); then
-    outcome=failed
-elif [[ $(tail -n 3 "$run_dir/starts" 2> /dev/null | uniq -c) =~ ^\ *3\  ]]; then
-    outcome=stop why="lost three times after the same step"
+code=76
+if ! stop_asked; then
+    "$python" -m mpitrain launch -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" \
+        ${restart_options[@]+"${restart_options[@]}"} \
+        --keep-stop --run-dir "$run_dir" "${program[@]}" &
+    launched=$!
+    while kill -0 "$launched" 2> /dev/null; do
+        wait "$launched" || true
+    done
+    code=0
+    wait "$launched" || code=$?
 fi
-if [[ $outcome == stop && $why == "ended by SIGTERM"* ]] && preempted; then
-    outcome=requeue why="preempted${why#ended by SIGTERM}"
-    rm -f "$run_dir/outcome"
-    printf '%s\n' "$outcome" "$why" > "$run_dir/outcome"
+
+set +e
+# The file decides: an exit code may be one rank's of many. It is missing if the launcher is lost.
+read_outcome
+if [[ -z $outcome ]]; then
+    why="no outcome was left, exit code $code"
+    case $code in
+        0) set_outcome "done" "$why" ;;
+        75) set_outcome requeue "$why" ;;
+        76) set_outcome stop "asked to stop" ;;
+        *) if ((code > 0 && code < 128)); then set_outcome failed "$why"; else outcome=lost; fi ;;
+    esac
+    if [[ $outcome == lost && $(tail -n 3 "$run_dir/starts" 2> /dev/null | uniq -c) =~ ^\ *3\  ]]; then
+        set_outcome stop "lost three times after the same step"
+    fi
+fi
+follow_slurm
+if [[ $fate && $fate != cancelled ]]; then
+    case $outcome:$why in
+        stop:"$sigterm"*) set_outcome requeue "$fate${why#"$sigterm"}" ;;
+        requeue:"$fate"*) ;;
+        requeue:* | failed:* | lost:*) set_outcome requeue "$fate; $why" ;;
+    esac
+elif [[ $why == "$sigterm"* && $shown == *JobState=* ]]; then
+    set_outcome stop "${fate:-asked to stop}${why#"$sigterm"}"
+fi
+if [[ $outcome == requeue || $outcome == lost ]]; then
+    if stop_asked; then
+        set_outcome stop "asked to stop; $why"
+    elif [[ -f $run_dir/stop ]] && grep -qxF "$sigterm" "$run_dir/stop"; then
+        set_outcome stop "$sigterm; $why"
+    fi
 fi
 echo "$(date +%FT%T) outcome: $outcome: $why"
 "$python" -m mpitrain jobs status "$run_dir" || true

@@ -56,7 +56,7 @@ def environ(tmp_path, monkeypatch):
     return {
         "PATH": f"{tmp_path}:{os.defpath}",
         "PBS_NODEFILE": "nodes",
-        **dict.fromkeys([*ones.split(), "LSB_DJOB_NUMPROC"], "1"),
+        **dict.fromkeys([*ones.split(), "LSB_DJOB_NUMPROC", "LSB_JOBID"], "1"),
         **dict.fromkeys(["SLURM_SUBMIT_DIR", "PBS_O_WORKDIR", "LS_SUBCWD"], str(tmp_path)),
     }
 
