@@ -13,6 +13,8 @@ TORCH_ARGS = $(if $(GPU),,$(shell timeout $(PATIENCE) $(PYTHON) -c 'import urlli
 	web.urlopen("$(TORCH_CPU)/torch/")' 2>/dev/null && echo --index-url $(TORCH_CPU)))
 endif
 NODES ?= 2
+# of the Slurm tests and `make soak`: 24.11 or 22.05
+SLURM ?= 24.11
 # for `make test`: some suites whole, as pure 2 3 4 5 system; left out, the choice of tests/plans.py
 SUITES ?=
 
@@ -55,8 +57,8 @@ test-cuda:  ## the tests that need a GPU, on 2 ranks; TORCH_ARGS must have given
 cluster-test: $(INSTALLED)  ## the tests on emulated nodes, made and removed; root, Debian
 	@$(BIN)/python -m pytest -q tests/cluster $(ARGS)
 
-slurm-test: $(INSTALLED)  ## jobs on a real Slurm on emulated nodes; root, Debian
-	@$(BIN)/python -m pytest -q tests/slurm -o faulthandler_timeout=600 $(ARGS)
+slurm-test: $(INSTALLED)  ## jobs on a real Slurm on emulated nodes; SLURM=22.05; root, Debian 12
+	@TEST_SLURM=$(SLURM) $(BIN)/python -m pytest -q tests/slurm -o faulthandler_timeout=600 $(ARGS)
 
 rdma-test: $(INSTALLED)  ## RDMA verbs and NFS on two virtual machines, with both MPIs; Debian 12
 	@$(MAKE) install MPI=$(filter-out $(MPI),$(ENVIRONMENTS))
@@ -72,7 +74,7 @@ torture: $(INSTALLED)  ## checkpoints under faults, a hundred kills, late ranks:
 	@$(BIN)/python -m pytest -q tests/torture -o faulthandler_timeout=0 $(ARGS)
 
 soak: $(INSTALLED)  ## 100 seeded faults in Slurm jobs that restart; ARGS="--faults 20 --seed 1"; root
-	@$(BIN)/python tests/slurm/soak.py $(ARGS)
+	@TEST_SLURM=$(SLURM) $(BIN)/python tests/slurm/soak.py $(ARGS)
 
 cluster-up:  ## NODES=2 emulated nodes to try things on: see tests/cluster/cluster.sh
 	@tests/cluster/install.sh

@@ -51,12 +51,12 @@ ENDS = f"{EXITS} or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
 JOB = "submitted_logs"
 RECOVERY = "test_recovery"
-FAULTS = (
-    f"{RECOVERY} or killed_rank or preempted or exception or cancelled or lightning or transformers"
-)
+FAULTS = f"{RECOVERY} or killed_rank or exception or lightning or transformers"
+STOPPING = "test_stopping"
 FIRST = {"checkpoint", "cli", "collectives", "compressors", "executors"}  # half of the time
 LONG = "long and not rare"
 PYTHON = (("MPITRAIN_EXECUTOR", "python"),)
+OLD_SLURM = (("TEST_SLURM", "22.05"),)
 
 TEST = [
     [
@@ -75,10 +75,19 @@ REST = [  # of a landing; what finds most comes first
         Suite("system", STARTS, LONG, note="(what starts ranks again, the long ones)"),
         Suite("slurm", FAULTS, "not rare", note="(faults)"),
         Suite("system", ENDS, "not long", note="(how jobs end)", mpi="openmpi", after=1),
-        Suite("slurm", RECOVERY, "not rare", "(restarts)", mpi="openmpi", after=2),
+        Suite(
+            "slurm",
+            f"{RECOVERY} or preempted or cancelled",
+            "not rare",
+            "(22.05)",
+            mpi="openmpi",
+            variables=OLD_SLURM,
+            after=2,
+        ),
         Suite("3", THREE, "not rare", "(what has other rounds there)", mpi="openmpi", after=3),
         Suite("rdma", marks="not rare", after=-2),  # at first it unpacks and boots, on one core
     ],
+    [Suite("slurm", STOPPING, "not rare", note="(cancel, preemption, time limit)")],
     [Suite("cluster", marks="not rare")],
     [
         Suite("2", marks=LONG, note="(the long ones)"),
@@ -101,6 +110,7 @@ ALL = [
     [Suite("pure", part=1, note="(part 1)"), Suite("pure", part=2, note="(part 2)")],
     [Suite("system", mpi="mpich"), Suite("slurm", mpi="mpich")],
     [Suite("system", mpi="openmpi"), Suite("slurm", mpi="openmpi")],
+    [Suite("slurm", note="22.05", mpi=mpi, variables=OLD_SLURM) for mpi in ENVIRONMENTS],
     *([Suite(ranks, mpi=mpi)] for mpi in ENVIRONMENTS for ranks in "2345"),
     *(
         [Suite("3", note="(without the native part)", mpi=mpi, variables=PYTHON)]

@@ -33,7 +33,7 @@ SECONDS = {
     "ranks": 1200,
     "cuda": 1200,
     "system": 1800,
-    "slurm": 1800,
+    "slurm": 3000,
     "cluster": 900,
     "site": 1500,
     "stand-in": 1500,

@@ -35,3 +35,12 @@ def pytest_generate_tests(metafunc):
     if (count := metafunc.config.getoption("repeat", 1)) > 1:
         metafunc.fixturenames.append("repetition")
         metafunc.parametrize("repetition", range(count))
+
+
+@pytest.fixture(autouse=True)
+def no_job_left(request):
+    """Cancel what a test has left in the session's queue: it would hold up the following ones."""
+    slurm = request.getfixturevalue("slurm") if "slurm" in request.fixturenames else None
+    yield
+    if slurm:
+        slurm.run("scancel", "--user=root")

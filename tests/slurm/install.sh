@@ -1,9 +1,7 @@
 #!/bin/bash
 # Install what a Slurm on emulated nodes needs; root only. Fails if it cannot.
 #
-#   install.sh          Debian 12's Slurm 22.05, and Debian 13's 24.11 in a folder of its own
-#   install.sh 22.05    only the former
-#
+# That is Debian 12's Slurm 22.05 and, unless TEST_SLURM=22.05, Debian 13's 24.11 in its own folder.
 # The newer one is unpacked with all its libraries, the C library too, and its programs are pointed
 # at those. LD_LIBRARY_PATH would reach the jobs, which must keep the libraries of this machine.
 set -euo pipefail
@@ -13,7 +11,7 @@ exec 9> "$folder.lock"  # suites start side by side
 flock 9
 "$(dirname "$0")/../install.sh" slurm-wlm slurmctld slurmd munge libpmix-dev iproute2 iptables \
     shellcheck patchelf 9>&-
-[ "${1:-}" != 22.05 ] && [ ! -e $folder/complete ] || exit 0
+[ "${TEST_SLURM:-}" != 22.05 ] && [ ! -e $folder/complete ] || exit 0
 
 rm -rf $folder
 mkdir -p $folder/apt/{lists,archives}/partial

@@ -60,7 +60,7 @@ SchedulerParameters=bf_interval=1,sched_interval=1,sched_min_interval=0
 SlurmdParameters=config_overrides
 ReturnToService=2
 MpiDefault=none
-KillWait=5
+KillWait=15
 MinJobAge=600
 SlurmctldTimeout=10
 SlurmdTimeout=10

@@ -128,7 +128,7 @@ def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     gone = job.until(lambda: not job.processes(), "no process to be left")
     job.wait("CANCELLED")
     assert job.restarts() == 0
-    assert gone < 5 + NAMED  # Slurm's KillWait is 5 s here
+    assert gone < 5 + NAMED
     assert job.outcome()[:1] != ["requeue"]
 
 

@@ -1,0 +1,179 @@
+"""Ordinary programs are cancelled, preempted, stopped and timed out on a real Slurm.
+
+The jobs run side by side: the README's loop, the same with `optimizer.stop_requested` and a
+DataLoader worker, plain DDP with `should_stop`, and a program with no signal handler.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from slurm.job import HERE, wait_for
+from support import readme
+
+PROGRAMS = {
+    "readme": readme.paced(),
+    "flag": readme.paced("optimizer.stop_requested").replace(
+        "batch_sampler=sampler", "batch_sampler=sampler, num_workers=1"
+    ),
+    "ddp": (HERE / "programs" / "plain_ddp.py").read_text(),
+    "no_handler": (HERE / "programs" / "no_handler.py").read_text(),
+}
+NODES = {"readme": "node[1-2]", "flag": "node[1-2]", "ddp": "node[2-3]", "no_handler": "node[1,3]"}
+SAVING = ("readme", "flag", "ddp")
+
+
+def submit(slurm, folder, name, directives=(), **keys):
+    (folder / name).mkdir(exist_ok=True)
+    (folder / name / "train.py").write_text(PROGRAMS[name])
+    keys = {"program": ["train.py"], "env": {"GLOO_SOCKET_IFNAME": "eth0"}, **keys}
+    directives = list(directives) or [f"--nodelist={NODES[name]}"]
+    return slurm.submit(folder / name, 0, directives=directives, **keys)
+
+
+def each(action, names=PROGRAMS):
+    """Return {name: action(name)}, run side by side."""
+    with ThreadPoolExecutor(len(names)) as pool:
+        return dict(zip(names, pool.map(action, names), strict=True))
+
+
+def starts(job):
+    """Return the step from which each start has trained."""
+    path = job.folder / "starts"
+    return [int(word) for word in path.read_text().split()] if path.exists() else []
+
+
+def training(slurm, folder, name, *directives, **keys):
+    job = submit(slurm, folder, name, directives, **keys)
+    job.until(lambda: starts(job), "to train")
+    return job
+
+
+def finish(job):
+    """Let the job run to its end; return its result."""
+    (job.folder / "fast").touch()
+    job.wait("COMPLETED")
+    assert job.outcome()[0] == "done"
+    return (job.folder / "result").read_bytes()
+
+
+def assert_gone(job, *states):
+    job.until(lambda: not job.processes(), "no process to be left")
+    job.wait(*states)
+    assert job.show("Restarts") == "0", job.text()
+
+
+@pytest.fixture(scope="module")
+def undisturbed(slurm, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("undisturbed")
+    results = each(lambda name: finish(submit(slurm, folder, name)), ["readme", "ddp"])
+    return {**results, "flag": results["readme"], "no_handler": b"finished"}
+
+
+def assert_resumes(slurm, folder, name, undisturbed):
+    job = submit(slurm, folder, name)
+    assert finish(job) == undisturbed[name]
+    assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
+
+
+def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path, undisturbed):
+    def cancel(name):
+        job = training(slurm, tmp_path, name)
+        slurm.run("scancel", job.number)
+        assert_gone(job, "CANCELLED")
+        assert job.outcome()[0] == "stop", job.text()
+        if name in SAVING:
+            assert_resumes(slurm, tmp_path, name, undisturbed)
+
+    each(cancel)
+
+
+@pytest.mark.parametrize("made", ["batch-job", "rank.0"])
+def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
+    def cancel(name):
+        job = submit(slurm, tmp_path, name, max_restarts=int(name != "readme"))
+        job.until(lambda: (job.out / made).exists(), made, every=0.02)
+        slurm.run("scancel", job.number)
+        assert_gone(job, "CANCELLED")
+        assert job.outcome()[:1] != ["requeue"] and "restart 1" not in job.text(), job.text()
+
+    each(cancel)
+
+
+@pytest.mark.parametrize("names", ["readme ddp no_handler", "flag"])  # three jobs fill the nodes
+def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path, undisturbed, names):
+    jobs = each(lambda name: training(slurm, tmp_path, name), names.split())
+    slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
+    for name, job in jobs.items():
+        job.until(lambda job=job: len(starts(job)) == 2, "to train again")
+        assert "outcome: requeue: preempted" in job.text()
+        assert finish(job) == undisturbed[name]
+        assert len(starts(job)) == 2 and (starts(job)[1] > 0) == (name in SAVING), job.text()
+        assert job.text().count("outcome: ") == 2, "Slurm 24.11 starts the script a third time"
+
+
+def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path, undisturbed):
+    def stop(name):
+        job = training(slurm, tmp_path, name)
+        slurm.ask(3, job, "stop")
+        if name not in SAVING:  # it trains on, until something else ends it
+            assert "asked to stop" in slurm.ask(3, job, "status")
+            job.hurt(0)
+        assert_gone(job, "FAILED")
+        assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0", job.text()
+        if name in SAVING:
+            assert_resumes(slurm, tmp_path, name, undisturbed)
+
+    each(stop)
+
+
+def test_at_the_time_limit_jobs_are_requeued_without_a_warning(slurm, tmp_path, undisturbed):
+    """Before a save is measured the margin is 80 s, so the programs that ask stop at once."""
+
+    def time_out(name):
+        job = submit(slurm, tmp_path, name, minutes=1, warn_seconds=0)
+        reason = "the time limit is near" if name in SAVING else "ended at the time limit"
+        wait_for(lambda: job.show("Restarts") != "0", "the requeue", job.text, every=1, seconds=200)
+        assert f"outcome: requeue: {reason}" in job.text(), job.text()
+        slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
+        assert finish(job) == undisturbed[name]
+        assert (starts(job)[-1] > 0) == (name in SAVING), job.text()
+
+    each(time_out)
+
+
+def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slurm, tmp_path):
+    job = training(slurm, tmp_path, "no_handler")
+    slurm.run("scontrol", "requeue", job.number)
+    job.until(lambda: len(starts(job)) == 2, "to train again")
+    slurm.run("scontrol", "requeuehold", job.number)
+    job.until(lambda: job.show("JobState") in ("PENDING", "REQUEUE_HOLD"), "to be held")
+    slurm.ask(3, job, "stop")
+    slurm.run("scontrol", "release", job.number)
+    job.wait("FAILED")
+    assert len(starts(job)) == 2 and "nothing to do: the run is stop" in job.text()
+
+
+def test_restarts_work_with_export_none_and_a_total_of_gpus(slurm, tmp_path):
+    keys = {"max_restarts": 1, "standby": "json", "spare_nodes": 1}
+    keys["setup"] = [f"PATH={slurm.run('printenv', 'PATH').strip()}"]  # to find this Slurm
+    job = training(slurm, tmp_path, "no_handler", "--export=NONE", "--gpus=6", **keys)
+    job.until_said("the standby ranks are ready")
+    assert starts(job) == [0], "standby ranks must not run the program"
+    job.hurt(1)
+    job.until(lambda: len(starts(job)) == 2, "the restart")
+    assert "watch-batch-host" in slurm.run("squeue", "--steps", "--format=%j")
+    finish(job)
+    ranks = [line.split() for line in (job.folder / "ranks").read_text().splitlines()]
+    assert [rank[1:] for rank in ranks] == [[str(job.out), "0,1"]] * 4
+    assert job.show("Restarts") == "0" and "could not be checked" not in job.text(), job.text()
+
+
+def test_a_requeue_keeps_the_nodes_that_the_user_has_excluded(slurm, tmp_path):
+    job = training(slurm, tmp_path, "no_handler", "--exclude=node1", nodes=1)
+    other = "node2" if job.show("BatchHost") == "node3" else "node3"
+    (job.out / "exclude").write_text(f"{other}\n")
+    job.hurt(0)
+    job.until(lambda: len(starts(job)) == 2, "to train again")
+    excluded = slurm.run("scontrol", "show", "hostnames", job.show("ExcNodeList"))
+    assert sorted(excluded.split()) == ["node1", other]
+    finish(job)
