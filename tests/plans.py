@@ -137,7 +137,7 @@ def turns(plan):
         return sorted(ALL, key=lambda turn: min(known.get(each.title, ("",))[0] for each in turn))
     if plan != "test" or refusal():
         return TABLE[plan]
-    job = Suite("slurm", JOB, note="(one job)")
+    job = Suite("slurm", JOB, note="(one job)", variables=OLD_SLURM)  # the system's own
     return [[job], *TEST]
 
 

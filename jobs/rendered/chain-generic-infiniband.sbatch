@@ -46,7 +46,7 @@ job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
 job=${job:-$SLURM_JOB_ID}
 ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is doing to the job
     fate=""
-    shown=" $(scontrol show job "$job" | tr '\n' ' ')" || return 0
+    shown=" $(SLURM_TIME_FORMAT=standard scontrol show job "$job" | tr '\n' ' ')" || return 0
     if [[ $shown =~ \ Restarts=([0-9]+) ]] && ((BASH_REMATCH[1] > ${SLURM_RESTART_COUNT:-0})); then
         fate="requeued by Slurm"
     elif [[ $shown == *" Reason=TimeLimit "* ]]; then
@@ -68,6 +68,8 @@ follow_slurm() {
         *) ask requeue "$fate" ;;
     esac
 }
+ask_slurm
+[[ $shown != *" Restarts=0 "* ]] || unset SLURM_RESTART_COUNT
 trap 'ask requeue "warned of the time limit"' USR1
 trap 'ask stop "$sigterm"; follow_slurm' TERM
 read_outcome() {
@@ -174,6 +176,7 @@ if [[ $fate && $fate != cancelled ]]; then
     case $outcome:$why in
         stop:"$sigterm"*) set_outcome requeue "$fate${why#"$sigterm"}" ;;
         requeue:"$fate"*) ;;
+        done: | "done:no outcome"*) set_outcome requeue "$fate" ;;
         requeue:* | failed:* | lost:*) set_outcome requeue "$fate; $why" ;;
     esac
 elif [[ $why == "$sigterm"* && $shown == *JobState=* ]]; then

@@ -68,7 +68,7 @@ job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
 job=${job:-$SLURM_JOB_ID}
 ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is doing to the job
     fate=""
-    shown=" $(scontrol show job "$job" | tr '\n' ' ')" || return 0
+    shown=" $(SLURM_TIME_FORMAT=standard scontrol show job "$job" | tr '\n' ' ')" || return 0
     if [[ $shown =~ \ Restarts=([0-9]+) ]] && ((BASH_REMATCH[1] > ${SLURM_RESTART_COUNT:-0})); then
         fate="requeued by Slurm"
     elif [[ $shown == *" Reason=TimeLimit "* ]]; then
@@ -91,6 +91,9 @@ follow_slurm() {
         *) ask requeue "$fate" ;;
     esac
 }
+ask_slurm
+# inherited from a job that has submitted this one
+[[ $shown != *" Restarts=0 "* ]] || unset SLURM_RESTART_COUNT
 # sent before the limit
 trap 'ask requeue "warned of the time limit"' USR1
 trap 'ask stop "$sigterm"; follow_slurm' TERM
@@ -100,9 +103,16 @@ read_outcome() {
 }
 set_outcome() { outcome=$1 why=$2 && replace outcome "$1" "$2" || true; }
 
-restarted=no
-[[ ${SLURM_RESTART_COUNT:-0} == 0 || ! -f $run_dir/batch-job ]] ||
-    [[ $(< "$run_dir/batch-job") != "$SLURM_JOB_ID" ]] || restarted=yes
+restarted=no job_ids=""
+# the jobs of this run, oldest first
+[[ ! -f $run_dir/batch-job ]] || job_ids=$(< "$run_dir/batch-job")
+if ((${SLURM_RESTART_COUNT:-0} > 0)) && grep -qxF "$SLURM_JOB_ID" <<< "$job_ids"; then
+    restarted=yes
+    if [[ $(tail -n 1 <<< "$job_ids") != "$SLURM_JOB_ID" ]]; then
+        echo "nothing to do: a newer job has taken over $run_dir"
+        exit 76
+    fi
+fi
 if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is final
     read_outcome
     [[ $why != "$sigterm"* ]] || outcome=requeue
@@ -118,8 +128,8 @@ if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is
     fi
 fi
 rm -f "$run_dir/stop" "$run_dir/outcome"
-replace batch-job "$SLURM_JOB_ID" || true
-# a SIGTERM may have come before its trap
+[[ $restarted == yes ]] || replace batch-job ${job_ids:+"$job_ids"} "$SLURM_JOB_ID" || true
+# the job may be cancelled or preempted already
 follow_slurm
 
 again() {  # run the job again, from the newest checkpoint
@@ -135,7 +145,7 @@ again() {  # run the job again, from the newest checkpoint
     fi
     # which Slurm sends to this script, and to what it calls, once the job is requeued
     trap "" TERM
-    if [[ $shown != *JobState=* || $shown == *" JobState=RUNNING "* || $fate == *"time limit" ]]; then
+    if [[ $fate != "requeued by Slurm" ]]; then
         scontrol requeue "$job" || echo "not requeued: submit a new job to resume"
     fi
     if [[ -s $run_dir/exclude ]]; then
@@ -260,6 +270,8 @@ if [[ $fate && $fate != cancelled ]]; then
     case $outcome:$why in
         stop:"$sigterm"*) set_outcome requeue "$fate${why#"$sigterm"}" ;;
         requeue:"$fate"*) ;;
+        # the program's own handler may have exited with 0
+        done: | "done:no outcome"*) set_outcome requeue "$fate" ;;
         # the SIGTERM may have caused that
         requeue:* | failed:* | lost:*) set_outcome requeue "$fate; $why" ;;
     esac

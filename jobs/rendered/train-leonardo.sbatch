@@ -51,7 +51,7 @@ job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
 job=${job:-$SLURM_JOB_ID}
 ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is doing to the job
     fate=""
-    shown=" $(scontrol show job "$job" | tr '\n' ' ')" || return 0
+    shown=" $(SLURM_TIME_FORMAT=standard scontrol show job "$job" | tr '\n' ' ')" || return 0
     if [[ $shown =~ \ Restarts=([0-9]+) ]] && ((BASH_REMATCH[1] > ${SLURM_RESTART_COUNT:-0})); then
         fate="requeued by Slurm"
     elif [[ $shown == *" Reason=TimeLimit "* ]]; then
@@ -73,6 +73,8 @@ follow_slurm() {
         *) ask requeue "$fate" ;;
     esac
 }
+ask_slurm
+[[ $shown != *" Restarts=0 "* ]] || unset SLURM_RESTART_COUNT
 trap 'ask requeue "warned of the time limit"' USR1
 trap 'ask stop "$sigterm"; follow_slurm' TERM
 read_outcome() {
@@ -81,9 +83,15 @@ read_outcome() {
 }
 set_outcome() { outcome=$1 why=$2 && replace outcome "$1" "$2" || true; }
 
-restarted=no
-[[ ${SLURM_RESTART_COUNT:-0} == 0 || ! -f $run_dir/batch-job ]] ||
-    [[ $(< "$run_dir/batch-job") != "$SLURM_JOB_ID" ]] || restarted=yes
+restarted=no job_ids=""
+[[ ! -f $run_dir/batch-job ]] || job_ids=$(< "$run_dir/batch-job")
+if ((${SLURM_RESTART_COUNT:-0} > 0)) && grep -qxF "$SLURM_JOB_ID" <<< "$job_ids"; then
+    restarted=yes
+    if [[ $(tail -n 1 <<< "$job_ids") != "$SLURM_JOB_ID" ]]; then
+        echo "nothing to do: a newer job has taken over $run_dir"
+        exit 76
+    fi
+fi
 if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is final
     read_outcome
     [[ $why != "$sigterm"* ]] || outcome=requeue
@@ -99,7 +107,7 @@ if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is
     fi
 fi
 rm -f "$run_dir/stop" "$run_dir/outcome"
-replace batch-job "$SLURM_JOB_ID" || true
+[[ $restarted == yes ]] || replace batch-job ${job_ids:+"$job_ids"} "$SLURM_JOB_ID" || true
 follow_slurm
 
 again() {  # run the job again, from the newest checkpoint
@@ -113,7 +121,7 @@ again() {  # run the job again, from the newest checkpoint
         exit 76
     fi
     trap "" TERM
-    if [[ $shown != *JobState=* || $shown == *" JobState=RUNNING "* || $fate == *"time limit" ]]; then
+    if [[ $fate != "requeued by Slurm" ]]; then
         scontrol requeue "$job" || echo "not requeued: submit a new job to resume"
     fi
     if [[ -s $run_dir/exclude ]]; then
@@ -225,6 +233,7 @@ if [[ $fate && $fate != cancelled ]]; then
     case $outcome:$why in
         stop:"$sigterm"*) set_outcome requeue "$fate${why#"$sigterm"}" ;;
         requeue:"$fate"*) ;;
+        done: | "done:no outcome"*) set_outcome requeue "$fate" ;;
         requeue:* | failed:* | lost:*) set_outcome requeue "$fate; $why" ;;
     esac
 elif [[ $why == "$sigterm"* && $shown == *JobState=* ]]; then

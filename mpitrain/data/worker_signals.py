@@ -4,10 +4,9 @@ Slurm, torchrun and a terminal signal every process of a job. A worker that died
 make torch raise in the rank before it has saved.
 """
 
-import atexit
 import functools
 import multiprocessing.sharedctypes
-import multiprocessing.util  # registers the exit handler that must run after ours
+import multiprocessing.util
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -23,7 +22,7 @@ def start(loader: Any) -> Iterator[Any]:
     if not (isinstance(loader, DataLoader) and loader.num_workers):
         return iter(loader)
     own = loader.worker_init_fn
-    loader.worker_init_fn = functools.partial(_init_worker, _exit_flag(), own)
+    loader.worker_init_fn = functools.partial(_init_worker, _exit_flag(os.getpid()), own)
     try:
         return iter(loader)
     finally:
@@ -31,10 +30,11 @@ def start(loader: Any) -> Iterator[Any]:
 
 
 @functools.cache
-def _exit_flag() -> Any:
-    """Return a shared flag that is set before multiprocessing ends its workers with SIGTERM."""
+def _exit_flag(pid: int) -> Any:
+    """Return a shared flag that is set before process `pid` ends its workers with SIGTERM."""
     flag = multiprocessing.sharedctypes.RawValue("b", 0)
-    atexit.register(setattr, flag, "value", 1)
+    # An atexit handler would run too late in a rank that multiprocessing has started.
+    multiprocessing.util.Finalize(None, setattr, (flag, "value", 1), exitpriority=0)
     return flag
 
 

@@ -98,3 +98,18 @@ def test_a_program_that_never_asks_dies_of_sigterm(environ, tmp_path):
     with training([sys.executable], code, tmp_path, environ) as process:
         process.terminate()
         assert process.wait(LIMIT) == -signal.SIGTERM
+
+
+@pytest.mark.long
+def test_a_rank_of_multiprocessing_ends_its_persistent_workers(environ):
+    code = """
+import multiprocessing, torch, mpitrain as mt
+def train():
+    global loader
+    sampler = mt.Sampler(8, batch_size=2)
+    loader = torch.utils.data.DataLoader(
+        range(8), batch_sampler=sampler, num_workers=1, persistent_workers=True)
+    print(sum(1 for _ in sampler.epochs(1) for _ in sampler.batches(loader)))
+multiprocessing.get_context("fork").Process(target=train).start()
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], env=environ, timeout=100) == b"4\n"

@@ -349,19 +349,21 @@ class Job:
             how = f"it is ended in {STOP_SECONDS:g} s"
             end = (time.monotonic() + STOP_SECONDS, 128 + number, f"ended by {name}")
             self.deadline = min(self.deadline or end, end)
-        request = self.run_dir / records.STOP
+        request, scheduler = self.run_dir / records.STOP, launch.batch_job()[0]
+        reason = outcome.TERMINATED if outcome.is_termination(number, scheduler) else ""
         try:
             self.run_dir.mkdir(parents=True, exist_ok=True)  # /tmp is tidied up in long runs
             outcome.note_signal(self.run_dir, number)
             if number not in WARNINGS:
-                reason = outcome.TERMINATED if number == signal.SIGTERM else ""
                 outcome.ask(self.run_dir, outcome.STOP, reason)
             elif not request.exists():  # what a batch script has written there stays
                 outcome.ask(self.run_dir, outcome.REQUEUE, f"warned by {name}")
             if request.exists():
                 os.utime(request, follow_symlinks=False)
-            else:  # a full disk may still have room for an empty file
-                filesystem.replace_file(request, b"")
+            else:  # a full disk may have room for an empty file, which is a final request
+                is_final = number not in WARNINGS and not (reason and scheduler)
+                text = b"" if is_final else relay.unwritten(self.run_dir).get(records.STOP, b"")
+                filesystem.replace_file(request, text)
         except OSError as error:
             self.say(f"the ranks cannot be asked to save: {request}: {error.strerror}; {how}")
             return

@@ -198,7 +198,8 @@ class Ending:
         chain: the first one also calls a handler that the program has installed.
         """
         def ask(number, frame):
-            self._ask(OF_SIGNAL[number])
+            is_termination = outcome.is_termination(number, launch.batch_job()[0])
+            self._ask("terminated" if is_termination else OF_SIGNAL[number])
             # Slurm and torchrun repeat their SIGTERM, which must not end a save. SIGKILL follows.
             repeats = launch.by_torchrun() or launch.allocation().job
             if not (number == signal.SIGTERM and repeats):

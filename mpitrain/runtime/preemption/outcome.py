@@ -23,6 +23,7 @@ run stops is decided in `ending`, and what may follow in `lifecycle`. Standard l
 """
 
 import os
+import signal
 from typing import NamedTuple
 
 from mpitrain.runtime import attempts, relay
@@ -87,6 +88,11 @@ def asked(run_dir):
         return None
     verdict, _, why = _read(run_dir, "stop").strip().partition("\n")
     return Outcome(REQUEUE if verdict == REQUEUE else STOP, why.strip())
+
+
+def is_termination(number, scheduler):
+    """Return whether `scheduler` may send this signal to preempt a job. LSF begins with SIGINT."""
+    return number == signal.SIGTERM or (number == signal.SIGINT and scheduler == "lsf")
 
 
 def state(run_dir):

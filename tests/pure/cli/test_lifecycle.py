@@ -36,11 +36,12 @@ ENTER = {
 }
 OBSERVE = "until [[ -e handled ]]; do sleep 0.01; done; mkdir seen; cp run/stop seen"
 CANCEL = "echo JobState=COMPLETING Restarts=0 > shown; kill -TERM $PPID"
+PREEMPT = "echo JobState=RUNNING Restarts=0 PreemptTime=2026 > shown"
 # What the ranks do, without a launcher that would correct their outcome.
 EVENTS = {
     life.STOP_REQUEST: f"{CANCEL}; {OBSERVE}",
     life.WARNING: f"kill -USR1 $PPID; {OBSERVE}",
-    life.PREEMPTION: "echo JobState=RUNNING Restarts=0 PreemptTime=2026 > shown; exit 1",
+    life.PREEMPTION: f"{PREEMPT}; exit 1",
     life.FINISH: "exit 0",
     life.EARLY_EXIT: "echo requeue > run/outcome; exit 75",
     life.LOSS: "exit 137",
@@ -79,7 +80,6 @@ def run_script(tmp_path, monkeypatch, capsys):
         Path(name).chmod(0o755)
     Path("run").mkdir()
     Path("nodes").write_text("node1\n")
-    Path("shown").write_text("JobState=RUNNING Restarts=0\n")
     Path("run.toml").write_text(
         'name = "a"\nprogram = ["a.py"]\npython = "./python"\nrun_dir = "run"\n'
     )
@@ -95,6 +95,7 @@ def run_script(tmp_path, monkeypatch, capsys):
         Path("script").write_text(re.sub(r"(?m)^trap '(.*)'", r"trap '\1; touch handled'", script))
         Path("event").write_text(event)
         Path("run/batch-job").write_text("7\n" if restarted else "6\n")
+        Path("shown").write_text(f"JobState=RUNNING Restarts={restarted:d}\n")
         subprocess.run(["bash", "-c", before], check=True, timeout=60)
         variables = environ | {"SLURM_RESTART_COUNT": "1"} if restarted else environ
         return subprocess.run(["bash", "script"], env=variables, timeout=60).returncode
@@ -147,7 +148,21 @@ def test_a_batch_script_follows_the_row(run_script, template, state, event, expe
 def test_slurm_says_what_a_sigterm_meant(run_script, template, shown, expected):
     run_script(template, f"echo {shown} > shown; kill -TERM $PPID; exit 143")
     assert outcome.state("run") == expected
-    assert Path("requeued").exists() == ("TimeLimit" in shown and template != "chain")
+    is_ours = expected == life.REQUEUE and "Restarts=0" in shown and template != "chain"
+    assert Path("requeued").exists() == is_ours
+
+
+@pytest.mark.parametrize("template", SLURM)
+@pytest.mark.parametrize("why, expected", [("", life.REQUEUE), ("all steps", life.DONE)])
+def test_a_preempted_program_is_done_only_if_it_says_so(run_script, template, why, expected):
+    event = f"printf 'done\\n{why}\\n' > run/outcome; {PREEMPT}"
+    assert state_after(template, run_script(template, event)) == expected
+
+
+@pytest.mark.parametrize("template", ["train", "pbs", "lsf"])
+def test_a_requeued_job_yields_to_a_newer_one(run_script, template):
+    assert run_script(template, "", "echo 8 >> run/batch-job", restarted=True) == 76
+    assert not Path("launched").exists()
 
 
 @pytest.mark.parametrize("template", ["train", "pbs", "lsf"])
