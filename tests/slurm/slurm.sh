@@ -7,7 +7,7 @@
 #   slurm.sh down         cancel the jobs, end the daemons, remove everything
 #
 # No systemd, nothing in /etc or /run: keys, sockets, state and logs are in one folder. Times are
-# short, so that a lost node is noticed within 25 s; a site has minutes. Root only.
+# short, so that a lost node is noticed within a minute; a site needs more. Root only.
 # TEST_SLURM chooses the version: 24.11 (default) or 22.05. Each node has two simulated GPUs.
 set -eu
 name=${MPITRAIN_CLUSTER:-mt}
@@ -17,8 +17,9 @@ cluster=$(dirname "$(readlink -f "$0")")/../cluster/cluster.sh
 export SLURM_CONF=$home/slurm.conf
 
 case ${TEST_SLURM:-24.11} in
-    22.05) prefix= ;;
-    24.11) prefix=/opt/mpitrain-slurm-24.11 PATH=/opt/mpitrain-slurm-24.11/usr/bin:$PATH ;;
+    22.05) prefix='' node_timeout=10 ;;
+    # A lost node delays a round of pings by 15 s. With less time, 24.11 gives up sound nodes too.
+    24.11) prefix=/opt/mpitrain-slurm-24.11 node_timeout=25; PATH=$prefix/usr/bin:$PATH ;;
     *) echo "TEST_SLURM=$TEST_SLURM: give 24.11 or 22.05" >&2; exit 2 ;;
 esac
 libraries=/usr/lib/$(uname -m)-linux-gnu
@@ -63,7 +64,7 @@ MpiDefault=none
 KillWait=15
 MinJobAge=600
 SlurmctldTimeout=10
-SlurmdTimeout=10
+SlurmdTimeout=$node_timeout
 MessageTimeout=10
 # no node forwards messages: a lost one would make others seem lost too
 TreeWidth=250
