@@ -53,6 +53,7 @@ ask() { stop_asked || replace stop "$@" || true; }
 job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
 job=${job:-$SLURM_JOB_ID}
 ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is doing to the job
+    local ending=" JobState=(COMPLETING|CANCELLED) "
     fate=""
     shown=" $(SLURM_TIME_FORMAT=standard scontrol show job "$job" | tr '\n' ' ')" || return 0
     if [[ $shown =~ \ Restarts=([0-9]+) ]] && ((BASH_REMATCH[1] > ${SLURM_RESTART_COUNT:-0})); then
@@ -62,9 +63,9 @@ ask_slurm() {  # sets `shown` to the job's record, and `fate` to what Slurm is d
     elif [[ $shown == *" Reason=NodeDown "* && $shown != *" JobState=RUNNING "* ]]; then
         fate="ended by a node failure"
     elif [[ $shown =~ \ PreemptTime=([0-9][^ ]*) ]] &&
-        [[ $shown == *" JobState=RUNNING "* || $shown == *" EndTime=${BASH_REMATCH[1]} "* ]]; then
+        [[ $shown == *" EndTime=${BASH_REMATCH[1]} "* || ! $shown =~ $ending ]]; then
         fate=preempted
-    elif [[ $shown =~ \ JobState=(COMPLETING|CANCELLED) ]]; then
+    elif [[ $shown =~ $ending ]]; then
         fate=cancelled
     fi
 }

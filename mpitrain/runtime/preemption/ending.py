@@ -195,7 +195,9 @@ class Ending:
     def catch(self, numbers, chain=False):
         """Let the first signal ask for a stop; a second of its kind does what it did before.
 
-        chain: the first one also calls a handler that the program has installed.
+        Args:
+            numbers: The signals, of SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
+            chain: If True, the first one also calls a handler that the program has installed.
         """
         def ask(number, frame):
             is_termination = outcome.is_termination(number, launch.batch_job()[0])

@@ -30,7 +30,7 @@ cp $run/stop $run/outcome
             "requeue: warned of the time limit",
         ),  # so many minutes before the limit
         (signal.SIGUSR2, 75, "requeue: warned of the time limit"),  # at the limit, ten minutes left
-        (signal.SIGTERM, 76, "stop: cancelled"),
+        (signal.SIGTERM, 76, "stop: ended by SIGTERM"),
     ],
 )
 def test_at_lsfs_signals_the_run_saves_and_exit_code_75_asks_for_another(

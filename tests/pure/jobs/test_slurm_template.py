@@ -106,6 +106,7 @@ def test_it_starts_as_many_ranks_as_slurm_gave(start, tmp_path):
     [
         ("done", 0, 0),
         ("done", 1, 0),
+        ("", 0, 0),  # on a full disk, or without the launcher
         ("stop", 76, 76),
         ("failed", 1, 1),
         ("failed", 3, 3),
@@ -117,7 +118,7 @@ def test_the_outcome_decides_and_not_the_exit_code(start, tmp_path, outcome, cod
     assert requeued(tmp_path) == []
 
 
-@pytest.mark.parametrize("outcome, code", [("requeue", 75), ("requeue", 0), ("", 137), ("", 0)])
+@pytest.mark.parametrize("outcome, code", [("requeue", 75), ("requeue", 0), ("", 137), ("", 75)])
 def test_a_saved_run_and_a_lost_launcher_are_run_again(start, tmp_path, outcome, code):
     assert start(OUTCOME=outcome, CODE=str(code)).wait(PATIENCE) == 75
     assert requeued(tmp_path) == ["requeue 7"]
@@ -216,7 +217,7 @@ echo "${answers[$(wc -l < asked)]}"
     "sinfo": "#!/bin/bash\n[[ -z $STALE ]] || (($(wc -l < asked) < 3)) || echo node1\n",
     "scontrol": """#!/bin/bash
 [[ $2 != hostnames ]] || exec tr , '\\n' <<< "$3"
-echo "$* after $(wc -l < asked)" >> requeued
+[[ $1 == show ]] || echo "$* after $(wc -l < asked)" >> requeued
 """,
     "scancel": '#!/bin/bash\necho "cancel $* after $(wc -l < asked)" >> requeued\n',
 }
