@@ -23,7 +23,7 @@ def test_a_ring_enters_each_switch_once(tmp_path):
     subprocess.run([str(HERE / "install.sh")], check=True)
     (tmp_path / "topology.conf").write_text(TOPOLOGY)
     with (
-        Cluster(4, f"mt0{os.getpid()}") as cluster,
+        Cluster(4, f"mtswitches{os.getpid()}") as cluster,
         Slurm(cluster, tmp_path / "topology.conf") as slurm,
     ):
         output = slurm.run(

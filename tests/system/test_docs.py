@@ -271,7 +271,7 @@ def test_the_hdf5_dataset_is_read_by_workers(start_method, environ, tmp_path):
 import h5py
 import torch
 import mpitrain as mt
-{snippets("getting-started.md")[1]}
+{snippets("getting-started.md")[0]}
 if __name__ == "__main__":
     comm = mt.init()
     dataset = Images("images.h5")

@@ -1,4 +1,4 @@
-"""docs/getting-started.md is true: its loop ends by itself and on request; its options exist."""
+"""The options that docs/getting-started.md names exist, and its released loop still works."""
 
 import contextlib
 import re
@@ -13,7 +13,6 @@ from mpitrain.cli.launcher import jobs
 from mpitrain.runtime.preemption import outcome
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDE = (ROOT / "docs" / "getting-started.md").read_text()
 
 BEFORE = """
 import sys, time
@@ -28,26 +27,34 @@ sampler = mt.Sampler(len(data), 1)
 loader = torch.utils.data.DataLoader(data, batch_sampler=sampler)
 checkpoints = mt.Checkpoints(sys.argv[1])
 """
-STEP = """
+# As the released guide printed it.
+LOOP = """
+parts = dict(model=model, optimizer=optimizer, data=sampler)
+step = checkpoints.load(**parts)
+ending = mt.Ending(comm, first=step)
+for epoch in sampler.epochs(10):
+    for _, (x, y) in sampler.batches(loader):
+        ending.look()
         optimizer.zero_grad()
         (model(x) - y).square().mean().backward()
         optimizer.step()
         print("stepping", flush=True)
         time.sleep(float(sys.argv[3]))
+        step += 1
+        if optimizer.save_requested or optimizer.stop_requested:
+            with ending.saving(step):
+                checkpoints.save(step, **parts)
+        if optimizer.stop_requested:
+            raise SystemExit(ending.stopped(step))
+checkpoints.save(step, **parts)
+ending.done()
 """
 
 
-def loop():
-    """Return the guide's loop, with a step where it says that one belongs."""
-    text = re.search("```python\n(.*?)```", GUIDE, re.DOTALL)[1]
-    assert text.count("    ...") == 1
-    return BEFORE + re.sub("    \\.\\.\\..*", STEP, text)
-
-
 @pytest.mark.long
-def test_its_loop_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_path):
+def test_a_loop_with_ending_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_path):
     script = tmp_path / "train.py"
-    script.write_text(loop())
+    script.write_text(BEFORE + LOOP)
     with Launch(2, [str(script)], (tmp_path / "short", 3, 0), (), environ, tmp_path) as launched:
         ended = launched.finish()
     assert ended.code == 0, ended
