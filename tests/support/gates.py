@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from line_counts import without_gc
 from patience import PATIENCE
 
 from mpitrain.executors.engine.engine import Engine
@@ -185,14 +186,15 @@ def interrupt(number, function):
             sys._clear_type_cache()
             raise KeyboardInterrupt
 
-    sys.setprofile(look)
-    try:
-        function()
-        return False
-    except KeyboardInterrupt:
-        return True
-    finally:
-        sys.setprofile(None)
+    with without_gc():
+        sys.setprofile(look)
+        try:
+            function()
+            return False
+        except KeyboardInterrupt:
+            return True
+        finally:
+            sys.setprofile(None)
 
 
 def lock_is_free(engine):

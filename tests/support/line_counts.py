@@ -1,6 +1,7 @@
-"""Counts the lines of mpitrain that a thread executes: a measure of work without a clock."""
+"""Counts the lines of Python that a thread executes: a measure of work without a clock."""
 
 import contextlib
+import gc
 import sys
 from collections import Counter
 from pathlib import Path
@@ -11,8 +12,20 @@ PACKAGE = str(Path(mpitrain.__file__).parent)
 
 
 @contextlib.contextmanager
-def count_lines():
-    """Yield a Counter of (file, line number), filled while the block runs."""
+def without_gc():
+    """Keep the finalizers of earlier tests' garbage out of a block that is traced."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@contextlib.contextmanager
+def count_lines(folder=PACKAGE):
+    """Yield a Counter of (file, line number) below `folder`, filled while the block runs."""
     counts = Counter()
 
     def on_line(frame, event, _):
@@ -20,14 +33,15 @@ def count_lines():
         return on_line
 
     def on_call(frame, event, _):
-        return on_line if frame.f_code.co_filename.startswith(PACKAGE) else None
+        return on_line if frame.f_code.co_filename.startswith(folder) else None
 
     before = sys.gettrace()
-    sys.settrace(on_call)
-    try:
-        yield counts
-    finally:
-        sys.settrace(before)
+    with without_gc():
+        sys.settrace(on_call)
+        try:
+            yield counts
+        finally:
+            sys.settrace(before)
 
 
 def superlinear(small, large, factor):

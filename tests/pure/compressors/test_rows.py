@@ -1,10 +1,10 @@
 """The chunks of all ranks in one call: the same bits as row by row, and no work per rank."""
 
-import sys
 from dataclasses import dataclass
 
 import pytest
 import torch
+from line_counts import count_lines
 
 from mpitrain.compressors import TABLE, Int8, RankContext, Segment, Sign, native, rows
 from mpitrain.compressors.exchange import chunk_bounds
@@ -52,29 +52,15 @@ def echoed(codec, values, size):
         return nbytes
 
 
-def lines_run(function):
-    lines = []
-
-    def trace(frame, event, arg):
-        lines.append(event)
-        return trace
-
-    previous = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        function()
-    finally:
-        sys.settrace(previous)
-    return lines.count("line")
-
-
 @pytest.mark.parametrize("name", CODECS)
 def test_4096_ranks_run_no_more_python_than_16(name, kernels):
     codec, lines = TABLE[name](), {}
     for size in (16, 4096):
         values = torch.ones(size * codec.unit)
         assert echoed(codec, values, size) < 2 * values.nbytes  # and the bounds are cached
-        lines[size] = lines_run(lambda: echoed(codec, values, size))  # noqa: B023
+        with count_lines(folder="") as counts:
+            echoed(codec, values, size)
+        lines[size] = counts.total()
     assert 0 < lines[4096] <= lines[16]
 
 

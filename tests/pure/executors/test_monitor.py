@@ -3,10 +3,10 @@
 import collections
 import json
 import os
-import sys
 import time
 
 import pytest
+from line_counts import count_lines
 
 from mpitrain.cli.launcher import why
 from mpitrain.executors.watchdog import analysis, copies, monitor, status, watch
@@ -222,24 +222,6 @@ def test_with_neither_files_nor_messages_each_node_analyses_its_own_pages(tmp_pa
     assert [finding["busy"] for finding in findings] == [False, True]
 
 
-def count_steps(function):
-    """Return how many lines of Python `function` runs, and its result."""
-    steps = 0
-
-    def trace(frame, event, argument):
-        nonlocal steps
-        steps += 1
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        result = function()
-    finally:
-        sys.settrace(before)
-    return steps, result
-
-
 def straggler(rank, size):
     return page(rank, size, "buckets" if rank else None)
 
@@ -278,7 +260,9 @@ def test_the_analysis_is_linear_in_the_ranks(make_page, monkeypatch):
             latest = [copies.Copy(RUN, 0, now, 1.0, True, pages)]
             if now == 1.0:
                 analyser.analyse(latest)
-        steps[size], report = count_steps(lambda a=analyser, c=latest: a.analyse(c))
+        with count_lines(folder="") as counts:
+            report = analyser.analyse(latest)
+        steps[size] = counts.total()
         assert report["waits"] and bool(report["deadlock"]) == (make_page is deadlock)
         assert make_page is pairs or len(json.dumps(report)) < 20_000
     assert steps[4096] <= 1.1 * 64 * steps[64]
