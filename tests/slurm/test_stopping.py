@@ -22,9 +22,9 @@ NODES = {"readme": "node[1-2]", "flag": "node[1-2]", "ddp": "node[2-3]", "no_han
 SAVING = ("readme", "flag", "ddp")
 
 
-def submit(slurm, folder, name, directives=(), **keys):
+def submit(slurm, folder, name, directives=(), source="", **keys):
     (folder / name).mkdir(exist_ok=True)
-    (folder / name / "train.py").write_text(PROGRAMS[name])
+    (folder / name / "train.py").write_text(source or PROGRAMS[name])
     keys = {"program": ["train.py"], "env": {"GLOO_SOCKET_IFNAME": "eth0"}, **keys}
     directives = list(directives) or [f"--nodelist={NODES[name]}"]
     return slurm.submit(folder / name, 0, directives=directives, **keys)
@@ -109,6 +109,18 @@ def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path, undisturb
         assert finish(job) == undisturbed[name]
         assert len(starts(job)) == 2 and (starts(job)[1] > 0) == (name in SAVING), job.text()
         assert job.text().count("outcome: ") == 2, "Slurm 24.11 starts the script a third time"
+
+
+def test_a_job_that_outlasts_its_grace_time_is_requeued(slurm, tmp_path):
+    ignore = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
+    job = training(slurm, tmp_path, "no_handler", source=ignore + PROGRAMS["no_handler"])
+    slurm.run("scontrol", "update", "PartitionName=train", "GraceTime=3")
+    try:
+        slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
+    finally:
+        slurm.run("scontrol", "update", "PartitionName=train", "GraceTime=60")
+    job.until(lambda: len(starts(job)) == 2, "to train again")
+    assert finish(job) == b"finished" and "cancelled" not in job.text(), job.text()
 
 
 def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path, undisturbed):
