@@ -23,6 +23,7 @@ from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.rawbytes import copy_into
 from mpitrain.config import child_environment
+from mpitrain.runtime import exit_hooks
 from mpitrain.utils import memfile
 
 BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]), sys.argv[2])"
@@ -54,7 +55,7 @@ class Background:
                     start_new_session=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL)
             self._socket, self._unread = mine, []
-            self._end = weakref.finalize(self, _ended, mine, self._process, os.getpid(),
+            self._end = weakref.finalize(self, _abandoned, mine, self._process, os.getpid(),
                                          self._unread)
         return self._process.pid
 
@@ -107,9 +108,15 @@ class Background:
 
     def close(self):
         """Let the process end what it has in hand, and wait for it."""
+        if self._end is not None and (finalizer := self._end.detach()):
+            _ended(*finalizer[2])
+        self._process = None
+
+    def abandon(self):
+        """Do what `close` does, where no caller can be told of an error: the exit then fails."""
         if self._end is not None:
             self._end()
-            self._process = None
+        self._process = None
 
 
 class Memory:
@@ -128,6 +135,12 @@ def _read_reply(line):
     for warning in reply["warnings"]:
         LOG.warning("%s", warning)
     return reply["error"]
+
+
+def _abandoned(sock, process, owner, unread):
+    _ended(sock, process, owner, unread)
+    if any(unread):
+        exit_hooks.fail_at_exit()
 
 
 def _ended(sock, process, owner, unread):

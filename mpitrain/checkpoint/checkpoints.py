@@ -106,8 +106,8 @@ class Checkpoints:
         self._coherent = coherent
         self._choose_writers()
         self._snapshots = None if local is None else Snapshots(
-            self._comm, self._directory, self._pruner, local, self._finish, self._background.close,
-            self._claims.protected)
+            self._comm, self._directory, self._pruner, local, self._finish,
+            self._background.abandon, self._claims.protected)
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
         if there and not (self._snapshots and self._snapshots.exist()):
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for

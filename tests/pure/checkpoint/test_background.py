@@ -265,11 +265,20 @@ checkpoints.save(2, model=torch.nn.Linear(3, 3), blocking=False)
 os.rename({directory!r}, {directory!r} + "-gone")
 process.send_signal(signal.SIGCONT)
 """
+CAUGHT = """
+try:
+    checkpoints.close()
+except Exception as error:
+    print("caught: a checkpoint was not saved:", error, file=sys.stderr)
+"""
 
 
 @pytest.mark.long
-def test_a_last_save_that_fails_with_nobody_to_ask_is_told_at_the_end(tmp_path):
-    text = LAST.format(path=sys.path, directory=str(tmp_path / "here"))
+@pytest.mark.parametrize(
+    ("ending", "code"), [("", 1), ("del checkpoints", 1), (CAUGHT, 0)], ids=["exit", "del", "close"]
+)
+def test_a_last_save_that_fails_with_nobody_to_ask_fails_the_exit(tmp_path, ending, code):
+    text = LAST.format(path=sys.path, directory=str(tmp_path / "here")) + ending
     done = subprocess.run(
         [sys.executable, "-c", text],
         timeout=PATIENCE,
@@ -278,5 +287,5 @@ def test_a_last_save_that_fails_with_nobody_to_ask_is_told_at_the_end(tmp_path):
         capture_output=True,
         env={**os.environ, "MPITRAIN_LAUNCH": "a name", "OMPI_COMM_WORLD_SIZE": "1"},
     )
-    assert done.returncode == 0, done
-    assert "mpitrain: a checkpoint was not saved: " in done.stderr and "here" in done.stderr
+    assert done.returncode == code, done
+    assert "a checkpoint was not saved: " in done.stderr and "here" in done.stderr
