@@ -77,7 +77,8 @@ def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(slurm, t
 
 def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path, straight):
     job = slurm.submit(tmp_path, STEPS, pace=0.5, env={"MPITRAIN_TIMEOUT": "15"})
-    job.until(lambda: job.saved() >= 5, "a checkpoint")
+    # A rank that stops within a second of a save is still excused by its announcement.
+    job.until(lambda: len(job.rows("step")) >= 8, "the steps after a checkpoint")
     culprit = job.hurt(1, signal.SIGSTOP)
     named = job.until_said(r"not arrived: rank 1")
     job.until(lambda: len(job.rows("start")) > 1, "to train again")

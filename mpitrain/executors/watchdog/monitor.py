@@ -83,6 +83,7 @@ class Monitor:
         self._analyser = Analyser(sum(map(len, layout.ranks)), self.nodes)
         self._period = COPY_EVERY * max(1, self.nodes / 2)
         self._next_copy = 0.0
+        self._sent_announcement = False  # in a copy outside a stall; the next tick replaces it
         self._backoff = Backoff(min(MAX_BACKOFF, self._period))
         # As the leader:
         self._copy: Copy | None = None  # the latest; None while this rank does not lead
@@ -114,12 +115,13 @@ class Monitor:
         if self._copy is not None:
             self._copy = None
             self._lease.release()
-            self._send(self._make_copy(self._read_pages(), self._period, False), now)
+            self._send_progress(now)
+        elif self._sent_announcement:
+            self._send_progress(now)
         elif self._rank == self._layout.ranks[self.node][0] and now >= self._next_copy:
             turn = 1.0 if self._next_copy else (self.node + 1) / self.nodes
             self._next_copy = now + turn * self._period
-            if (self._files is not None or self.connected) and self._lease.read()[0] is None:
-                self._send(self._make_copy(self._read_pages(), self._period, False), now)
+            self._send_progress(now)
 
     def wake_nodes(self) -> None:
         """Set `woken` on the first rank of every other node."""
@@ -129,6 +131,14 @@ class Monitor:
 
     def close(self) -> None:
         self._lease.release()
+
+    def _send_progress(self, now: float) -> None:
+        """Send a copy outside a stall, unless another rank leads."""
+        self._sent_announcement = False
+        if (self._files is not None or self.connected) and self._lease.read()[0] is None:
+            pages = self._read_pages()
+            self._sent_announcement = any(page["busy"] and not page["fate"] for page in pages)
+            self._send(self._make_copy(pages, self._period, False), now)
 
     def _lead(self, now: float) -> None:
         if self._copy is None:

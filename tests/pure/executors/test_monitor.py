@@ -159,6 +159,17 @@ def test_an_announcement_reaches_a_node_whose_clock_is_behind():
     assert analysis.find_wait(analysis.Analyser(2, 2).analyse(latest), "buckets", 8)["busy"]
 
 
+def test_an_announcement_that_has_ended_does_not_excuse_a_node_that_stops(make_job):
+    job = make_job(2)
+    job.states[2] = {"busy": "the first step"}
+    job.run(1, stalled=False)  # too short for a stall, but in the node's first copy
+    job.states[2] = {}
+    job.run(1, stalled=False)
+    job.stopped = {2, 3}
+    job.run(20)
+    assert [finding["busy"] for finding in job.findings()] == [False, False]
+
+
 def test_a_node_that_still_makes_progress_is_known_to_be_alive(make_job):
     """The others wait for it at the end of the program, beyond the timeout."""
     job = make_job(3)
