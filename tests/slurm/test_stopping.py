@@ -87,6 +87,16 @@ def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path, undisturbed):
     each(cancel)
 
 
+def test_a_cancelled_job_of_one_node_has_time_to_save(slurm, tmp_path, undisturbed):
+    """There mpiexec starts the ranks, and Slurm signals it too."""
+    keys = {"nodes": 1, "ranks_per_node": 2, "source": PROGRAMS["readme"].replace("0.3", "2")}
+    job = training(slurm, tmp_path, "readme", "--nodelist=node1", **keys)
+    slurm.run("scancel", job.number)
+    assert_gone(job, "CANCELLED")
+    assert job.outcome() == ["stop", "cancelled"], job.text()
+    assert_resumes(slurm, tmp_path, "readme", undisturbed)
+
+
 @pytest.mark.parametrize("made", ["batch-job", "rank.0"])
 def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
     def cancel(name):

@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, processes_with, until
@@ -174,6 +175,26 @@ def test_a_sigterm_that_comes_twice_is_one(start_launch):
     ended = asked.finish()
     assert ended.code == 76, ended
     assert "[0] saved" in ended.output and len(ended.errors) == 1, ended
+
+
+def test_ranks_have_time_to_save_when_a_scheduler_signals_mpiexec_too(start_launch, environ):
+    environ["PBS_JOBID"] = "7.server"
+    launched = start_launch(2, "slow_save.py")
+    for rank in "01":
+        launched.wait_for(f"[{rank}] stepping")
+    for pid in [launched.process.pid, *processes_with(f"MPITRAIN_RUN_DIR={launched.run_dir}")]:
+        os.kill(pid, signal.SIGTERM)
+    ended = launched.finish()
+    assert ended.code == 76 and {"[0] saved", "[1] saved"} <= set(ended.output), ended
+
+
+def test_ranks_that_outlive_mpiexec_are_killed(start_launch):
+    launched = start_launch(2, "slow_save.py")
+    launched.wait_for("stepping")
+    children = Path(f"/proc/{launched.process.pid}/task/{launched.process.pid}/children")
+    os.kill(int(children.read_text()), signal.SIGKILL)
+    assert launched.finish().code != 0
+    assert not processes_with(f"MPITRAIN_RUN_DIR={launched.run_dir}")
 
 
 def test_a_terminate_signal_asks_for_a_stop(start_launch):

@@ -53,6 +53,11 @@ class Command:
     here: bool = False   # all ranks run on this host
     export: object = None  # Open MPI: a pattern of the variables to pass to other nodes with -x
 
+    @property
+    def is_open_mpi(self):
+        """Whether this is Open MPI's mpiexec, which kills its ranks within a second of a signal."""
+        return self.mark in (output.OPEN_MPI, output.OPEN_MPI_4) or self.export is not None
+
     def words(self, environ):
         """Return `argv`, with what passes the variables `export` of `environ` to all ranks."""
         if not self.export or "OMPI_MCA_mca_base_env_list" in environ:  # which excludes -x

@@ -64,6 +64,10 @@ class Job:
         self.limit = time.monotonic() + left if left > 0 else None  # the last moment to requeue
         self.selector = selectors.DefaultSelector()
         self.process = None     # mpiexec or srun
+        # A scheduler signals every process of a job. Open MPI's mpiexec would then kill the ranks
+        # before they have saved, so it hears only SIGHUP. It unblocks the others in its ranks.
+        is_shielded = command.is_open_mpi and launch.batch_job(environ)[0]
+        self.end_signal = signal.SIGHUP if is_shielded else signal.SIGTERM
         self.signals = set()    # that have come
         self.interrupted_twice = False
         self.deaths = {}        # rank: its Death, as this process saw it
@@ -95,13 +99,13 @@ class Job:
         self.process = subprocess.Popen(
             self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
-            preexec_fn=tree.end_with_parent())
+            preexec_fn=tree.end_with_parent(self.end_signal))
         for pipe in (self.process.stdout, self.process.stderr):
             os.set_blocking(pipe.fileno(), False)
 
     def discard(self):
         """End a Job that was spawned and never entered."""
-        self.process.terminate()
+        self.process.send_signal(self.end_signal)
         self._kill()
         tree.kill_all(self.id, GONE_SECONDS)  # mpiexec may have been starting the ranks
         for resource in (self.process.stdout, self.process.stderr, self.selector, self.terminal):
@@ -136,7 +140,9 @@ class Job:
 
     def __exit__(self, *_):
         ended = self.records.look(surely=True).ended
-        lost = self.fault or self.ending or not ended.issuperset(self.deaths)
+        outlived = any(rank not in ended and tree.is_member(process.pid, self.id)
+                       for rank, process in self.records.processes.items())
+        lost = self.fault or self.ending or outlived or not ended.issuperset(self.deaths)
         if self.process.poll() is None or lost:
             self._kill()
         elif self.process.returncode < 0:
@@ -245,7 +251,7 @@ class Job:
                 self.deadline = (now, 130, "ended by a second interrupt")
             if self.deadline and now >= self.deadline[0]:
                 self.ending = (now, *self.deadline[1:])
-                self.process.terminate()
+                self.process.send_signal(self.end_signal)
         elif now - self.ending[0] > TERM_SECONDS:
             tree.kill(pid for pid in tree.members(self.id) if pid != self.process.pid)
             if now - self.ending[0] > 2 * TERM_SECONDS:

@@ -87,9 +87,18 @@ def kill_all(launch_id, seconds):
     return True
 
 
-def end_with_parent():
-    """Return what mpiexec's process does first: ask the kernel to end it when this one dies."""
+def end_with_parent(number=signal.SIGTERM):
+    """Return what mpiexec's process does first: ask for that signal when this process dies.
+
+    With any other than SIGTERM, it also blocks SIGINT and SIGTERM.
+    """
     if sys.platform != "linux":
         return None
     prctl = ctypes.CDLL(None).prctl  # found before the fork: the child may not load anything
-    return lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+    def prepare():
+        prctl(PR_SET_PDEATHSIG, number)
+        if number != signal.SIGTERM:
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGTERM])
+
+    return prepare
