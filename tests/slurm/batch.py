@@ -80,6 +80,7 @@ class Slurm:
         wait_for(
             lambda: "idle" in self.run("sinfo", "-h", "-n", f"node{node}", "-o", "%T"),
             f"node{node} to come back",
+            lambda: self.run("scontrol", "show", "node", f"node{node}") + self.run("squeue"),
         )
 
     def files(self, node, directory):
