@@ -13,17 +13,21 @@ import json
 import mmap
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
+import threading
 import weakref
 
 from mpitrain.checkpoint import fence
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.interpreter import command
 from mpitrain.checkpoint.rawbytes import copy_into
-from mpitrain.config import child_environment
+from mpitrain.config import child_environment, environment
 from mpitrain.runtime import exit_hooks
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.ending import SIGNALS
 from mpitrain.utils import memfile
 
 BOOT = "from mpitrain.checkpoint.writer import main; main(int(sys.argv[1]), sys.argv[2])"
@@ -40,6 +44,7 @@ class Background:
         self.job = None        # what is under way
         self._reply = None     # what the process said of it
         self._unread = []      # the reply that came while the process was being ended
+        self._pending = threading.Event()  # set until the reply is read
         self._process = self._socket = self._memory = self._end = None
 
     def start(self):
@@ -47,7 +52,7 @@ class Background:
         if self._process is None or self._process.poll() is not None:
             mine, theirs = socket.socketpair()
             attempt = fence.own_attempt()
-            with theirs:
+            with theirs, _stop_signals_blocked():
                 self._process = subprocess.Popen(
                     command(BOOT, str(theirs.fileno()), json.dumps(attempt)),
                     pass_fds=[theirs.fileno()],
@@ -56,7 +61,7 @@ class Background:
                     stderr=subprocess.DEVNULL)
             self._socket, self._unread = mine, []
             self._end = weakref.finalize(self, _abandoned, mine, self._process, os.getpid(),
-                                         self._unread)
+                                         self._unread, self._pending)
         return self._process.pid
 
     def snapshot(self, job, source_of):
@@ -71,6 +76,7 @@ class Background:
         """Hand `job` and the copied bytes to the process. options: for rank 0's pruning."""
         text = json.dumps({"job": job.plain(), "options": options}).encode()
         self.job = job
+        self._pending.set()
         try:
             socket.send_fds(self._socket, [len(text).to_bytes(8, "little")], [self._memory.file])
             self._socket.sendall(text)
@@ -83,8 +89,7 @@ class Background:
         Otherwise return what went wrong; that the process died, for one.
         """
         if self._reply is None and not self._end.alive:
-            died = f"the writer process of rank {self.job.rank} ended without a reply"
-            self._reply = self._unread.pop() if self._unread else died
+            self._reply = self._unread.pop()
         if self._reply is None and select.select([self._socket], [], [], seconds)[0]:
             with self._socket.makefile("rb") as replies:
                 try:
@@ -96,10 +101,13 @@ class Background:
             else:
                 code = self._process.wait()
                 self._reply = f"the writer process of rank {self.job.rank} ended with {code}"
+        if self._reply is not None:
+            self._pending.clear()
         return self._reply
 
     def settle(self):
         """Forget the save under way; a process that is not done with it is ended."""
+        self._pending.clear()
         if self._reply is None:
             self._process.kill()
         if self._reply is None or not self._end.alive or self._process.poll() is not None:
@@ -129,6 +137,16 @@ class Memory:
         self.map = mmap.mmap(self.file, max(1, nbytes))
 
 
+@contextlib.contextmanager
+def _stop_signals_blocked():
+    """Let a new process inherit that: a scheduler signals every process, also during a save."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def _read_reply(line):
     """Log the warnings of a writer's reply; return its error, '' if there is none."""
     reply = json.loads(line)
@@ -137,23 +155,26 @@ def _read_reply(line):
     return reply["error"]
 
 
-def _abandoned(sock, process, owner, unread):
-    _ended(sock, process, owner, unread)
-    if any(unread):
+def _abandoned(sock, process, owner, unread, pending):
+    """Wait for the last save; if it fails, so does the run, unless an exception ends it anyway."""
+    _ended(sock, process, owner, unread, pending)
+    if any(unread) and not hasattr(sys, "last_value"):
+        if run_dir := environment().run_dir:
+            why = f"a checkpoint was not saved: {unread[-1]}"
+            outcome.write(run_dir, outcome.Outcome(outcome.FAILED, why))
         exit_hooks.fail_at_exit()
 
 
-def _ended(sock, process, owner, unread):
+def _ended(sock, process, owner, unread, pending):
     """No further job will come: wait until the last one is written; say so if it failed."""
     if os.getpid() != owner:  # a forked child would shut the socket down for its parent, too
         return
     with sock, contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
         with sock.makefile("rb") as replies:
-            for line in replies:  # which nobody has asked for
-                error = _read_reply(line)
-                unread.append(error)
-                if error:
-                    print(f"mpitrain: a checkpoint was not saved: {error}", file=sys.stderr,
-                          flush=True)
+            unread.extend(map(_read_reply, replies))  # which nobody has asked for
+    if pending.is_set() and not unread:
+        unread.append("the writer process ended without a reply")
+    for error in filter(None, unread):
+        print(f"mpitrain: a checkpoint was not saved: {error}", file=sys.stderr, flush=True)
     process.wait()

@@ -17,6 +17,7 @@ from patience import PATIENCE, until
 from mpitrain.checkpoint import Checkpoints, exchange
 from mpitrain.checkpoint.verify import verify_file
 from mpitrain.errors import SaveFailed
+from mpitrain.runtime.preemption import outcome
 
 MODES = ["shared", "sharded"]
 
@@ -262,6 +263,8 @@ told = open(f"/proc/{{process.pid}}/environ").read()
 assert "MPITRAIN_LAUNCH" not in told and "OMPI_" not in told, told
 process.send_signal(signal.SIGSTOP)
 checkpoints.save(2, model=torch.nn.Linear(3, 3), blocking=False)
+"""
+GONE = """
 os.rename({directory!r}, {directory!r} + "-gone")
 process.send_signal(signal.SIGCONT)
 """
@@ -275,17 +278,36 @@ except Exception as error:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("ending", "code"), [("", 1), ("del checkpoints", 1), (CAUGHT, 0)], ids=["exit", "del", "close"]
+    ("ending", "code", "cause"),
+    [
+        (GONE, 1, "here"),
+        (GONE + "del checkpoints", 1, "here"),
+        ("process.kill()", 1, "ended without a reply"),
+        (GONE + CAUGHT, 0, "here"),
+    ],
+    ids=["exit", "del", "killed", "close"],
 )
-def test_a_last_save_that_fails_with_nobody_to_ask_fails_the_exit(tmp_path, ending, code):
-    text = LAST.format(path=sys.path, directory=str(tmp_path / "here")) + ending
+def test_a_last_save_that_fails_with_nobody_to_ask_fails_the_exit(tmp_path, ending, code, cause):
+    text = (LAST + ending).format(path=sys.path, directory=str(tmp_path / "here"))
+    variables = {"MPITRAIN_LAUNCH": "a name", "OMPI_COMM_WORLD_SIZE": "1"}
     done = subprocess.run(
         [sys.executable, "-c", text],
         timeout=PATIENCE,
         check=False,
         text=True,
         capture_output=True,
-        env={**os.environ, "MPITRAIN_LAUNCH": "a name", "OMPI_COMM_WORLD_SIZE": "1"},
+        env={**os.environ, **variables, "MPITRAIN_RUN_DIR": str(tmp_path)},
     )
     assert done.returncode == code, done
-    assert "a checkpoint was not saved: " in done.stderr and "here" in done.stderr
+    assert "a checkpoint was not saved: " in done.stderr and cause in done.stderr
+    left = outcome.read(tmp_path)
+    assert (left.verdict == "failed" and cause in left.why) if code else left is None
+
+
+def test_a_save_survives_the_signals_that_a_scheduler_sends_to_every_process(tmp_path):
+    checkpoints = Checkpoints(tmp_path)
+    path = checkpoints.save(1, model=model(1.0), blocking=False)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
+        checkpoints._background._process.send_signal(number)
+    checkpoints.close()
+    assert verify_file(path).step == 1
