@@ -9,6 +9,7 @@ notices it only by the directory's time stamp, which two changes in one clock ti
 """
 
 import contextlib
+import errno
 import json
 import os
 import time
@@ -85,3 +86,7 @@ def _read(job, what):
         return filesystem.read_file(f"{job.path}.{what}")
     except FileNotFoundError:  # cleared after a failure, or by the next attempt
         return None
+    except OSError as error:
+        if error.errno != errno.ESTALE:
+            raise
+        return b""  # another node is replacing it: the next look finds the new file

@@ -94,7 +94,8 @@ def replace_file(path: str | Path, data: bytes, durable: bool = False, mode: int
 def read_file(path: str | Path, limit: int | None = None) -> bytes:
     """Read a small file, or its first `limit` bytes.
 
-    On NFS the handle goes stale if another node replaces the file: it is then opened again.
+    On NFS the handle goes stale if another node replaces the file: it is then opened again, after
+    the directory, or the client would find the same handle in its cache.
     """
     for _ in range(STALE_REOPENS):
         try:
@@ -102,6 +103,7 @@ def read_file(path: str | Path, limit: int | None = None) -> bytes:
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
+        LookupCache(str(Path(path).parent)).refresh()
     return _read_regular(path, limit)
 
 

@@ -1,12 +1,15 @@
 """Saves that do not wait: what was true at the call is what is saved, whoever dies after it."""
 
 import contextlib
+import errno
 import json
 import os
 import signal
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +21,7 @@ from mpitrain.checkpoint import Checkpoints, exchange
 from mpitrain.checkpoint.verify import verify_file
 from mpitrain.errors import SaveFailed
 from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import filesystem
 
 MODES = ["shared", "sharded"]
 
@@ -302,6 +306,13 @@ def test_a_last_save_that_fails_with_nobody_to_ask_fails_the_exit(tmp_path, endi
     assert "a checkpoint was not saved: " in done.stderr and cause in done.stderr
     left = outcome.read(tmp_path)
     assert (left.verdict == "failed" and cause in left.why) if code else left is None
+
+
+def test_a_writer_waits_on_while_nfs_has_a_stale_handle_for_a_report(tmp_path):
+    job = SimpleNamespace(directory=str(tmp_path), path=str(tmp_path / "save"))
+    reads = [OSError(errno.ESTALE, "Stale file handle"), b"", b"7"]
+    with mock.patch.object(filesystem, "read_file", side_effect=reads):
+        assert exchange.ask(job, exchange.part(1)) == 7
 
 
 def test_a_save_survives_the_signals_that_a_scheduler_sends_to_every_process(tmp_path):
