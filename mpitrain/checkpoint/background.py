@@ -17,7 +17,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import weakref
 
 from mpitrain.checkpoint import fence
@@ -44,7 +43,7 @@ class Background:
         self.job = None        # what is under way
         self._reply = None     # what the process said of it
         self._unread = []      # the reply that came while the process was being ended
-        self._pending = threading.Event()  # set until the reply is read
+        self._pending = []     # until the reply is read: the error if none comes
         self._process = self._socket = self._memory = self._end = None
 
     def start(self):
@@ -76,7 +75,7 @@ class Background:
         """Hand `job` and the copied bytes to the process. options: for rank 0's pruning."""
         text = json.dumps({"job": job.plain(), "options": options}).encode()
         self.job = job
-        self._pending.set()
+        self._pending[:] = [f"the writer process of rank {job.rank} ended without a reply"]
         try:
             socket.send_fds(self._socket, [len(text).to_bytes(8, "little")], [self._memory.file])
             self._socket.sendall(text)
@@ -173,8 +172,8 @@ def _ended(sock, process, owner, unread, pending):
         sock.shutdown(socket.SHUT_WR)
         with sock.makefile("rb") as replies:
             unread.extend(map(_read_reply, replies))  # which nobody has asked for
-    if pending.is_set() and not unread:
-        unread.append("the writer process ended without a reply")
+    if not unread:
+        unread.extend(pending)
     for error in filter(None, unread):
         print(f"mpitrain: a checkpoint was not saved: {error}", file=sys.stderr, flush=True)
     process.wait()

@@ -274,7 +274,9 @@ def test_killing_one_rank_from_outside_ends_the_others(start_launch):
     until(lambda: not processes_with(mark))
 
 
-def test_killing_the_launcher_itself_leaves_no_rank(start_launch):
+@pytest.mark.parametrize("variables", [{}, {"PBS_JOBID": "7.server"}], ids=["shell", "batch job"])
+def test_killing_the_launcher_itself_leaves_no_rank(start_launch, environ, variables):
+    environ.update(variables)
     launched = start_launch(2, "steps.py")
     launched.wait_for("stepping")
     launched.process.kill()

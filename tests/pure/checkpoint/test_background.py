@@ -286,7 +286,7 @@ except Exception as error:
     [
         (GONE, 1, "here"),
         (GONE + "del checkpoints", 1, "here"),
-        ("process.kill()", 1, "ended without a reply"),
+        ("process.kill()", 1, "of rank 0 ended without a reply"),
         (GONE + CAUGHT, 0, "here"),
     ],
     ids=["exit", "del", "killed", "close"],
