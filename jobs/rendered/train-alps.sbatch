@@ -162,11 +162,13 @@ if ((max_restarts > 0)); then
     # Lost nodes are listed for this allocation only: a later one may get them back, repaired.
     restart_options+=(--min-nodes "$min_nodes" --exclude "$run_dir/exclude.current")
     rm -f "$run_dir/exclude.current"
-    if ((others = SLURM_JOB_NUM_NODES - 1)); then
+    if ((others = SLURM_JOB_NUM_NODES - 1)) && ! stop_asked; then
         log=$SLURM_JOB_NAME-$SLURM_JOB_ID.log
         remedy=(scancel)
         ((${SLURM_RESTART_COUNT:-0} >= max_requeues)) || remedy=(scontrol requeue)
         (
+            # After SIGTERM, srun can wait for a step that never started, and outlive the job.
+            trap '{ sleep 1; kill -KILL "$(jobs -p)"; exit; } 2> /dev/null' TERM
             unset "${!SLURM_GPUS@}" "${!SLURM_NTASKS_PER_@}" "${!SLURM_CPU_BIND@}" "${!SQUEUE_@}" \
                 "${!SINFO_@}" SLURM_DISTRIBUTION SLURM_HOSTFILE
             srun --job-name=watch-batch-host --nodes="$others" --ntasks="$others" \
@@ -174,9 +176,12 @@ if ((max_restarts > 0)); then
                 --gres=none --network=no_vni \
                 --no-kill --wait=0 --kill-on-bad-exit=0 --quiet --input=none --output=none \
                 bash -c "$(declare -f watch_batch_host; declare -p job log python run_dir); \"\$@\"" \
-                - watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}" ||
-                echo "watch-batch-host has ended with exit code $?: if $SLURMD_NODENAME is lost," \
-                    "the job idles until its time limit"
+                - watch_batch_host "$SLURMD_NODENAME" "${remedy[@]}" &
+            wait "$!" && exit
+            code=$?
+            ask_slurm
+            [[ $fate ]] || echo "watch-batch-host has ended with exit code $code:" \
+                "if $SLURMD_NODENAME is lost, the job idles until its time limit"
         ) &
     fi
 fi

@@ -10,6 +10,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -147,6 +148,18 @@ class Job:
     def until_said(self, pattern):
         """Return the seconds until the log has a match of `pattern`."""
         return self.until(lambda: re.search(pattern, self.text()), f"the log to say {pattern!r}")
+
+    def until_gone(self, *states):
+        """Return once the job has ended in one of `states` and none of its processes is left."""
+
+        def left():
+            pids = [str(pid) for pid in self.processes()]
+            shown = subprocess.run(["ps", "-fww", *pids], capture_output=True, text=True).stdout
+            return f"{shown}\n{self.text()}"
+
+        self.wait(*states)
+        # The limit is below KillWait, after which a stray srun ends by itself.
+        wait_for(lambda: not self.processes(), "no process to be left", left, seconds=10)
 
     def outcome(self):
         """Return the outcome's two lines, [] if there is none."""

@@ -57,8 +57,7 @@ def finish(job):
 
 
 def assert_gone(job, *states):
-    job.until(lambda: not job.processes(), "no process to be left")
-    job.wait(*states)
+    job.until_gone(*states)
     assert job.show("Restarts") == "0", job.text()
 
 

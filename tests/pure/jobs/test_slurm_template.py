@@ -1,5 +1,6 @@
 """jobs/slurm/train.sbatch, run by bash with a launcher and an scontrol that only take notes."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -58,6 +59,7 @@ def start(tmp_path):
             cwd="/",
             text=True,
             stdout=subprocess.PIPE,
+            start_new_session=True,
             env={
                 **JOB,
                 "PATH": path,
@@ -241,6 +243,32 @@ def test_with_restarts_fewer_good_nodes_are_enough(tmp_path, start, edited):
     flags = f"restarts 2 --standby torch --min-nodes 1 --exclude runs/{run.name}/exclude.current"
     assert flags in (tmp_path / "words").read_text()
     assert (run / "exclude.current").read_text() == "node2\n"
+
+
+def test_a_cancelled_job_leaves_no_srun_behind(tmp_path, start, edited):
+    """If its step is cancelled as it starts, the real srun outlives SIGTERM by KillWait + 2 s."""
+    (tmp_path / "srun").unlink()
+    (tmp_path / "srun").write_text('#!/bin/bash\ntrap "" TERM\ntouch ready\nexec sleep 1000\n')
+    (tmp_path / "srun").chmod(0o755)
+    process = start(BAD="", WAITS="yes", **edited)
+    try:
+        until((tmp_path / "ready").exists)
+        os.killpg(process.pid, signal.SIGTERM)
+        output, _ = process.communicate(timeout=PATIENCE)  # srun holds the pipe while it lives
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+    assert process.returncode == 76 and "watch-batch-host" not in output
+
+
+@pytest.mark.parametrize("preempted", ["", "2026-01-01T00:00:00"])
+def test_an_unwatched_batch_host_is_logged_unless_the_job_ends(tmp_path, start, edited, preempted):
+    (tmp_path / "srun").unlink()
+    (tmp_path / "srun").symlink_to("/bin/false")
+    process = start(BAD="", OUTCOME="done", PREEMPTED=preempted, **edited)
+    output, _ = process.communicate(timeout=PATIENCE)
+    said = "watch-batch-host has ended with exit code 1: if node1 is lost" in output
+    assert said == (not preempted)
 
 
 @pytest.mark.parametrize(
