@@ -26,7 +26,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
-from mpitrain.lightning import MPITrainStrategy, _append_history, last_checkpoint
+from mpitrain.lightning import MPITrainStrategy, last_checkpoint
+from mpitrain.lightning.history import append_history
 from mpitrain.runtime import attempts
 
 RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
@@ -349,7 +350,7 @@ def history():
     old, strategy = attempts.Attempt(str(root), "old", 0), MPITrainStrategy()
     old._replace(id="new").make_current()
     with mock.patch.object(attempts, "own", old):
-        for change in (strategy.remove_checkpoint, lambda path: _append_history(str(root), path)):
+        for change in (strategy.remove_checkpoint, lambda path: append_history(str(root), path)):
             with pytest.raises(mt.errors.SaveFailed, match="belongs to attempt 0"):
                 change(str(older))
     with mock.patch.object(attempts, "own", old._replace(id="new")):

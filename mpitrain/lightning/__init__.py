@@ -9,33 +9,35 @@ from __future__ import annotations
 import math
 import os
 import signal
-import sys
 import time
 import warnings
-from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Mapping
 from typing import Any
 
 import torch.distributed as dist
-from torch.utils.data import DataLoader, IterableDataset
 
 from mpitrain import config
 from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
-from mpitrain.data import Sampler
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
-from mpitrain.utils.filesystem import revalidate
 
 try:
-    from lightning.fabric.utilities.cloud_io import get_filesystem
     from lightning.pytorch import Callback, Trainer
     from lightning.pytorch.plugins.environments import SLURMEnvironment
     from lightning.pytorch.strategies import DDPStrategy
     from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+
+    from mpitrain.lightning.history import append_history, is_truncated, read_history
+    from mpitrain.lightning.loaders import (
+        PositionedLoader,
+        has_our_sampler,
+        reload_train_loader,
+        set_epoch,
+    )
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "lightning":
         raise
@@ -47,7 +49,6 @@ __all__ = ["MPITrainStrategy", "last_checkpoint"]
 
 KEY = "mpitrain"
 STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
-HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
 
 
 def last_checkpoint(trainer: Trainer) -> str | None:
@@ -58,8 +59,8 @@ def last_checkpoint(trainer: Trainer) -> str | None:
     """
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
-    for path in reversed(_read_history(trainer.default_root_dir)):
-        if not _is_truncated(path):
+    for path in reversed(read_history(trainer.default_root_dir)):
+        if not is_truncated(path):
             return path
         rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
     return None
@@ -203,7 +204,7 @@ class MPITrainStrategy(DDPStrategy):
         root = trainer.default_root_dir
         path = os.path.join(root, f"{STOPPED}{self._step}.ckpt")
         trainer.save_checkpoint(path, weights_only=False)
-        history = _read_history(root) if self.is_global_zero else []
+        history = read_history(root) if self.is_global_zero else []
         stops = [old for old in history if old.startswith(os.path.join(root, STOPPED))]
         for old in stops[:-2]:  # keep a spare: an asynchronous save may still be in progress
             self.remove_checkpoint(old)
@@ -244,7 +245,7 @@ class MPITrainStrategy(DDPStrategy):
             fence.check(f"save {filepath}")
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if resumable and self.is_global_zero:
-            _append_history(trainer.default_root_dir, str(filepath))
+            append_history(trainer.default_root_dir, str(filepath))
             if self._monitor is not None:
                 self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
 
@@ -267,19 +268,19 @@ class MPITrainStrategy(DDPStrategy):
                 "compressor or synchronizer"
             )
         if self._trainer.train_dataloader is not None:
-            _reload_train_loader(self._trainer)
+            reload_train_loader(self._trainer)
 
     def process_dataloader(self, dataloader: object) -> object:
         """Skip the batches that a resumed run has done, and set the epoch of an `mt.Sampler`."""
         stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
         trainer, resumed = self._trainer, self._loaded is not None
-        if not (trainer.training and (resumed or _has_our_sampler(dataloader))):
+        if not (trainer.training and (resumed or has_our_sampler(dataloader))):
             return dataloader
         if stateful:  # Lightning loads its position, but sets the epoch after it has begun to load
-            _set_epoch(dataloader, trainer.current_epoch)
+            set_epoch(dataloader, trainer.current_epoch)
             return dataloader
         warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        return _PositionedLoader(
+        return PositionedLoader(
             dataloader, lambda: trainer.current_epoch, self._batches_done, self._restore_generators
         )
 
@@ -334,128 +335,8 @@ class _AfterBatch(Callback):
             trainer.strategy._after_batch(batch_idx)
 
 
-class _PositionedLoader:
-    """`loader` in `epoch()`, without its first `batches_done()` batches.
-
-    The callbacks run when the first batch is fetched. By then Lightning has set the sampler's
-    epoch and its own counters.
-    """
-
-    def __init__(
-        self,
-        loader: Any,
-        epoch: Callable[[], int],
-        batches_done: Callable[[], int],
-        restore_generators: Callable[[], None],
-    ) -> None:
-        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done)
-        vars(self).update(_restore_generators=restore_generators)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_loader"), name)
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __iter__(self) -> Iterator[Any]:
-        if _has_our_sampler(self._loader):  # Lightning does not set the epoch of a batch sampler
-            self._loader.batch_sampler.set_epoch(self._epoch())
-        done = self._batches_done()
-        batches = _skip(self._loader, done) if done else self._loader
-        self._restore_generators()  # starting an iterator draws a seed, and skipping may draw more
-        yield from batches
-
-
-def _has_our_sampler(loader: object) -> bool:
-    return isinstance(getattr(loader, "batch_sampler", None), Sampler)
-
-
-def _skip(loader: Any, count: int) -> Iterator[Any]:
-    """Return a started iterator at batch `count`. A plain DataLoader loads no skipped batch."""
-    if hasattr(loader, "__len__") and not isinstance(
-        getattr(loader, "dataset", 0), IterableDataset
-    ):
-        count %= max(len(loader), 1)  # the shorter of several loaders is cycled
-        if type(loader) is DataLoader and loader.batch_sampler is not None:
-            names = "num_workers collate_fn pin_memory timeout worker_init_fn generator"
-            names += " multiprocessing_context prefetch_factor"
-            options = {name: getattr(loader, name) for name in names.split()}
-            rest: Any = islice(loader.batch_sampler, count, None)
-            return iter(DataLoader(loader.dataset, batch_sampler=rest, **options))
-    batches = iter(loader)
-    for _ in islice(batches, count):
-        pass
-    return batches
-
-
-def _reload_train_loader(trainer: Any) -> None:
-    """Replace a loader that `estimated_stepping_batches` started before the position was known."""
-    every = trainer.reload_dataloaders_every_n_epochs
-    trainer.reload_dataloaders_every_n_epochs = -sys.maxsize  # due in any epoch
-    try:
-        trainer.fit_loop.setup_data()
-    finally:
-        trainer.reload_dataloaders_every_n_epochs = every
-
-
-def _set_epoch(loader: Any, epoch: int) -> None:
-    for owner in (loader, getattr(loader, "batch_sampler", None)):
-        sampler: Any = getattr(owner, "sampler", None)
-        if hasattr(sampler, "set_epoch"):
-            sampler.set_epoch(epoch)
-
-
 def _validates_after(trainer: Trainer, batch_idx: int) -> bool:
     """Return whether `val_check_interval` ends with this batch."""
     index = batch_idx if trainer.check_val_every_n_epoch else trainer.fit_loop.total_batch_idx
     interval = trainer.val_check_batch or math.inf
     return trainer.enable_validation and (index + 1) % interval == 0
-
-
-def _read_history(root: str) -> list[str]:
-    """Return the listed checkpoints that exist. `ModelCheckpoint` removes old ones."""
-    path = os.path.join(root, HISTORY)
-    lines = get_filesystem(root).read_text(path).splitlines() if _exists(path) else []
-    paths = [line if "://" in line else os.path.join(root, line) for line in lines]
-    return [path for path in paths if _exists(path)]
-
-
-def _exists(path: str) -> bool:
-    """Raise I/O errors, which the `exists` of fsspec takes for a missing file."""
-    if "://" not in path:
-        revalidate(path)  # after a restart, NFS may remember that the last attempt missed it
-    try:
-        get_filesystem(path).info(path)
-    except FileNotFoundError:
-        return False
-    return True
-
-
-def _is_truncated(path: str) -> bool:
-    """Return whether a file begins like the zip archive of `torch.save`, but lacks its end.
-
-    Lightning overwrites `last.ckpt` with a copy from the temporary directory, which a kill cuts.
-    """
-    filesystem = get_filesystem(path)
-    if filesystem.info(path)["type"] == "directory":  # of another CheckpointIO
-        return False
-    with filesystem.open(path, "rb") as file:
-        is_zip = b"PK\3\4".startswith(file.read(4))
-        file.seek(max(file.size - 22, 0))  # the end record has 22 bytes
-        return is_zip and file.read(4) != b"PK\5\6"
-
-
-def _append_history(root: str, saved: str) -> None:
-    """List `saved` last. Paths below `root` are relative, so that the run can be moved."""
-    root, saved = (path if "://" in path else os.path.abspath(path) for path in (root, saved))
-    paths = [*(path for path in _read_history(root) if path != saved), saved]
-    text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
-    filesystem, history = get_filesystem(root), os.path.join(root, HISTORY)
-    filesystem.makedirs(root, exist_ok=True)
-    temporary = os.path.join(root, fence.temporary_name(HISTORY))
-    filesystem.write_text(temporary, text)
-    fence.check(f"list {saved} in {history}")
-    filesystem.mv(temporary, history)

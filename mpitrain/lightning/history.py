@@ -1,0 +1,58 @@
+"""Lists the checkpoints of a Lightning run in the order in which they were written."""
+
+from __future__ import annotations
+
+import os
+
+from lightning.fabric.utilities.cloud_io import get_filesystem
+
+from mpitrain.checkpoint import fence
+from mpitrain.utils.filesystem import revalidate
+
+HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
+
+
+def read_history(root: str) -> list[str]:
+    """Return the listed checkpoints that exist. `ModelCheckpoint` removes old ones."""
+    path = os.path.join(root, HISTORY)
+    lines = get_filesystem(root).read_text(path).splitlines() if _exists(path) else []
+    paths = [line if "://" in line else os.path.join(root, line) for line in lines]
+    return [path for path in paths if _exists(path)]
+
+
+def _exists(path: str) -> bool:
+    """Raise I/O errors, which the `exists` of fsspec takes for a missing file."""
+    if "://" not in path:
+        revalidate(path)  # after a restart, NFS may remember that the last attempt missed it
+    try:
+        get_filesystem(path).info(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def is_truncated(path: str) -> bool:
+    """Return whether a file begins like the zip archive of `torch.save`, but lacks its end.
+
+    Lightning overwrites `last.ckpt` with a copy from the temporary directory, which a kill cuts.
+    """
+    filesystem = get_filesystem(path)
+    if filesystem.info(path)["type"] == "directory":  # of another CheckpointIO
+        return False
+    with filesystem.open(path, "rb") as file:
+        is_zip = b"PK\3\4".startswith(file.read(4))
+        file.seek(max(file.size - 22, 0))  # the end record has 22 bytes
+        return is_zip and file.read(4) != b"PK\5\6"
+
+
+def append_history(root: str, saved: str) -> None:
+    """List `saved` last. Paths below `root` are relative, so that the run can be moved."""
+    root, saved = (path if "://" in path else os.path.abspath(path) for path in (root, saved))
+    paths = [*(path for path in read_history(root) if path != saved), saved]
+    text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
+    filesystem, history = get_filesystem(root), os.path.join(root, HISTORY)
+    filesystem.makedirs(root, exist_ok=True)
+    temporary = os.path.join(root, fence.temporary_name(HISTORY))
+    filesystem.write_text(temporary, text)
+    fence.check(f"list {saved} in {history}")
+    filesystem.mv(temporary, history)

@@ -1,0 +1,86 @@
+"""Starts a training loader at the batch at which a resumed run continues."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from mpitrain.data import Sampler
+
+
+class PositionedLoader:
+    """`loader` in `epoch()`, without its first `batches_done()` batches.
+
+    The callbacks run when the first batch is fetched. By then Lightning has set the sampler's
+    epoch and its own counters.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        epoch: Callable[[], int],
+        batches_done: Callable[[], int],
+        restore_generators: Callable[[], None],
+    ) -> None:
+        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done)
+        vars(self).update(_restore_generators=restore_generators)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        if has_our_sampler(self._loader):  # Lightning does not set the epoch of a batch sampler
+            self._loader.batch_sampler.set_epoch(self._epoch())
+        done = self._batches_done()
+        batches = _skip(self._loader, done) if done else self._loader
+        self._restore_generators()  # starting an iterator draws a seed, and skipping may draw more
+        yield from batches
+
+
+def has_our_sampler(loader: object) -> bool:
+    return isinstance(getattr(loader, "batch_sampler", None), Sampler)
+
+
+def _skip(loader: Any, count: int) -> Iterator[Any]:
+    """Return a started iterator at batch `count`. A plain DataLoader loads no skipped batch."""
+    if hasattr(loader, "__len__") and not isinstance(
+        getattr(loader, "dataset", 0), IterableDataset
+    ):
+        count %= max(len(loader), 1)  # the shorter of several loaders is cycled
+        if type(loader) is DataLoader and loader.batch_sampler is not None:
+            names = "num_workers collate_fn pin_memory timeout worker_init_fn generator"
+            names += " multiprocessing_context prefetch_factor"
+            options = {name: getattr(loader, name) for name in names.split()}
+            rest: Any = islice(loader.batch_sampler, count, None)
+            return iter(DataLoader(loader.dataset, batch_sampler=rest, **options))
+    batches = iter(loader)
+    for _ in islice(batches, count):
+        pass
+    return batches
+
+
+def reload_train_loader(trainer: Any) -> None:
+    """Replace a loader that `estimated_stepping_batches` started before the position was known."""
+    every = trainer.reload_dataloaders_every_n_epochs
+    trainer.reload_dataloaders_every_n_epochs = -sys.maxsize  # due in any epoch
+    try:
+        trainer.fit_loop.setup_data()
+    finally:
+        trainer.reload_dataloaders_every_n_epochs = every
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    for owner in (loader, getattr(loader, "batch_sampler", None)):
+        sampler: Any = getattr(owner, "sampler", None)
+        if hasattr(sampler, "set_epoch"):
+            sampler.set_epoch(epoch)
