@@ -18,7 +18,11 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.batch_norm import SyncBatchNorm
     from mpitrain.checkpoint.checkpoints import Checkpoints
     from mpitrain.comm.communicator import Communicator
-    from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_parameters
+    from mpitrain.comm.replicas import (
+        average_parameters,
+        broadcast_optimizer_state,
+        broadcast_parameters,
+    )
     from mpitrain.comm.stopping import should_stop
     from mpitrain.comm.world import init, is_initialized, shutdown
     from mpitrain.compressors import (
@@ -74,7 +78,7 @@ _HOMES = {
     "batch_norm": "SyncBatchNorm",
     "checkpoint.checkpoints": "Checkpoints",
     "comm.communicator": "Communicator",
-    "comm.replicas": "broadcast_optimizer_state broadcast_parameters",
+    "comm.replicas": "average_parameters broadcast_optimizer_state broadcast_parameters",
     "comm.stopping": "should_stop",
     "comm.world": "init is_initialized shutdown",
     "compressors": "BF16 DGC FP16 QSGD EFSign FastSGD GTopK Int4 Int8 Natural "
@@ -104,7 +108,7 @@ __all__ = [
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS",
-    "LASG", "FastSGD", "SparseLoCo",
+    "LASG", "FastSGD", "SparseLoCo", "average_parameters",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

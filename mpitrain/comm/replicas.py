@@ -8,6 +8,8 @@ import contextlib
 import hashlib
 import re
 from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import torch
 
@@ -15,7 +17,10 @@ from mpitrain.comm.world import current
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.executors.runners.spans import check_one
 from mpitrain.utils import flatten
+from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.protocols import Comm
 
+IN_PLACE_BYTES = 1 << 20  # from this size on, packing a tensor with others saves little time
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # of a function, say: another one on each rank
 
 
@@ -142,6 +147,67 @@ def _broadcast(tensors, comm, root):
             for memory, value in flatten.split(flat, part):
                 memory.copy_(value)
         flat = value = None  # freed before the next is allocated
+
+
+@torch.no_grad()
+def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
+    """Average `tensors` over the ranks in place; return their bytes. Collective."""
+    packed = for_each_large(tensors, partial(comm.all_reduce, op="mean"))
+    for bucket in flatten.buckets(packed):
+        flat = flatten.join(bucket)
+        comm.all_reduce(flat, op="mean")
+        for tensor, mean in flatten.split(flat, bucket):
+            tensor.copy_(mean)
+    return sum(tensor.nbytes for tensor in tensors)
+
+
+@torch.no_grad()
+def for_each_large(
+    tensors: Sequence[torch.Tensor], collective: Callable[[torch.Tensor], object]
+) -> list[torch.Tensor]:
+    """Run an in-place `collective` on each large tensor, and return the others, to be packed."""
+    for tensor in tensors:
+        if tensor.nbytes >= IN_PLACE_BYTES:  # not by strides, in which ranks may differ
+            memory = flatten.memory_of(tensor)
+            collective(values := memory.contiguous())
+            memory.copy_(values)
+    return [tensor for tensor in tensors if tensor.nbytes < IN_PLACE_BYTES]
+
+
+def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None:
+    """Average floating-point parameters and buffers over the ranks, in place. Collective.
+
+    Use it for a moving average or a teacher that follows a replica through its local steps.
+
+    Args:
+        model: A module with the same names and shapes on all ranks.
+        comm: Default: the Communicator of `mpitrain.init`. With DDP, pass `state.comm`.
+
+    Raises:
+        UsageError: `model` is not a module.
+        Disagreement: On all ranks, if their shapes or dtypes differ.
+    """
+    if not isinstance(model, torch.nn.Module):
+        raise UsageError(f"model={model!r:.60}: give a torch.nn.Module")
+    average_differing(dict([*model.named_parameters(), *model.named_buffers()]), comm or current())
+
+
+def average_differing(tensors: Mapping[str, torch.Tensor], comm: Comm) -> list[str]:
+    """Average the floating-point tensors that differ; return their names. Collective."""
+    found = differing({name: digest(x) for name, x in tensors.items() if has_mean(x)}, comm)
+    compare([fact for name in found for fact in _tensor_facts(repr(name), tensors[name])], comm)
+    average_tensors([tensors[name] for name in found], comm)
+    return found
+
+
+def differing(digests: Mapping[str, int], comm: Comm) -> list[str]:
+    """Return the names that all ranks have, but not with the same digest. Collective."""
+    first = comm.broadcast_object(digests)
+    flags = [[name not in digests, digests.get(name) != value] for name, value in first.items()]
+    if flags:
+        flags = comm.all_reduce(torch.tensor(flags, device="cpu").float(), "max").tolist()
+    pairs = zip(first, flags, strict=True)
+    return [name for name, (missing, differs) in pairs if differs and not missing]
 
 
 def names(model, params):

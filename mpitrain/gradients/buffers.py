@@ -33,7 +33,7 @@ class Buffers:
     def start(self) -> None:
         """Launch the collectives, which supersede any deferred values."""
         self._deferred.clear()
-        for buffers in flatten.buckets(self._tensors()):
+        for buffers in flatten.buckets(self.tensors()):
             flat = flatten.join(buffers)
             if self._mode == "mean":
                 work = self._channel.all_reduce(flat, op="mean", what="buffers")
@@ -61,7 +61,13 @@ class Buffers:
                 data.copy_(new)
         self._deferred.clear()
 
-    def _tensors(self) -> list[torch.Tensor]:
+    def synchronize(self) -> None:
+        """Make all buffers equal now, also those that a graph needs. Collective."""
+        self.start()
+        self.finish()
+        self.update()
+
+    def tensors(self) -> list[torch.Tensor]:
         unique = {}  # modules may share a buffer
         for module, name in self._names:
             buffer = module._buffers.get(name)

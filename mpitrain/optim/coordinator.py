@@ -147,7 +147,7 @@ class Coordinator:
         if isinstance(rounds := strategy.rounds, LocalRounds):
             cleanup.callback(rounds.extended_timeout.close)
             warns = comm.rank == 0 and comm.size > 1
-            for handle in UnsyncedWarning(rounds).watch(model) if warns else ():
+            for handle in UnsyncedWarning(strategy).watch(model) if warns else ():
                 cleanup.callback(handle.remove)
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)

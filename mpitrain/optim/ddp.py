@@ -7,7 +7,7 @@ optimizer tell the `Strategy` when a step has happened.
 from __future__ import annotations
 
 import weakref
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from math import nan
 from types import SimpleNamespace
 from typing import Any
@@ -87,9 +87,9 @@ def register_synchronizer(
 ) -> DDPState:
     """Let a DDP model take local steps: `optimizer.step()` averages the replicas once per round.
 
-    All ranks must call it before the first backward, and make the same number of steps. Call
-    `synchronize()` on the result before you evaluate or save the model. Buffers are broadcast when
-    parameters are averaged, instead of in every forward.
+    All ranks must call it before the first backward, and make the same number of steps. Evaluate
+    inside the result's `averaged_model()`, and call its `synchronize()` after the last step.
+    Buffers are broadcast when parameters are averaged, instead of in every forward.
 
     Args:
         model: A `DistributedDataParallel` model without a communication hook.
@@ -169,7 +169,9 @@ class DDPState:
         parts = self.comm, ddp.module, optimizer, params, names, options
         weak_optimizer: Any = optimizer and weakref.proxy(optimizer)  # `cleanup` refers to `sync`
         sync = SchedulerSync(weak_optimizer, scaler)
-        self._strategy = strategy = Strategy(*parts, sync, lambda on: None, cleanup)
+        self._strategy = strategy = Strategy(
+            *parts, sync, lambda on: None, cleanup, ignored=ddp.parameters_to_ignore
+        )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         reducer.strategy, reducer.finish = strategy, self._end_backward
         self._add_hooks(ddp, cleanup)
@@ -188,7 +190,7 @@ class DDPState:
             ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
             cleanup.callback(rounds.extended_timeout.close)
             if self.comm.rank == 0 and self.comm.size > 1:
-                handles += UnsyncedWarning(rounds, "state").watch(ddp.module)
+                handles += UnsyncedWarning(self._strategy, "state").watch(ddp.module)
         for handle in handles:
             cleanup.callback(handle.remove)
 
@@ -243,6 +245,7 @@ class DDPState:
             )
 
     def _before_step(self, *_: object) -> None:
+        self._strategy.before_step()
         self._stepping = True
         self._strategy.rounds.begin()
 
@@ -256,9 +259,7 @@ class DDPState:
         strategy = self._strategy
         self._reducer.accumulating = self._awaits_step = False
         if self._owns_buffers and not strategy.rounds.local:
-            strategy.buffers.start()
-            strategy.buffers.finish()
-            strategy.buffers.update()
+            strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
         strategy.step()
         if trace.on:
@@ -274,7 +275,14 @@ class DDPState:
     @property
     def in_sync(self) -> bool:
         """Whether all ranks have the same model, which is false within a round of local steps."""
-        return self._strategy.rounds.level
+        return self._strategy.level
+
+    def averaged_model(self) -> AbstractContextManager[None]:
+        """Return a context for evaluation, which changes no bit of the training that follows.
+
+        All ranks must enter it. See `DistributedOptimizer.averaged_model`.
+        """
+        return self._open().model_average.temporarily()
 
     def synchronize(self) -> None:
         """End the round of local steps, so that all ranks have the same model. Collective."""

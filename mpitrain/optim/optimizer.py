@@ -145,6 +145,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if gradients.attendance.joining:
                 gradients.settle()
                 parts.joining.begin_step()
+            strategy.before_step()
             result = strategy.update(parts.update.step, closure, vars(self))
             if strategy.step():
                 self._end_round()
@@ -219,7 +220,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def synchronize(self, gradients: bool = True) -> None:
         """Wait until all gradients are averaged and all parameters are updated.
 
-        All ranks must call it. With local steps it averages the replicas, as an evaluation needs.
+        All ranks must call it. With local steps it ends the round; see also `averaged_model`.
         If nothing is pending, it costs one all-reduce of 64 bytes.
 
         Args:
@@ -230,8 +231,31 @@ class DistributedOptimizer(torch.optim.Optimizer):
             parts.gradients.settle(parts.changes.unchanged_on_all_ranks)
         parts.gradients.attendance.announce("synchronize", (gradients,))
         parts.update.synchronize(gradients)
-        parts.strategy.rounds.finish()
+        if self._in_join:  # ranks without batches follow only the method's own collectives
+            parts.strategy.rounds.finish()
+        else:
+            parts.strategy.model_average.synchronize()
         self.steps += parts.strategy.pop_steps()
+
+    @contextmanager
+    def averaged_model(self) -> Iterator[None]:
+        """Return a context for evaluation, which changes no bit of the training that follows.
+
+        All ranks must enter it. With local steps the model holds the mean of the replicas, for one
+        dense all-reduce and one copy in host memory. Afterwards each replica and the global random
+        generators are restored, and the round continues. A save inside stores the evaluated model.
+        If ranks can be at different steps (ASP, Backup, `join`), it calls `synchronize` instead.
+
+        Example:
+            ```python
+            with optimizer.averaged_model():
+                loss = evaluate(model)
+            ```
+        """
+        if self._parts.strategy.rounds.uneven:
+            self.synchronize(gradients=False)
+        with self._parts.strategy.model_average.temporarily():
+            yield
 
     @contextmanager
     def join(self, divide: str = "active") -> Iterator[None]:

@@ -2,10 +2,11 @@
 
 `transport` reduces gradient buckets, dense or compressed. `rounds` decides after each step whether
 the ranks synchronize. Stored state is {"rounds": ..., "kept": {kind: {parameter name: tensor}}}.
+A save inside `averaged_model()` adds "replica"; see `model_average`.
 """
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -26,6 +27,7 @@ from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
 from mpitrain.synchronizers import LASG, SSP, Gossip, Stale, outer_momentum
@@ -49,6 +51,7 @@ class Strategy:
     """What the ranks send and when. The constructor is collective.
 
     set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
+    `ignored` names the parameters of `model` that are each rank's own.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class Strategy:
         sync: SchedulerSync,
         set_hooks: Callable[[bool], None],
         cleanup: ExitStack,
+        ignored: Container[str] = (),
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
@@ -83,7 +87,7 @@ class Strategy:
         flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
         dense = BSP(self.channel, options["algorithm"], flags)
         self.transport: BSP | CompressedTransport = dense
-        self.buffers = Buffers(model, options["buffers"], self.channel)
+        self.buffers = self._model_buffers = Buffers(model, options["buffers"], self.channel)
         self.rounds: Rounds = EveryStep()
         self.codecs: dict[int, Compressor] = {}  # by parameter index
         self._meter = Meter(comm.size)
@@ -98,17 +102,23 @@ class Strategy:
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
+        self._configure_compression(dense)
+        trained = dict(zip(names, params, strict=True))
+        others = {name: p for name, p in model.named_parameters() if name not in ignored}
+        self.model_average = ModelAverage(comm, self.rounds, trained, others, self._model_buffers)
+
+    def _configure_compression(self, dense: BSP) -> None:
         self.needs_scale = any(
             codec.feedback or getattr(codec, "absolute", False) for codec in self.codecs.values()
         )
         self.keeps_state = any(
             codec.feedback or getattr(codec, "notes", ()) for codec in self.codecs.values()
         )
-        sync.may_scale |= self.needs_scale
+        self._sync.may_scale |= self.needs_scale
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
             self.layout = {"codes": self.codecs, "apart": True, "part": inf}
-            if comm.control.timed:
+            if self._comm.control.timed:
                 self._add_tuner(dense)
 
     def _add_tuner(self, dense: BSP) -> None:
@@ -126,7 +136,7 @@ class Strategy:
         compressor, synchronizer = compressor_of(options), options["synchronizer"]
         if self.between_nodes:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
-            buffers = Buffers(model, options["buffers"], dense.lane)
+            buffers = self._model_buffers = Buffers(model, options["buffers"], dense.lane)
         if compressor is not None and comm.size > 1:
             self.codecs = compressors.assign_compressors(compressor, params, self._names)
         codecs = list(self.codecs.values())
@@ -218,6 +228,10 @@ class Strategy:
         if self.stateful and getattr(self._comm, "single_queue", False):
             self._pipeline.next_phase(skip_newest=True)
 
+    def before_step(self) -> None:
+        """Call it before the optimizer changes parameters or gradients. Local."""
+        self.model_average.before_step()
+
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
         if self._carryover.pending:
@@ -261,6 +275,11 @@ class Strategy:
         return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
 
     @property
+    def level(self) -> bool:
+        """Whether all ranks have the same model, if only temporarily."""
+        return self.rounds.level or self.model_average.active
+
+    @property
     def nbytes(self) -> tuple[int, int]:
         """The bytes sent, and those of dense gradients. Cheap, unlike `traffic`."""
         meter = self._meter
@@ -278,13 +297,14 @@ class Strategy:
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
-        self.rounds.finish()
+        self.model_average.synchronize()
         if self.stateful:
             self._pipeline.wait_all()
 
     def average(self) -> None:
         """Drain, then average residuals and per-rank optimizer state. Collective."""
         self.drain()
+        self.model_average.rewind_generators()
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()
         for kind, state in self._states:
@@ -311,10 +331,14 @@ class Strategy:
         current = [(kind, state.state_dict(self._names)) for kind, state in self._states]
         for kind, tensors in (*current, *self._carryover.state_dict(self._names).items()):
             kept.setdefault(kind, {}).update(tensors)
-        return {"rounds": self.rounds.state(), "kept": kept}
+        state = {"rounds": self.rounds.state(), "kept": kept}
+        if replica := self.model_average.state_dict():
+            state["replica"] = replica
+        return state
 
     def load(self, saved: dict[str, Any]) -> list[str]:
         """Load what `state` has returned; return descriptions of the parts that are dropped."""
+        self.model_average.load_state_dict(saved.get("replica", {}))
         self.rounds.load(saved.get("rounds", {}))
         if isinstance(self.transport, CompressedTransport):
             self.transport.clear_rounding_errors()

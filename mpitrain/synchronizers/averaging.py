@@ -15,9 +15,10 @@ from typing import Any, cast
 import torch
 
 from mpitrain._compat import renamed_arguments, renamed_members
+from mpitrain.comm.replicas import average_tensors
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalMethod
-from mpitrain.synchronizers.optimizer_state import average_optimizer_state, average_tensors
+from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (
     Flats,
@@ -32,7 +33,9 @@ from mpitrain.synchronizers.replica import (
     wait,
 )
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.user_code import warn
 
+SHORT_ROUNDS, SHORT_SHARE = 3, 0.1  # warn when so many rounds, and this share of all, end early
 TIMING_ROUNDS = 3  # the first exchange includes setup, and the third round reports the second
 
 
@@ -185,7 +188,8 @@ class Averaging(LocalMethod):
         self._in_place = not callable(outer) and outer.synchronizes and not delay
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
-        self._anchors_equal = False
+        self._full_rounds = self._short_rounds = 0  # of this process
+        self._anchors_equal = self._warned = False
         self._loaded_anchors: dict[int, torch.Tensor] = {}  # of a state saved within a round
 
     @property
@@ -249,7 +253,20 @@ class Averaging(LocalMethod):
         for fragment in self._fragments:
             fragment.receive()
             fragment.outer.finish(fragment.replica)
+        self._short_rounds += self._age > 0
         self.in_sync, self._age = True, 0
+        self._check_short_rounds()
+
+    def _check_short_rounds(self) -> None:
+        short, total = self._short_rounds, self._short_rounds + self._full_rounds
+        if self._warned or self._tools.comm.rank or short < max(SHORT_ROUNDS, SHORT_SHARE * total):
+            return
+        self._warned, every = True, self._period.every
+        warn(
+            f"saves, snapshots or synchronize() have cut {short} of {total} rounds of local steps "
+            f"short, which changes what is trained: save every {total // short * every} steps, or "
+            f"another multiple of every={every}, and evaluate inside averaged_model()"
+        )
 
     def gather_state(self) -> None:
         self._outer.gather_state([fragment.replica for fragment in self._fragments])
@@ -305,6 +322,7 @@ class Averaging(LocalMethod):
         self._period.end_round(summary)
         self._age = 0  # also on ranks that are out of batches
         self._rounds += 1
+        self._full_rounds += 1
         if self._moments and self._rounds % self._moments == 0:
             tools.meter.send(average_optimizer_state(tools.optimizer, tools.comm), 2)
 

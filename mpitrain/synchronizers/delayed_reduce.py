@@ -11,13 +11,12 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from mpitrain.comm.replicas import broadcast_parameters
+from mpitrain.comm.replicas import broadcast_parameters, for_each_large
 from mpitrain.compressors import list_compressors
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import Closure, LocalMethod
-from mpitrain.synchronizers.optimizer_state import for_each_large
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (

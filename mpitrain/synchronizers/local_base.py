@@ -241,9 +241,7 @@ class LocalRounds(Rounds):
         self._has_snapshot = False  # what the program does to the model next is not a local step
 
     def _sync_buffers(self) -> None:
-        self._tools.buffers.start()
-        self._tools.buffers.finish()
-        self._tools.buffers.update()  # safe: the new parameters invalidate every autograd graph
+        self._tools.buffers.synchronize()  # the new parameters invalidate every autograd graph
 
     def _shadow(self, control: Callable[[], object]) -> None:
         """Take part in the other ranks' events without training, until all are out of batches."""
@@ -268,7 +266,8 @@ class UnsyncedWarning:
     names `evaluated`, `saved` and `rounds`; copies do not warn.
     """
 
-    def __init__(self, rounds: Rounds, owner: str = "opt") -> None:
+    def __init__(self, rounds: Any, owner: str = "opt") -> None:
+        """`rounds.level` says whether all ranks have the same model."""
         self._owner = owner  # the object with the method synchronize()
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
@@ -289,7 +288,9 @@ class UnsyncedWarning:
             self.rounds = None
             warnings.warn(
                 f"the program {action} the model of one rank, which has taken local steps since "
-                f"the last synchronization: call {self._owner}.synchronize() on all ranks first",
+                f"the last synchronization: do it on all ranks inside `with "
+                f"{self._owner}.averaged_model():`, or call {self._owner}.synchronize() on all "
+                "ranks first",
                 stacklevel=5,
             )
 

@@ -1,21 +1,18 @@
 """Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
-from mpitrain.comm.replicas import broadcast_tree
+from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils import flatten
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
-
-IN_PLACE_BYTES = 1 << 20  # from this size on, packing a tensor with others saves little time
 
 
 def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
@@ -37,31 +34,6 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
             optimizer.state[params[i]] = tree_map(partial(_to_device, params[i]), state)
     values = [states[i][key] for i in sorted(common) for key in sorted(states[i], key=str)]
     return average_tensors([value for value in values if _has_mean(value)], comm)
-
-
-@torch.no_grad()
-def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
-    """Average `tensors` over the ranks in place; return their bytes. Collective."""
-    packed = for_each_large(tensors, partial(comm.all_reduce, op="mean"))
-    for bucket in flatten.buckets(packed):
-        flat = flatten.join(bucket)
-        comm.all_reduce(flat, op="mean")
-        for tensor, mean in flatten.split(flat, bucket):
-            tensor.copy_(mean)
-    return sum(tensor.nbytes for tensor in tensors)
-
-
-@torch.no_grad()
-def for_each_large(
-    tensors: Sequence[torch.Tensor], collective: Callable[[torch.Tensor], object]
-) -> list[torch.Tensor]:
-    """Run an in-place `collective` on each large tensor, and return the others, to be packed."""
-    for tensor in tensors:
-        if tensor.nbytes >= IN_PLACE_BYTES:  # not by strides, in which ranks may differ
-            memory = flatten.memory_of(tensor)
-            collective(values := memory.contiguous())
-            memory.copy_(values)
-    return [tensor for tensor in tensors if tensor.nbytes < IN_PLACE_BYTES]
 
 
 def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:

@@ -196,7 +196,7 @@ def test_a_part_loses_no_update_in_any_order_of_rank_and_thread():
 def test_a_model_in_several_parts_gets_every_update_once(options, monkeypatch):
     monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / 4)
     monkeypatch.setattr(asp, "part_bytes", lambda params: 8192)
-    monkeypatch.setattr("mpitrain.synchronizers.optimizer_state.IN_PLACE_BYTES", 8192)
+    monkeypatch.setattr("mpitrain.comm.replicas.IN_PLACE_BYTES", 8192)
 
     def program(comm):
         net = torch.nn.ParameterList(torch.zeros(32, 64) for _ in range(3))

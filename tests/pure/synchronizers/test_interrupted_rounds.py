@@ -201,7 +201,7 @@ class Complex(torch.nn.Module):
     ids=["complex", "lists", "a layer of each rank"],
 )
 def test_a_save_has_one_state_of_all_ranks(make, optimizer, entries, monkeypatch):
-    monkeypatch.setattr("mpitrain.synchronizers.optimizer_state.IN_PLACE_BYTES", 5000)
+    monkeypatch.setattr("mpitrain.comm.replicas.IN_PLACE_BYTES", 5000)
 
     def program(comm):
         net = make()

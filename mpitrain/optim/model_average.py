@@ -1,0 +1,173 @@
+"""Makes one model of the replicas of local steps: temporarily, or after a synchronization.
+
+Within `ModelAverage.temporarily` the model holds the mean, and this rank's replica waits in host
+memory. A save there ends the round on the replica, as it would outside. The checkpoint then holds
+the evaluated mean as its model, and the weights to continue from in the method's state.
+"""
+
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy
+import torch
+from torch import Tensor
+
+from mpitrain.comm.replicas import average_tensors, differing
+from mpitrain.errors import UsageError
+from mpitrain.gradients.buffers import Buffers
+from mpitrain.synchronizers.rounds import Rounds
+from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.flatten import memory_of
+from mpitrain.utils.protocols import Comm
+from mpitrain.utils.user_code import warn
+
+Named = Mapping[str, Tensor]
+
+
+class ModelAverage:
+    """`trained` are the optimizer's parameters, and `others` the rest of the model's."""
+
+    def __init__(
+        self, comm: Comm, rounds: Rounds, trained: Named, others: Named, buffers: Buffers
+    ) -> None:
+        self._comm, self._rounds, self._buffers = comm, rounds, buffers
+        self._trained = trained
+        self._params = {name: p for name, p in {**others, **trained}.items() if has_mean(p)}
+        self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
+        self._warned = False
+        self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`
+        self._tensors: Named = {}  # those that hold the mean
+        self._replica: Named = {}  # their own values
+        self._digests: dict[str, int] = {}  # of the mean
+
+    @property
+    def active(self) -> bool:
+        """Whether the model holds the temporary mean."""
+        return bool(self._tensors)
+
+    def before_step(self) -> None:
+        if self.active:
+            raise UsageError("optimizer.step() inside averaged_model(): end that block first")
+        if self._initial is None and self._rounds.local:
+            others = self._params.keys() - self._trained.keys()
+            self._initial = {name: digest(self._params[name]) for name in others}
+
+    @contextmanager
+    def temporarily(self) -> Iterator[None]:
+        """Put the mean into the model; afterwards restore replica and generators. Collective."""
+        if self._restore_generators is not None:
+            yield
+            return
+        restore_generators = self._restore_generators = _snapshot_generators()
+        averages = self._rounds.local and not self._rounds.uneven
+        try:
+            if averages:
+                self._put_mean()
+            yield
+            changed = self._tensors.keys() - self._unchanged()
+            if averages and any(self._comm.all_gather_object(bool(changed & self._trained.keys()))):
+                self.synchronize()  # or the program's change would count as a local update
+        finally:
+            _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
+            self._tensors, self._replica, self._restore_generators = {}, {}, None
+            restore_generators()
+
+    def rewind_generators(self) -> None:
+        """Let a save within `temporarily` store the generators from which training continues."""
+        if self._restore_generators is not None:
+            self._restore_generators()
+
+    def synchronize(self) -> None:
+        """End the round, and average the weights that the method has left apart. Collective."""
+        mean = _copies(self._tensors)
+        _write(self._tensors, self._replica)
+        self._rounds.finish()
+        if self._rounds.local and self._rounds.level:
+            average_tensors(list(self._apart().values()), self._comm)
+        self._replica = _copies(self._tensors)
+        _write(self._tensors, mean)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the weights to continue from, where the model holds others. Local."""
+        return {
+            name: {"replaces": self._digests[name], "values": self._replica[name]}
+            for name in self._unchanged()
+            if digest(self._replica[name]) != self._digests[name]
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Replace the mean that was saved with `state`. Other weights are the program's choice."""
+        self._tensors = {}
+        for name, tensor in {**self._params, **self._named_buffers()}.items():
+            if name in state and digest(memory_of(tensor)) == state[name]["replaces"]:
+                memory_of(tensor.data).copy_(state[name]["values"])
+
+    def _put_mean(self) -> None:
+        apart = self._apart()
+        trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
+        tensors = {**trainable, **apart, **self._named_buffers()}
+        self._replica = _copies(tensors)
+        average_tensors([param.data for param in apart.values()], self._comm)
+        self._buffers.synchronize()
+        self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
+        self._tensors = tensors
+
+    def _apart(self) -> Named:
+        """Return the parameters that differ between ranks and are to be averaged. Collective."""
+        if self._comm.size == 1:
+            return {}
+        digests = {name: digest(param) for name, param in self._params.items()}
+        names = differing(digests, self._comm)
+        per_rank = differing(self._initial or digests, self._comm) if names else []
+        apart = {}
+        for name in names:
+            param = self._params[name]
+            if name in self._trained or not (name in per_rank or param.requires_grad):
+                apart[name] = param
+            elif name not in per_rank and param.grad is None:
+                self._warn(
+                    f"parameter {name!r} differs between ranks, and this optimizer does not train "
+                    "it: if it is a moving average, set requires_grad=False to have it averaged"
+                )
+        return apart
+
+    def _unchanged(self) -> list[str]:
+        """Return the tensors that still hold the mean. The program has written to the others."""
+        tensors = self._tensors.items()
+        return [name for name, x in tensors if digest(memory_of(x)) == self._digests[name]]
+
+    def _named_buffers(self) -> Named:
+        return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}
+
+    def _warn(self, text: str) -> None:
+        if self._comm.rank == 0 and not self._warned:
+            self._warned = True
+            warn(text)
+
+
+def _copies(tensors: Named) -> Named:
+    return {name: memory_of(tensor).to("cpu", copy=True) for name, tensor in tensors.items()}
+
+
+def _write(tensors: Named, values: Named) -> None:
+    for name in tensors.keys() & values.keys():
+        memory_of(tensors[name].data).copy_(values[name])
+
+
+def _snapshot_generators() -> Callable[[], None]:
+    """Return a function that restores the global generators. Even a DataLoader draws from them."""
+    states: list[tuple[Callable[[Any], None], Any]] = [
+        (random.setstate, random.getstate()),
+        (numpy.random.set_state, numpy.random.get_state(legacy=False)),
+        (torch.set_rng_state, torch.get_rng_state()),
+    ]
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        states.append((torch.cuda.set_rng_state, torch.cuda.get_rng_state()))
+
+    def restore() -> None:
+        for set_state, state in states:
+            set_state(state)
+
+    return restore

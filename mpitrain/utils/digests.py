@@ -1,0 +1,25 @@
+"""A fast digest of a tensor's values, to see whether they have changed or differ between ranks."""
+
+from zlib import crc32
+
+import torch
+
+COLUMNS = 251  # a prime, so that permuted rows of a matrix change the sums
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+
+
+def digest(tensor: torch.Tensor) -> int:
+    """Return a checksum of the shape and bits. It reads the tensor once, on its own device."""
+    flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
+    bits = flat.view(_INTEGERS.get(flat.element_size(), torch.int64))
+    rest = bits.numel() % COLUMNS
+    sums = bits[rest:].view(-1, COLUMNS).sum(0, dtype=bits.dtype)  # they wrap around
+    summary = torch.cat([bits[:rest], sums]).cpu().numpy()
+    return crc32(summary.tobytes(), crc32(repr(tuple(tensor.shape)).encode()))
+
+
+def has_mean(tensor: torch.Tensor) -> bool:
+    """Return whether `tensor` is an ordinary floating-point tensor, which ranks can average."""
+    plain = type(tensor.data) is torch.Tensor and not torch.nn.parameter.is_lazy(tensor)
+    dense = plain and tensor.layout is torch.strided and not tensor.is_meta
+    return dense and (tensor.is_floating_point() or tensor.is_complex())
