@@ -11,7 +11,7 @@ Methods do not communicate unless they say so.
 
 import warnings
 from collections import ChainMap
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -26,6 +26,7 @@ EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until
 WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
+ParamState = tuple[Tensor | None, dict[Key, Tensor]]  # one parameter's residual and other state
 _RELEASED = "drop=discard level=average named=state_dict load=load_state_dict"
 _released_keywords = renamed_arguments(chosen="selected", arena="layout", mean="all_reduce_mean")
 
@@ -155,16 +156,33 @@ class ResidualBuffer:
             return pending if finite else committed, pending
         return torch.where(finite, pending, committed), pending
 
-    def commit(self) -> None:
+    def commit(self, discarded: Collection[int] = ()) -> None:
+        """Keep what the passes have written, except for the parameters with these indices."""
         if self._passes:
             self._committed, self._pending = self._pending, self._committed
             self.steps += 1
             self.state.commit()
+            if discarded:
+                self.restore(self.before_commit(discarded))
         self._passes = 0
 
     def discard(self) -> None:
         self._passes = 0
         self.state.discard()
+
+    def before_commit(self, indices: Collection[int]) -> dict[int, ParamState]:
+        """Return copies of these parameters' state before the last commit, until the next pass."""
+        views = self._views(self._pending) if indices else {}
+        states = self.state.before_commit(indices)
+        return {i: (views[i].clone() if i in views else None, states[i]) for i in indices}
+
+    def restore(self, states: dict[int, ParamState]) -> None:
+        """Replace committed values by the result of `before_commit`."""
+        views = self._views() if states else {}
+        for index, (residual, _) in states.items():
+            if residual is not None:
+                views[index].copy_(residual)
+        self.state.restore({index: state for index, (_, state) in states.items()})
 
     def multiply(self, factor: float) -> None:
         """Multiply the committed values by `factor`, between passes."""
@@ -231,12 +249,12 @@ class ResidualBuffer:
                 view.copy_(self._loaded[index])
         self._loaded = {}
 
-    def _views(self) -> dict[int, Tensor]:
-        """Return views of the committed values by parameter index, shaped like the parameters."""
+    def _views(self, flats: dict[Kind, Tensor] | None = None) -> dict[int, Tensor]:
+        """Return each parameter's view of `flats`, by default of the committed values."""
         if self._layout is None:
             return {}
         return {
-            slot.index: self._committed[kind].as_strided(
+            slot.index: (flats or self._committed)[kind].as_strided(
                 slot.view.size(), slot.view.stride(), slot.view.storage_offset()
             )
             for kind, slot in zip(self._layout.kinds, self._layout.slots, strict=True)
@@ -271,6 +289,20 @@ class CompressorState:
 
     def discard(self) -> None:
         self._pending, self._passes = {}, 0
+
+    def before_commit(self, indices: Collection[int]) -> dict[int, dict[Key, Tensor]]:
+        states: dict[int, dict[Key, Tensor]] = {index: {} for index in indices}
+        for key, tensor in self._older.items():
+            if key[0] in states:
+                states[key[0]][key] = tensor
+        return states
+
+    def restore(self, states: dict[int, dict[Key, Tensor]]) -> None:
+        for tensors in (self._older, self._last):
+            for key in [key for key in tensors if key[0] in states]:
+                del tensors[key]
+        for state in states.values():
+            self._older |= state
 
     @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import torch
 from torch.nn.parameter import is_lazy
+from torch.utils.hooks import unserializable_hook
 
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
@@ -23,6 +24,7 @@ from mpitrain.gradients.reducer_state import ChangeTracker
 from mpitrain.gradients.rows import exchange_rows, sparse_parameters
 from mpitrain.optim import updates
 from mpitrain.optim.consistency import ConsistencyCheck
+from mpitrain.optim.discarded_gradients import all_cleared
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
@@ -151,6 +153,22 @@ class Coordinator:
                 cleanup.callback(handle.remove)
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)
+        if strategy.sees_discards:
+            self._watch_for_zeroed_gradients()
+
+    def _watch_for_zeroed_gradients(self) -> None:
+        """Discard residuals after `model.zero_grad(set_to_none=False)`, which we do not see."""
+        reference = weakref.ref(self)
+
+        def hook(_: torch.Tensor) -> None:  # runs before the gradient is accumulated
+            if (parts := reference()) is not None:
+                gradients = parts.gradients
+                if gradients.settled and not gradients.open and all_cleared(gradients.params):
+                    parts.strategy.zero_grad()
+
+        wrapped = unserializable_hook(disable_dynamo(hook))
+        for param in (param for param in self.gradients.params if param.requires_grad):
+            self._cleanup.callback(param.register_hook(wrapped).remove)
 
     def _watch_for_ddp(self, comm: Comm) -> None:
         ranks, replica = getattr(comm, "_ranks", range(comm.size)), self.replica

@@ -25,6 +25,7 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
+from mpitrain.optim.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import (
     Options,
@@ -34,6 +35,7 @@ from mpitrain.optim.options import (
 )
 from mpitrain.optim.strategy import Strategy
 from mpitrain.synchronizers import ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale
+from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
@@ -59,7 +61,8 @@ def register_compression(
         compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
             name, as for `DistributedOptimizer`. Small tensors are sent dense.
         optimizer: If given, residuals are updated when it steps. By default they are updated after
-            each backward outside `no_sync` whose gradients are finite.
+            each backward outside `no_sync` whose gradients are finite, and rolled back for
+            parameters whose gradients are cleared without a step.
         scaler: The GradScaler, if there is one. Residuals are stored unscaled.
 
     Returns:
@@ -178,13 +181,18 @@ class DDPState:
 
     def _add_hooks(self, ddp: DistributedDataParallel, cleanup: ExitStack) -> None:
         handles, rounds = [], self._strategy.rounds
+        transport, keeps_state = self._strategy.transport, self._strategy.keeps_state
+        self._discarded: DiscardedGradients | None = None
         if self._optimizer is not None:
             _states.add(self)
             handles.append(self._optimizer.register_step_pre_hook(self._before_step))
             handles.append(self._optimizer.register_step_post_hook(self._after_step))
-            for param in self._params if self._strategy.keeps_state else ():
-                node = get_gradient_edge(param).node  # DDP keeps it alive
-                handles.append(node.register_prehook(self._before_gradient))
+        elif keeps_state and isinstance(transport, CompressedTransport):
+            self._discarded = DiscardedGradients(self._params, transport.residuals)
+        before_gradient = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
+        for param in self._params if keeps_state else ():
+            node = get_gradient_edge(param).node  # DDP keeps it alive
+            handles.append(node.register_prehook(lambda _: (hook := before_gradient()) and hook()))
         self._owns_buffers = isinstance(rounds, LocalRounds) and ddp.broadcast_buffers
         if isinstance(rounds, LocalRounds):
             ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
@@ -197,11 +205,13 @@ class DDPState:
     # -- a training step -------------------------------------------------------------------------
 
     @torch_compat.disable_dynamo
-    def _before_gradient(self, _: object) -> None:
+    def _before_gradient(self) -> None:
         """Drop the residuals of a backward whose gradients the program cleared without a step."""
         if self._awaits_step:
             self._awaits_step = False
-            if not any(p.grad is not None and p.grad.to_dense().any() for p in self._params):
+            if self._discarded is not None:
+                self._discarded.roll_back()
+            elif all_cleared(self._params):
                 self._reducer.accumulating = False
                 self._strategy.zero_grad()
 
@@ -223,6 +233,12 @@ class DDPState:
             strategy.zero_grad()
         elif self._optimizer is None:
             self._step()
+        if self._discarded is not None:
+            self._awaits_step = True
+            if torch_compat.is_out_of_batches(self._ddp()):  # only the other ranks see the steps
+                self._discarded.forget()
+            elif finite:
+                self._discarded.after_commit()
 
     def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
         """Make all ranks skip a local step if one does, so that their rounds end together."""
@@ -244,8 +260,11 @@ class DDPState:
                 f"scaler=scaler when you register the method; without it {consequence}"
             )
 
-    def _before_step(self, *_: object) -> None:
-        self._strategy.before_step()
+    def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        given = kwargs.get("closure")  # Lightning's; a positional one may be something else
+        closure = self._strategy.before_step(given, lambda: self._awaits_step and len(args) == 1)
+        if given is not None:
+            kwargs["closure"] = closure
         self._stepping = True
         self._strategy.rounds.begin()
 
@@ -261,7 +280,8 @@ class DDPState:
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        strategy.step()
+        if strategy.step() or strategy.lockstep:
+            strategy.compare_batches()
         if trace.on:
             trace.note("traffic", nbytes=strategy.nbytes)
 
@@ -293,6 +313,8 @@ class DDPState:
 
         As in torch, tensors may be references. Save one state dict per rank.
         """
+        if self._discarded is not None:
+            self._discarded.roll_back()
         return self._strategy.state_dict()
 
     def full_state_dict(self) -> dict[str, Any]:
@@ -301,6 +323,8 @@ class DDPState:
         All ranks must call it. It ends a round of local steps and averages the per-rank state, the
         optimizer's too, so take the state dicts of model and optimizer afterwards.
         """
+        if self._discarded is not None:
+            self._discarded.roll_back(for_save=True)
         self._open().average()
         return self.state_dict()
 
@@ -312,6 +336,8 @@ class DDPState:
         if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
             raise UsageError(f"{state_dict!r:.60} is not the state dict of a DDP model's method")
         self._open().load_state_dict(state_dict)
+        if self._discarded is not None:
+            self._discarded.forget()
 
     def close(self) -> None:
         """Synchronize, and let the model average dense gradients again. Collective.

@@ -145,12 +145,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if gradients.attendance.joining:
                 gradients.settle()
                 parts.joining.begin_step()
-            strategy.before_step()
+            closure = strategy.before_step(closure, lambda: gradients.settled)
             result = strategy.update(parts.update.step, closure, vars(self))
             if strategy.step():
                 self._end_round()
             else:
                 self._saves = self._saves[1], self._saves[1]
+                if strategy.lockstep:
+                    strategy.compare_batches()
             gradients.changed()
             parts.changes.note()
         if strategy.needs_scale and parts.consistency.hyperparameters.scale is not None:
@@ -175,6 +177,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         checksum = parts.consistency.checksum(self.steps, strategy.rounds)
         control.finish(parts.gradients.lane.lane, checksum)
         self._saves = self._saves[1], control.saves
+        strategy.compare_batches()
         if not (parts.autotuner.over or strategy.rounds.local):
             parts.autotuner.step()
 

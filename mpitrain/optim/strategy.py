@@ -30,6 +30,7 @@ from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTu
 from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
+from mpitrain.optim.step_checks import IdleOptimizerCheck, SameBatchesCheck
 from mpitrain.synchronizers import LASG, SSP, Gossip, Stale, outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
@@ -106,6 +107,18 @@ class Strategy:
         trained = dict(zip(names, params, strict=True))
         others = {name: p for name, p in model.named_parameters() if name not in ignored}
         self.model_average = ModelAverage(comm, self.rounds, trained, others, self._model_buffers)
+        self._add_checks()
+
+    def _add_checks(self) -> None:
+        comm, params = self._comm, self._params
+        self._same_batches = SameBatchesCheck(params, comm.rank, comm.size)
+        needs_steps = self.keeps_state or self._options["synchronizer"] is not None
+        self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
+        self._cleanup.callback(self._same_batches.close)
+        self._cleanup.callback(self._idle.close)
+        # With a deferred update the gradients are still in flight at the step.
+        self.sees_discards = self.keeps_state and self._options["schedule"] not in DEFERRED
+        self._discarded: list[int] = []  # the parameters without a gradient in this step
 
     def _configure_compression(self, dense: BSP) -> None:
         self.needs_scale = any(
@@ -215,6 +228,14 @@ class Strategy:
     def _max(self, values: torch.Tensor) -> None:
         self.channel.all_reduce(values, op="max", what="costs").wait()
 
+    def compare_batches(self) -> None:
+        """Warn in the first steps if the ranks read the same batches. Collective until then."""
+        if self._same_batches.steps_left:
+            channel = self._dense.lane if self.stateful else self.channel
+            self._same_batches.compare(
+                lambda values: channel.all_reduce(values, op="max", what="gradient norms").wait()
+            )
+
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
         channel.all_reduce(flat, what="residuals").wait()
@@ -228,9 +249,23 @@ class Strategy:
         if self.stateful and getattr(self._comm, "single_queue", False):
             self._pipeline.next_phase(skip_newest=True)
 
-    def before_step(self) -> None:
-        """Call it before the optimizer changes parameters or gradients. Local."""
+    def before_step(self, closure: Any, reduced: Callable[[], bool]) -> Any:
+        """Prepare for the update, and return the closure to step with. Local.
+
+        A gradient that is None although they are `reduced()` was discarded by the program. That
+        cannot be seen after the step, in which some optimizers clear all gradients.
+        """
         self.model_average.before_step()
+        self._idle.restart(stepping=True)
+        if not self.sees_discards:
+            return closure
+
+        def note_discarded(loss: Any = None) -> Any:
+            self._discarded = [i for i in self.codecs if self._params[i].grad is None and reduced()]
+            return loss
+
+        note_discarded()
+        return closure and (lambda *args, **kwargs: note_discarded(closure(*args, **kwargs)))
 
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
@@ -246,8 +281,9 @@ class Strategy:
         self._averaged = False
         if not self.stateful:
             return True
+        self._idle.restart(stepping=False)
         if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
-            self.transport.residuals.commit()
+            self.transport.residuals.commit(self._discarded)
         if self._loaded and self.rounds.local:
             self._release_loaded()
         round_ended = self.rounds.step()
@@ -273,6 +309,11 @@ class Strategy:
     def pop_steps(self, default: int = 0) -> int:
         """Return the steps applied in the background after the last call, or else `default`."""
         return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
+
+    @property
+    def lockstep(self) -> bool:
+        """Whether all ranks make this step, and the method lets them wait for each other."""
+        return not self.rounds.uneven and waits_for_all_ranks(self._options["synchronizer"])
 
     @property
     def level(self) -> bool:

@@ -188,7 +188,8 @@ def test_traffic_counts_what_the_channels_carry(compressor):
             before = opt.traffic.sent
             net.weight.grad = torch.full_like(net.weight, sign)
             opt.step()
-            carried = sum(nbytes for what, nbytes in comm.sent if what != "who uploads")
+            checks = "who uploads", "gradient norms"
+            carried = sum(nbytes for what, nbytes in comm.sent if what not in checks)
             steps.append((opt.traffic.sent - before, carried * 2 // 3))  # a third stays here
         return steps
 

@@ -1,0 +1,71 @@
+"""Keeps discarded gradients out of the residuals of a DDP model that has no single optimizer.
+
+Residuals are then committed after each backward. In a GAN, the generator's backward also reaches
+the critic, whose gradients are cleared without a step. Those parameters get their earlier residuals
+back. torch's global step hook says which parameters an optimizer has updated.
+"""
+
+import weakref
+from collections.abc import Iterable, Sequence
+from functools import cache
+
+from torch import Tensor
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
+from mpitrain.utils.torch_compat import disable_dynamo
+
+
+def all_cleared(params: Iterable[Tensor]) -> bool:
+    """Return whether every gradient is None or zero."""
+    return not any(p.grad is not None and p.grad.to_dense().any() for p in params)
+
+
+class DiscardedGradients:
+    """Rolls back `residuals` for parameters whose gradients were cleared without an update."""
+
+    def __init__(self, params: Sequence[Tensor], residuals: ResidualBuffer) -> None:
+        self._params, self._residuals = params, residuals
+        self._versions: dict[int, int] = {}  # by index, of parameters that await an update
+        self._earlier: dict[int, ParamState] = {}  # their state before the first backward
+        self._has_optimizer = False  # otherwise the program may update through `.data`, unseen
+        _trackers().add(self)
+
+    def after_commit(self) -> None:
+        self._versions = {index: param._version for index, param in enumerate(self._params)}
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        groups, self._has_optimizer = optimizer.param_groups, True
+        stepped = {id(p) for group in groups for p in group["params"] if p.grad is not None}
+        self.forget(index for index in self._versions if id(self._params[index]) in stepped)
+
+    def roll_back(self, for_save: bool = False) -> None:
+        """Call it before each backward. A checkpoint holds no gradients, so it discards all."""
+        params = self._params
+        self.forget(i for i, version in self._versions.items() if params[i]._version != version)
+        if not self._has_optimizer:
+            self.forget(self._versions)
+        self._earlier |= self._residuals.before_commit(self._versions.keys() - self._earlier.keys())
+        cleared = for_save or all_cleared(params[index] for index in self._versions)
+        discarded = [index for index in self._versions if cleared or params[index].grad is None]
+        self._residuals.restore({index: self._earlier[index] for index in discarded})
+        self.forget(discarded)
+
+    def forget(self, indices: Iterable[int] | None = None) -> None:
+        """Keep the current residuals of these parameters, by default of all."""
+        for index in list(self._versions if indices is None else indices):
+            del self._versions[index]
+            self._earlier.pop(index, None)
+
+
+@cache
+def _trackers() -> weakref.WeakSet[DiscardedGradients]:
+    """Return the objects that are notified of steps. The first call registers the hook."""
+    trackers: weakref.WeakSet[DiscardedGradients] = weakref.WeakSet()
+
+    def notify(optimizer: Optimizer, *_: object) -> None:
+        for tracker in trackers:
+            tracker.before_step(optimizer)
+
+    register_optimizer_step_pre_hook(disable_dynamo(notify))
+    return trackers

@@ -1,0 +1,259 @@
+"""Evaluation leaves a run alone, and a run checks the values that it relies on.
+
+Each test runs with DistributedOptimizer, and with DDP over gloo.
+"""
+
+import copy
+import random
+import warnings
+from contextlib import closing, contextmanager
+
+import numpy
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.nn.utils import parameters_to_vector
+
+import mpitrain as mt
+from mpitrain.errors import UsageError
+
+DILOCO = mt.DiLoCo(every=4)
+pytestmark = pytest.mark.filterwarnings("ignore:compressor=.*does not pay")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def gloo():
+    dist.init_process_group("mpitrain")
+    yield dist.new_group(backend="gloo")
+    dist.destroy_process_group()
+
+
+class Run:
+    """A model and its method. `kind` is "optimizer", "ddp" or "hook": DDP without optimizer=."""
+
+    def __init__(self, kind, group, synchronizer="bsp", compressor=None, prepare=lambda _: None):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(32, 32), nn.BatchNorm1d(32), nn.Linear(32, 32)).double()
+        self.model = self.forward = model
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+        prepare(model)
+        method = {"synchronizer": synchronizer, "compressor": compressor}
+        if kind == "optimizer":
+            fixed = {"schedule": "wait_free", "bucket_bytes": 1 << 20}
+            self.method = mt.DistributedOptimizer(self.optimizer, model, **method, **fixed)
+            self.optimizer = self.method
+        else:
+            self.forward = DDP(model, process_group=group)
+        if kind == "ddp":
+            self.method = mt.register_synchronizer(self.forward, self.optimizer, **method)
+        elif kind == "hook":
+            self.method = mt.register_compression(self.forward, compressor)
+
+    def backward(self, step, rank=None, factor=1.0):
+        seed = 100 * step + (dist.get_rank() if rank is None else rank)
+        x = torch.randn(8, 32, generator=torch.Generator().manual_seed(seed)).double()
+        (factor * (self.forward(x) - x.sin()).square().mean()).backward()
+
+    def train(self, steps, **options):
+        for step in steps:
+            self.optimizer.zero_grad()
+            self.backward(step, **options)
+            self.optimizer.step()
+        return self.weights()
+
+    def weights(self):
+        return parameters_to_vector(self.model.parameters()).detach()
+
+
+@pytest.fixture(params=["optimizer", "ddp"])
+def start(request, gloo):
+    runs = []
+
+    def start(*args, **options):
+        runs.append(Run(request.param, gloo, *args, **options))
+        return runs[-1]
+
+    yield start
+    for run in runs:
+        run.method.close()
+
+
+def of_all_ranks(tensor):
+    return mt.init().all_gather(tensor.detach())
+
+
+def equal_on_all_ranks(tensor):
+    return all(map(tensor.equal, of_all_ranks(tensor)))
+
+
+@contextmanager
+def warnings_with(text, count):
+    """Expect so many warnings on rank 0."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield
+    found = [str(warning.message) for warning in caught if text in str(warning.message)]
+    assert len(mt.init().broadcast_object(found)) == count, found
+
+
+@pytest.mark.parametrize("method", [DILOCO, mt.CoCoD(every=3), mt.Gossip()], ids=repr)
+def test_evaluation_sees_the_mean_and_changes_no_bit(start, method):
+    run, unobserved = start(method, "int8"), start(method, "int8")
+    for step in range(9):
+        mean = of_all_ranks(run.train([step])).mean(0)
+        with warnings_with("of one rank", 0), run.method.averaged_model(), torch.inference_mode():
+            run.model.eval()(torch.ones(2, 32).double())
+            torch.testing.assert_close(run.weights(), mean, rtol=0, atol=1e-14)
+            assert equal_on_all_ranks(run.model[1].running_mean)
+        run.model.train()
+    assert run.weights().equal(unobserved.train(range(9)))
+    assert run.model[1].running_mean.equal(unobserved.model[1].running_mean)
+
+
+@pytest.mark.parametrize(
+    "method", [mt.ASP(), mt.Backup(), mt.SSP(), mt.Gossip(waits=False)], ids=repr
+)
+def test_asynchronous_methods_evaluate_one_model(method):
+    run = Run("optimizer", None, method, "int8")
+    with closing(run.method):
+        for _ in range(2):
+            run.train(range(3))
+            with run.method.averaged_model():
+                assert equal_on_all_ranks(run.weights())
+
+
+def test_an_error_in_the_block_restores_the_replica_and_the_generators(start):
+    run = start(DILOCO)
+    own = run.train(range(2))
+    with pytest.raises(UsageError, match="inside averaged_model"), run.method.averaged_model():
+        with run.method.averaged_model():
+            drawn = random.random(), numpy.random.rand(), torch.rand(())
+        run.optimizer.step()
+    assert run.weights().equal(own)
+    assert drawn == (random.random(), numpy.random.rand(), torch.rand(()))
+
+
+@pytest.mark.parametrize("take", ["state_dict", "full_state_dict"])
+def test_a_save_in_the_block_holds_the_evaluated_model_and_resumes_exactly(start, take):
+    run, unobserved, resumed = start(DILOCO), start(DILOCO), start(DILOCO)
+    run.train(range(6))
+    unobserved.train(range(6))
+    getattr(unobserved.method, take)()
+    with run.method.averaged_model():
+        evaluated = run.weights()
+        states = getattr(run.method, take)(), run.optimizer.state_dict(), run.model.state_dict()
+        method, optimizer, model = copy.deepcopy(states)
+    resumed.model.load_state_dict(model)
+    assert resumed.weights().equal(evaluated)
+    resumed.optimizer.load_state_dict(optimizer)
+    resumed.method.load_state_dict(method)
+    expected = unobserved.train(range(6, 11))
+    assert run.train(range(6, 11)).equal(expected)
+    assert resumed.train(range(6, 11)).equal(expected)
+
+
+@pytest.mark.parametrize("steps", [2, 4])
+def test_weights_written_in_the_block_count_as_written_after_synchronize(start, steps):
+    run, expected = start(DILOCO), start(DILOCO)
+    run.train(range(steps))
+    with run.method.averaged_model():
+        run.model[0].weight.data.fill_(0.5)
+    expected.train(range(steps))
+    expected.method.synchronize()
+    expected.model[0].weight.data.fill_(0.5)
+    assert run.train(range(5)).equal(expected.train(range(5)))
+
+
+@pytest.mark.parametrize(("interval", "count"), [(3, 1), (4, 0)])
+def test_saves_that_keep_cutting_rounds_short_get_one_warning(start, interval, count):
+    run = start(DILOCO)
+    with warnings_with("save every 4 steps", count):
+        for _ in range(5):
+            run.train(range(interval))
+            run.method.full_state_dict()
+
+
+def add_frozen(model):
+    model.teacher = nn.Parameter(torch.zeros(32).double(), requires_grad=False)
+    model.own = nn.Parameter(torch.zeros(1).double(), requires_grad=False)
+
+
+def test_a_teacher_is_averaged_and_a_constant_of_each_rank_is_not(start):
+    run = start(DILOCO, prepare=add_frozen)
+    run.model.own.fill_(dist.get_rank())
+    outside = copy.deepcopy(run.model[2])
+    for step in range(4):
+        run.train([step])
+        run.model.teacher.lerp_(run.model[2].bias.detach(), 0.5)
+    outside.bias.data.copy_(run.model.teacher)
+    mean = of_all_ranks(run.model.teacher).mean(0)
+    run.method.synchronize()
+    mt.average_parameters(outside, run.method.comm)
+    for teacher in (run.model.teacher, outside.bias):
+        torch.testing.assert_close(teacher.data, mean, rtol=0, atol=1e-14)
+    assert run.model.own == dist.get_rank()
+
+
+def test_a_teacher_that_is_not_frozen_gets_a_warning():
+    run = Run("optimizer", None, DILOCO, prepare=add_frozen)
+    run.train(range(2))
+    run.model.teacher.copy_(run.model[2].bias.detach()).requires_grad_()
+    with warnings_with("'teacher' differs between ranks", 1):
+        run.method.close()
+
+
+def test_a_replaced_optimizer_is_noticed_and_accumulation_is_not(start):
+    run = start(DILOCO)
+    run.train(range(4))
+    with warnings_with("no longer steps", 0):
+        for step in range(16):
+            run.backward(step)
+    run.train(range(4))
+    run.optimizer = torch.optim.SGD(run.model.parameters(), lr=0.1)
+    with warnings_with("no longer steps", 1):
+        run.train(range(32))
+    run.method.synchronize()
+    assert equal_on_all_ranks(run.weights())
+
+
+@pytest.mark.parametrize("method", ["bsp", DILOCO], ids=repr)
+def test_only_equal_nonzero_gradients_mean_the_same_batches(start, method):
+    with warnings_with("same batches", 1):
+        start(method).train(range(5), rank=0)
+    with warnings_with("same batches", 0):
+        start(method).train(range(3), rank=0, factor=0.0)
+        run = start(method)
+        run.train([0], rank=0)  # a warm-up
+        run.train(range(3))
+
+
+@pytest.mark.parametrize("start", ["optimizer", "ddp", "hook"], indirect=True)
+@pytest.mark.parametrize("compressor", [mt.TopK(0.1), mt.PowerSGD(warmup=0)], ids=repr)
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_cleared_gradients_leave_no_residuals(start, compressor, set_to_none):
+    results = []
+    for discarded in (range(2), ()):
+        run = start(compressor=compressor)
+        for step in range(4):
+            run.backward(step)
+            run.optimizer.step()
+            for other in discarded:
+                run.backward(10 + other)
+            if step == 2:
+                run.method.full_state_dict()
+            run.model.zero_grad(set_to_none)
+        results.append(run.weights())
+    assert torch.equal(*results)
+
+
+@pytest.mark.parametrize("start", ["optimizer", "ddp", "hook"], indirect=True)
+def test_one_cancelled_gradient_leaves_no_residual(start):
+    run = start(compressor=mt.TopK(0.1))
+    run.backward(0)
+    run.model[2].weight.grad = None
+    run.optimizer.step()
+    state = run.method.state_dict()
+    residuals = state.get("mpitrain", {}).get("method", state)["kept"]["gradients"]
+    assert residuals["0.weight"].any() and not residuals["2.weight"].any()
