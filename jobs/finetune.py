@@ -42,7 +42,11 @@ def main(argv: list[str] | None = None) -> None:
     say(f"{len(blocks)} blocks of {options.context} tokens to train on, {len(held_out)} held out")
 
     trainer = Trainer(model, args, train_dataset=blocks, eval_dataset=held_out)
-    metrics = train(trainer, **method).metrics  # resumes; exits if the job must stop
+    try:
+        metrics = train(trainer, **method).metrics  # resumes; exits if the job must stop
+    except Mismatch as error:
+        cause = str(error).partition("; for a new experiment")[0]
+        raise Mismatch(f"{cause}; give another --out") from None
     before = trainer.state.log_history[0]["eval_loss"]
     after = trainer.evaluate()["eval_loss"]
     if not math.isfinite(after):

@@ -33,7 +33,7 @@ def describe(arguments: Mapping[str, Any], datasets: Mapping[str, Any], ranks: i
         ranks: The number of ranks, to recognize a dataset that is one rank's shard.
     """
     data = {name: _describe_dataset(dataset) for name, dataset in datasets.items()}
-    return {"arguments": _plain(arguments), "datasets": data, "ranks": ranks}
+    return {"arguments": plain(arguments), "datasets": data, "ranks": ranks}
 
 
 def differences(saved: Any, current: Any) -> dict[str, str]:
@@ -55,10 +55,10 @@ def differences(saved: Any, current: Any) -> dict[str, str]:
     return found
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     """Return a value that survives JSON unchanged and holds no address."""
     if isinstance(value, enum.Enum):
-        return _plain(value.value)
+        return plain(value.value)
     if isinstance(value, numpy.generic):
         value = value.item()
     if isinstance(value, float):
@@ -66,17 +66,17 @@ def _plain(value: Any) -> Any:
     if value is None or type(value) in (bool, int, str):
         return value
     if isinstance(value, Mapping):
-        return {str(_plain(key)): _plain(value[key]) for key in sorted(value, key=str)}
+        return {str(plain(key)): plain(value[key]) for key in sorted(value, key=str)}
     if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
+        return [plain(item) for item in value]
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = [field.name for field in dataclasses.fields(value) if field.init]
-        return {type(value).__name__: {name: _plain(getattr(value, name)) for name in names}}
+        return {type(value).__name__: {name: plain(getattr(value, name)) for name in names}}
     if isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_meta:
         value = value.detach().cpu().flatten().clone().view(torch.uint8).numpy()
     if hasattr(type(value), "__array_interface__"):  # also images
         array = numpy.asarray(value)
-        value = repr(_plain(array.tolist())).encode() if array.dtype.hasobject else array.tobytes()
+        value = repr(plain(array.tolist())).encode() if array.dtype.hasobject else array.tobytes()
     if isinstance(value, bytes):
         return hashlib.sha256(value).hexdigest()[:16]
     return type(value).__name__
@@ -104,10 +104,10 @@ def _digest_samples(dataset: Any) -> str:
         numpy.random.seed(0)
         random.seed(0)
         copy, last = _scratch_copy(dataset, depth=6), len(dataset) - 1
-        samples = [_plain(copy[last * part // (SAMPLES - 1)]) for part in range(SAMPLES)]
+        samples = [plain(copy[last * part // (SAMPLES - 1)]) for part in range(SAMPLES)]
     finally:
         rng.restore(generators)
-    return _plain(repr(samples).encode())
+    return plain(repr(samples).encode())
 
 
 def _scratch_copy(value: Any, depth: int) -> Any:

@@ -60,7 +60,7 @@ def test_finetune_writes_what_from_pretrained_loads_and_resumes_only_its_own_run
     loss = AutoModelForCausalLM.from_pretrained(folder)(held_out, labels=held_out).loss.item()
     assert float(re.findall(r"(\S+) after;", printed.out)[-1]) == pytest.approx(loss, abs=1e-4)
     assert "nothing to train" not in printed.err
-    finetune("--steps=6", "--batch=2")
+    finetune("--steps=6", "--save-every=2")
     assert "nothing to train: the checkpoint has 6 steps" in capsys.readouterr().err
     for name, value in ("--lr", "0.02"), ("--context", "8"), ("--compressor", "int8"):
         with pytest.raises(Exception, match=f"a run with {name} .*, not '?{value}"):

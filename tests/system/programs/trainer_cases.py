@@ -14,11 +14,18 @@ import warnings
 from pathlib import Path
 from unittest import mock
 
+import accelerate
 import pytest
 import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
-from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers import (
+    EarlyStoppingCallback,
+    PrinterCallback,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
 
 import mpitrain as mt
 from mpitrain.runtime import attempts, launch
@@ -28,6 +35,15 @@ FOLDER = Path(sys.argv[1])
 BATCH, ACCUMULATE, EPOCH, STEPS = 2, 2, 4, 10  # an epoch has 4 steps
 LR, MOMENTUM, CLIP, SHARE, EVERY = 0.1, 0.5, 0.8, 0.1, 3
 TOP_K, DILOCO = {"compressor": mt.TopK(SHARE)}, {"synchronizer": mt.DiLoCo(every=EVERY)}
+WORSENING = {  # the first evaluation stays the best
+    "eval_strategy": "steps",
+    "eval_steps": 2,
+    "metric_for_best_model": "loss",
+    "greater_is_better": True,
+    "load_best_model_at_end": True,
+    "save_strategy": "steps",
+    "save_steps": 2,
+}
 CASES = {}
 
 
@@ -152,10 +168,26 @@ def save_at(*steps):
     return At(steps, lambda control: setattr(control, "should_save", True))
 
 
-def stop(name, step, method, **options):
+def forget_end(name):
+    """Leave the directory as a crash after the last checkpoint would."""
+    on_rank_0(lambda: shutil.rmtree(FOLDER / name / "_final"))
+
+
+def count_steps(trainer, warning=None, **options):
+    """Train and return the number of steps taken. Rank 0 must give the `warning`."""
+    seen = []
+    trainer.add_callback(At(range(99), seen.append))
+    with warnings.catch_warnings(record=True) as caught:
+        train(trainer, **options)
+    texts = [str(each.message) for each in caught]
+    assert not warning or RANK or any(warning in text for text in texts), texts
+    return len(seen)
+
+
+def stop(name, step, method, *callbacks, **options):
     """Warn the last rank after `step`; return the step of the checkpoint that the stop left."""
     warning = At([step], lambda _: RANK == SIZE - 1 and os.kill(os.getpid(), signal.SIGUSR1))
-    trainer = make(name, warning, **options)
+    trainer = make(name, warning, *callbacks, **options)
     with pytest.raises(SystemExit) as stopped:
         train(trainer, **method)
     assert stopped.value.code == 75 and step <= trainer.state.global_step <= step + 2
@@ -217,7 +249,134 @@ def a_finished_run_takes_no_further_step():
     options = {"save_strategy": "steps", "save_steps": 100}
     final, again = trained(make("finished", **options), **DILOCO), make("finished", **options)
     assert torch.equal(trained(again, **DILOCO), final) and again.state.global_step == STEPS
-    assert [path.name for path in (FOLDER / "finished").iterdir()] == [f"checkpoint-{STEPS}"]
+    assert sorted(os.listdir(FOLDER / "finished")) == ["_final", f"checkpoint-{STEPS}"]
+
+
+@case
+def evaluations_change_no_bit():
+    def run(name, *callbacks, **options):
+        trainer = make(name, *callbacks, **options)
+        trainer.eval_dataset = dict.fromkeys("ab", trainer.eval_dataset[: 2 * SIZE])
+        trainer.model.first = torch.nn.Sequential(trainer.model.first, torch.nn.Dropout())
+        return trained(trainer, **DILOCO)
+
+    def record(args, state, control, model, **kwargs):
+        equal.append(torch.equal(flat(model), everywhere(flat(model))[0]))
+
+    equal, request = [], At([1, 2, 5], lambda control: setattr(control, "should_evaluate", True))
+    request.on_evaluate = record
+    observed = run("observed", request, eval_strategy="epoch", eval_on_start=True)
+    assert torch.equal(observed, run("unobserved")) and equal == [True] * 2 * 7
+
+
+@case
+def early_stopping_survives_a_stop_and_ends_the_run():
+    options = WORSENING | {"eval_on_start": True}
+    step = stop("early", 4, DILOCO, EarlyStoppingCallback(3), **options)
+    first = make("early", callback := EarlyStoppingCallback(3), **options)
+    assert count_steps(first, **DILOCO) == 8 - step
+    assert callback.early_stopping_patience_counter == 3
+    on_rank_0(lambda: shutil.move(FOLDER / "early", FOLDER / "early-moved"))
+    for crashed in False, True:
+        if crashed:
+            forget_end("early-moved")
+        again = make("early-moved", EarlyStoppingCallback(3), **options)
+        assert count_steps(again, **DILOCO) == 0 and again.state.global_step == 8
+        assert torch.equal(flat(again.model), flat(first.model))
+    assert count_steps(make("early-moved", EarlyStoppingCallback(9), **options), **DILOCO) == 2
+
+
+@case
+def a_callback_that_saves_and_stops_only_pauses_the_run():
+    halt = At([2], lambda control: setattr(control, "should_training_stop", True))
+    for name, saves, expected in ("paused", [2], [2, 1]), ("halted", [], [2, 0]):
+        starts = [make(name, halt, save_at(*saves), max_steps=3) for _ in range(2)]
+        assert [count_steps(trainer) for trainer in starts] == expected
+
+
+@case
+def another_experiment_never_gets_the_old_model():
+    def other(name, max_steps=2, **options):
+        return make(name, max_steps=max_steps, **options)
+
+    train(other("changed", save_strategy="steps"))
+    (reversed_data := other("changed")).train_dataset.reverse()
+    (slower := other("changed", 3)).optimizer.param_groups[0]["lr"] = 0.01
+    for trainer, method, text in [
+        (reversed_data, {}, "train_dataset has other samples"),
+        (slower, {}, "keeps the old value of the optimizer's settings"),
+        (other("changed", 3, learning_rate=1.0), {}, "learning_rate was 5e-05 and is 1.0"),
+        (other("changed"), TOP_K, "compressor was None"),
+        (other("changed", 1), {}, "more than max_steps=1"),
+    ]:
+        with pytest.raises(mt.errors.Mismatch, match=text):
+            train(trainer, **method)
+    longer = other("changed", 4, max_grad_norm=2.0, save_strategy="steps", save_steps=3)
+    assert count_steps(longer, "max_grad_norm was 0.8 and is 2.0") == 2
+    assert (FOLDER / "changed" / "checkpoint-3").is_dir()
+    train(other("sweep"))
+    assert count_steps(other("sweep", seed=1), "replacing the run") == 2
+
+
+@case
+def the_checkpoint_written_last_is_kept_and_resumed():
+    train(make("back", save_at(1, 5, 6), max_steps=6))
+    first = FOLDER / "back" / "checkpoint-1"
+    train(make("back", save_at(2), max_steps=2, save_total_limit=2), resume_from_checkpoint=first)
+    on_rank_0(lambda: os.utime(FOLDER / "back" / "checkpoint-6"))  # as a copy does
+    assert count_steps(make("back", max_steps=3), "ignoring checkpoint-6") == 1
+
+
+@case
+def a_checkpoint_of_release_897b5fa_resumes():
+    """That release has written it on 2 ranks with DILOCO; its generator states are left out."""
+    released = Path(__file__).parents[2] / "pure" / "released" / "trainer"
+    on_rank_0(lambda: shutil.copytree(released, FOLDER / "released"))
+    assert count_steps(make("released", max_steps=3), "records no arguments", **DILOCO) == 0
+    assert count_steps(trainer := make("released"), **DILOCO) == STEPS - 3
+    if SIZE == 2:
+        expected = trained(make("current", save_at(3)), **DILOCO)
+        torch.testing.assert_close(flat(trainer.model), expected)
+
+
+@case
+def weights_that_a_callback_writes_at_the_end_are_averaged_and_kept():
+    class Average(TrainerCallback):
+        total = 0
+
+        def on_step_end(self, args, state, control, model, **kwargs):
+            self.total = self.total + model.first.weight.detach()
+
+        def on_train_end(self, args, state, control, model, **kwargs):
+            model.first.weight.data[:] = self.total / 2
+
+    first, again = (make("derived", Average, max_steps=2) for _ in range(2))
+    count_steps(first, "'first.weight', differed between ranks", **DILOCO)
+    mean = sum(everywhere(first.pop_callback(Average).total / 2)) / SIZE
+    torch.testing.assert_close(first.model.first.weight.data, mean)
+    assert count_steps(again, **DILOCO) == 0 and torch.equal(flat(again.model), flat(first.model))
+
+
+@case
+def a_result_that_cannot_be_saved_is_still_returned():
+    trainer = make("tied", max_steps=1)
+    trainer.model.alias = trainer.model.first  # safetensors refuses shared tensors
+    assert count_steps(trainer, "another start may train again") == 1
+
+
+@case
+def a_metric_that_a_subclass_adds_selects_a_complete_checkpoint():
+    class Scoring(Trainer):
+        def evaluate(self, **options):
+            metrics = super().evaluate(**options)
+            seen.append(flat(self.model))
+            return metrics | {"eval_score": -len(seen)}
+
+    options = WORSENING | {"save_strategy": "best", "metric_for_best_model": "score"}
+    seen, trainer = [], make("scored", max_steps=4, **options)
+    trainer.__class__ = Scoring
+    assert torch.equal(trained(trainer, **DILOCO), seen[0])
+    assert "mpitrain" in torch.load(FOLDER / "scored" / "checkpoint-2" / "optimizer.pt")
 
 
 @case
@@ -253,6 +412,7 @@ def a_save_that_a_rank_did_not_finish_is_the_last_choice():
         seen = []
         with warnings.catch_warnings(record=True):
             train(make("unfinished", At(range(STEPS + 1), seen.append), max_steps=5))
+        forget_end("unfinished")
         return len(seen)
 
     out, killer = FOLDER / "unfinished", TrainerCallback()
@@ -290,6 +450,7 @@ def a_save_requested_in_on_log_or_on_evaluate_is_complete():
     for event, options in ("on_log", {"logging_steps": 1}), ("on_evaluate", evaluations):
         setattr(callback := TrainerCallback(), event, request)
         train(make(event, callback, max_steps=4, **options), **method)
+        forget_end(event)
         assert torch.equal(trained(make(event, max_steps=4), **method), expected), event
 
 
@@ -298,7 +459,7 @@ def missing_or_dropped_method_state_is_reported():
     for first, second, text in ({}, TOP_K, "no method state"), (TOP_K, {}, "dropping"):
         train(make(text, save_at(2), max_steps=3), **first)
         with warnings.catch_warnings(record=True) as caught:
-            train(make(text, max_steps=3), **second)
+            train(make(text, max_steps=4), **second)
         assert any(text in str(each.message) for each in caught) == (RANK == 0)
 
 
@@ -331,7 +492,7 @@ def a_second_call_keeps_the_method_and_takes_new_weights():
     first = trained(trainer, **method)
     trainer.model.load_state_dict(initial)
     trainer.optimizer.state.clear()
-    torch.testing.assert_close(trained(trainer, **method), first)
+    torch.testing.assert_close(trained(trainer, **method, resume_from_checkpoint=False), first)
     with pytest.raises(mt.errors.UsageError, match="create a new Trainer"):
         train(trainer, **TOP_K)
 
@@ -399,14 +560,18 @@ def unusable_configurations_are_refused():
     with pytest.raises(mt.errors.UsageError, match="omits method state"):
         trainer.train(resume_from_checkpoint=True)
     (trainer := make("evaluated")).evaluate()  # Accelerate then omits DDP
-    with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
-        train(trainer)
+    if accelerate.__version__.startswith("1.3."):  # but not the lowest version
+        torch.testing.assert_close(trained(trainer), reference(None))
+    else:
+        with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
+            train(trainer)
     with pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True"):
         train(make("refused", use_cpu=False))
 
 
 def save_for_other_ranks():
     train(make("resized", save_at(5)), **TOP_K | DILOCO)
+    forget_end("resized")
 
 
 def resume_on_other_ranks():
@@ -417,6 +582,7 @@ def resume_on_other_ranks():
     saved.load_state_dict(load_file(FOLDER / "resized" / "checkpoint-5" / "model.safetensors"))
     moved = (trained(trainer, synchronizer=mt.DiLoCo(every=1)) - flat(saved)).norm()
     assert moved > 0.01 if SIZE > 1 else moved < 1e-6
+    forget_end("resized")
 
 
 class ForgetMomentum(TrainerCallback):
@@ -427,6 +593,7 @@ class ForgetMomentum(TrainerCallback):
 def one_process_warns_that_the_method_is_unused():
     with pytest.warns(UserWarning, match="single process"):
         torch.testing.assert_close(trained(make("alone"), **TOP_K), reference(None))
+    forget_end("alone")
     step = stop("alone", 2, {})
     assert torch.equal(trained(make("alone")), trained(make("alone2", save_at(step))))
 

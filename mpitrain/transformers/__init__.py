@@ -1,0 +1,103 @@
+"""Compression, local SGD, preemption and resuming for the `Trainer` of Transformers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+try:
+    from transformers import Trainer
+    from transformers.trainer_utils import TrainOutput
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"mpitrain.transformers needs the package {error.name!r}; install mpitrain with the extra "
+        "[transformers], or run: pip install transformers accelerate",
+        name=error.name,
+    ) from error
+
+from mpitrain import compressors, synchronizers
+from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
+from mpitrain.transformers.callback import Callback
+from mpitrain.transformers.resume import plan_start
+
+__all__ = ["train"]
+
+
+def train(
+    trainer: Trainer,
+    *,
+    compressor: Any = None,
+    synchronizer: Any = None,
+    resume_from_checkpoint: bool | str | Path | None = True,
+    ignore_keys_for_eval: list[str] | None = None,
+) -> TrainOutput:
+    """Run `trainer.train()` with a compressor or synchronizer, preemption and automatic resume.
+
+    All ranks must call it. Before the time limit, on a signal or on `mpitrain jobs stop`, it saves
+    a checkpoint and exits the process, so the code after it only sees a finished model.
+
+    Args:
+        trainer: A `Trainer`, or an instance of a subclass.
+        compressor: A name or an object, as for `register_compression`.
+        synchronizer: A name or an object, as for `register_synchronizer`.
+        resume_from_checkpoint: True resumes from the newest complete checkpoint in `output_dir`,
+            if there is one, or loads the result of a run that has ended. False starts at step 0.
+            A path names a checkpoint.
+        ignore_keys_for_eval: Passed to `trainer.train`.
+
+    Returns:
+        The result of `trainer.train`. With a method on several ranks, `metrics` also holds this
+        rank's `sent_bytes` and the `dense_bytes` that plain DDP would have sent.
+
+    Raises:
+        UsageError: If the ranks would train independently, or the model is sharded and a method
+            is given.
+        Damaged: If the named checkpoint is incomplete.
+        Mismatch: If the checkpoint is of another experiment, and nothing would be trained or a
+            new value would be ignored.
+        SystemExit: After a stop, with code 75 (run the job again) or 76.
+
+    Example:
+        `train(trainer, compressor="int8")`
+    """
+    synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
+    method = compressors.make_compressor(compressor), synchronizer
+    _check(trainer, has_method=method != (None, None))
+    # A DDP model keeps its hook, so a second call keeps the callback.
+    callback: Any = trainer.pop_callback(Callback) or Callback(trainer, *method)
+    trainer.add_callback(callback)
+    if method != callback.method:
+        raise UsageError(
+            f"this Trainer already has the compressor and synchronizer {callback.method}, and "
+            f"DDP cannot change them to {method}; create a new Trainer"
+        )
+    start = plan_start(trainer, method, resume_from_checkpoint)
+    result = callback.run(start, ignore_keys_for_eval)
+    if callback.hook is not None:
+        traffic = callback.hook.traffic
+        result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
+    return result
+
+
+def _check(trainer: Trainer, has_method: bool) -> None:
+    """Raise UsageError if the Trainer's configuration cannot work."""
+    if not isinstance(trainer, Trainer):
+        raise UsageError(f"train() takes a transformers.Trainer, not {type(trainer).__name__!r}")
+    size = max(launch.identity().size, int(launch.torch_variables().get("WORLD_SIZE", 1)))
+    if size > 1 and trainer.args.world_size == 1:
+        raise UsageError(
+            f"{size} ranks were started, but Trainer is not distributed, so each would train its "
+            "own model; without a GPU, pass use_cpu=True to TrainingArguments"
+        )
+    if has_method and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
+        name = "fsdp" if trainer.is_fsdp_enabled else "deepspeed"
+        raise UsageError(
+            f"a compressor or synchronizer needs DDP, but this Trainer uses {name}; remove "
+            f"{name}= from TrainingArguments, or call train(trainer) without a method"
+        )
+    if trainer.args.save_only_model:
+        raise UsageError(
+            "save_only_model=True leaves the optimizer out of checkpoints, so a stopped run could "
+            "not resume; remove it, and use save_total_limit to save space"
+        )

@@ -1,0 +1,349 @@
+"""The callback that runs a method, evaluations, saves and stops in Trainer's loop.
+
+After a step or an epoch, Trainer logs, evaluates and then saves. No event marks the end of that,
+and one evaluation may call `on_evaluate` several times. The model therefore holds the replicas'
+mean until the next event of the training loop.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
+from transformers.trainer_utils import SaveStrategy, TrainOutput
+
+from mpitrain.checkpoint import rng
+from mpitrain.comm.replicas import average_differing
+from mpitrain.comm.stopping import StopMonitor
+from mpitrain.errors import SaveFailed, UsageError
+from mpitrain.optim.ddp import DDPState, register_synchronizer
+from mpitrain.runtime import steps
+from mpitrain.transformers import checkpoints
+from mpitrain.transformers.resume import Start, export_state, restore_state, say
+from mpitrain.utils.digests import has_mean
+from mpitrain.utils.user_code import warn
+
+
+class _NothingToTrain(Exception):
+    """Leaves `trainer.train` once it has loaded a finished run; it would take one more step."""
+
+
+class Callback(TrainerCallback):
+    """The last callback, which sees the saves and evaluations that the others request."""
+
+    def __init__(self, trainer: Trainer, compressor: Any, synchronizer: Any) -> None:
+        self.method = compressor, synchronizer
+        self.hook: DDPState | None = None
+        self._trainer = trainer
+        self._start = Start({})
+        self._ddp: DistributedDataParallel | None = None
+        self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
+        self._monitor: Any = None  # a StopMonitor during training
+        self._stopping = self._exits_on_save = False
+        self._stopped_by_loop = False  # should_training_stop was set after a step or an epoch
+        self._log_due = False  # other calls of on_log may come on one rank only
+        self._metrics_due = 0  # calls of on_evaluate that may still bring the best model's metric
+        self._averaged_at = self._saved_at = -1  # steps
+        self._save_began = 0.0  # includes an evaluation before the save, as a stop would
+        self._evaluation, self._overrides = ExitStack(), ExitStack()
+        self._generators: Any = None  # as they were before the evaluation that is going on
+        trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
+
+    def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
+        """Call `trainer.train`, and save the result if the run has ended. Collective."""
+        trainer, saved = self._trainer, start.saved
+        self._start = start
+        if saved:
+            say(trainer, f"resuming from {saved.folder}")
+        try:
+            with self._evaluation, self._overrides:
+                folder = saved and str(saved.folder)
+                result = trainer.train(folder, ignore_keys_for_eval=ignore_keys_for_eval)
+        except _NothingToTrain:
+            return self._end_without_training(saved.record.get("metrics") if saved else None)
+        finally:
+            self._start, self._generators = Start({}), None
+        state = trainer.state
+        # A callback that saves and stops, as at a time budget, expects the run to go on later.
+        paused = self._saved_at == state.global_step < state.max_steps and not start.record["ended"]
+        if not paused and (self._ddp is not None or trainer.args.world_size == 1):
+            export_state(trainer, start.record | {"ended": True})
+            checkpoints.save_final(trainer, result.metrics)
+        return result
+
+    def _end_without_training(self, final_metrics: dict[str, float] | None) -> TrainOutput:
+        trainer, state = self._trainer, self._trainer.state
+        text = f"nothing to train: the checkpoint has {state.global_step} steps"
+        if state.global_step < state.max_steps:
+            text += " and has stopped early; to continue, name a checkpoint"
+        say(trainer, f"{text}; resume_from_checkpoint=False starts a new run")
+        metrics = final_metrics or {"train_loss": 0.0, "train_runtime": 0.0, "epoch": state.epoch}
+        if not final_metrics and _loads_best(trainer):
+            trainer._load_best_model()
+        with _keep_weights(trainer.model):  # a callback's moving average has seen no step
+            trainer.callback_handler.on_train_end(trainer.args, state, trainer.control)
+        trainer.is_in_train = False
+        return TrainOutput(state.global_step, metrics.get("train_loss", 0.0), metrics)
+
+    def on_train_begin(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        start = self._start
+        if state.global_step and start.saved is None:
+            raise UsageError("resume with train(trainer, ...): trainer.train() omits method state")
+        self._stopping = self._exits_on_save = self._stopped_by_loop = False
+        self._averaged_at = self._saved_at = -1
+        self._monitor = self._monitor or StopMonitor()  # auto_find_batch_size begins again
+        steps.note_loaded(state.global_step)
+        restore_state(self._trainer, start)
+        if start.saved:
+            self._monitor.resumed(state.global_step)
+            self._override("eval_on_start", False)  # early stopping would count it
+        if start.saved and start.saved.folder.name == checkpoints.FINAL and start.finished:
+            raise _NothingToTrain
+        self._register(kwargs["optimizer"].optimizer)
+        if start.saved:
+            self._load_method_state(start.saved)
+            if start.finished or state.global_step >= state.max_steps:
+                raise _NothingToTrain
+        if args.eval_on_start:
+            self._begin_evaluation()
+
+    def on_step_end(
+        self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        steps.note_step(state.global_step)
+        self._stopping = not control.should_training_stop and self._monitor.should_stop()
+        # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
+        ends_epoch = float(state.epoch).is_integer()
+        if ends_epoch and (self._stopping or args.save_strategy == "epoch"):
+            self._collect_method_state(state)  # so that an evaluation sees what will be saved
+        self._prepare(args, state, control, exits=self._stopping and not ends_epoch)
+
+    def on_epoch_end(
+        self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self._prepare(args, state, control, exits=self._stopping)
+
+    def on_log(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        if self._log_due:  # another callback may just have requested a save or an evaluation
+            self._log_due = False
+            self._follow_requests(args, state, control)
+
+    def on_evaluate(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        if self._monitor is None:
+            return
+        if self._generators is not None:
+            rng.restore(self._generators)
+        if args.save_strategy != "best":
+            if control.should_save:
+                self._begin_save(args, state)
+        elif self._metrics_due:
+            self._metrics_due -= 1
+            is_best = _is_best(args, state, kwargs["metrics"])
+            if is_best is not None:
+                self._metrics_due = 0
+            elif not self._metrics_due:  # a subclass adds the metric later, so Trainer may save
+                self._collect_method_state(state)
+            if is_best:
+                self._begin_save(args, state)
+        self._notice_end(state, control)
+
+    def on_save(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        if args.should_save and self._unsaved is not None:
+            raise SaveFailed(
+                f"checkpoint {state.global_step} lacks the method's state: the optimizer's "
+                "state_dict() does not call that of torch.optim.Optimizer; use another optimizer"
+            )
+        self._unsaved, self._saved_at = None, state.global_step
+        self._trainer.accelerator.wait_for_everyone()  # for rank 0's files
+        if args.should_save:
+            checkpoints.saving_marker(args.output_dir, state.global_step).unlink(missing_ok=True)
+        self._monitor.saved(state.global_step, time.monotonic() - self._save_began)
+        # Exit here: the end of train() may load the best model and delete this checkpoint.
+        if self._exits_on_save and not control.should_training_stop:
+            monitor, self._monitor = self._monitor, None
+            monitor.close()
+            say(self._trainer, f"{monitor.outcome.why}; saved after step {state.global_step}")
+            sys.exit(monitor.exit_code)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self.hook is not None and self._ddp is not None and self.method[1] is not None:
+            tensors = _weights(self._ddp.module)
+            for name in self._ddp.parameters_to_ignore:
+                tensors.pop(name, None)
+            if names := average_differing(tensors, self.hook.comm):
+                self._warn(
+                    f"{len(names)} tensors, such as {names[0]!r}, differed between ranks after "
+                    "training and were averaged; a callback's own copies of them still differ"
+                )
+        self._monitor.saved(state.global_step)  # progress, even with save_strategy="no"
+        self._monitor.finished()
+        self._monitor = self._unsaved = None
+
+    def _register(self, optimizer: torch.optim.Optimizer) -> None:
+        """Install the method on the DDP model that Trainer has just created or reused."""
+        compressor, synchronizer = self.method
+        trainer, has_method = self._trainer, self.method != (None, None)
+        ddp = _find_ddp(trainer, has_method)
+        if not has_method:
+            self._ddp = ddp
+        elif ddp is None:
+            self._warn("the compressor and synchronizer are not used in a single process")
+        elif ddp is self._ddp and self.hook is not None:
+            # The weights may have been replaced, as by the best model. That is no local update.
+            self.hook.load_state_dict(self.hook.state_dict())
+        else:
+            self._ddp, scaler = ddp, trainer.accelerator.scaler
+            self.hook = register_synchronizer(
+                ddp, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
+            )
+            optimizer.register_state_dict_post_hook(self._add_method_state)
+
+    def _load_method_state(self, checkpoint: checkpoints.Saved) -> None:
+        saved, name = checkpoints.read_method_state(checkpoint.folder), str(checkpoint.folder)
+        if self.hook is not None and saved is not None:
+            self.hook.load_state_dict(saved)
+        elif self.hook is not None:
+            self._warn(f"{name!r} has no method state; the method starts from zero")
+        elif saved is not None:
+            self._warn(f"dropping the method state in {name!r}: no method is active")
+
+    def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
+        """Get ready for what follows a step or an epoch."""
+        self._overrides.close()
+        self._save_began, self._log_due, self._unsaved = time.monotonic(), control.should_log, None
+        self._stopped_by_loop, self._exits_on_save = control.should_training_stop, exits
+        if exits:
+            control.should_save = True
+            if args.save_strategy == "best":  # a worse metric would cancel the save
+                self._override("save_strategy", SaveStrategy.STEPS)
+        self._follow_requests(args, state, control)
+
+    def _follow_requests(self, args: Any, state: TrainerState, control: TrainerControl) -> None:
+        if control.should_evaluate and args.save_strategy == "best":
+            datasets = self._trainer.eval_dataset
+            self._metrics_due = len(datasets) if isinstance(datasets, dict) else 1
+        elif control.should_save:
+            self._begin_save(args, state)
+        self._notice_end(state, control)
+        if control.should_evaluate:
+            self._begin_evaluation()
+
+    def _notice_end(self, state: TrainerState, control: TrainerControl) -> None:
+        """Record a stop that a metric has caused, and end the last round."""
+        if control.should_training_stop and not self._stopped_by_loop and self._start.record:
+            self._start.record["ended"] = True
+        ends = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
+        if ends and self.hook is not None:
+            self.hook.synchronize()
+
+    def _begin_evaluation(self) -> None:
+        if self.hook is not None and self._generators is None:
+            self._generators = rng.capture()
+            self._evaluation.enter_context(self.hook.averaged_model())
+
+    def end_evaluation(self, keep_weights: bool = False) -> None:
+        """Give each rank its replica back, if the model holds their mean. Collective."""
+        if self._generators is not None:
+            generators, self._generators = rng.capture(), None  # the next batch has been drawn
+            with _keep_weights(self._trainer.model) if keep_weights else nullcontext():
+                self._evaluation.close()
+            rng.restore(generators)
+
+    def _begin_save(self, args: Any, state: TrainerState) -> None:
+        if args.should_save:
+            checkpoints.begin_save(args.output_dir, state.global_step)
+        self._collect_method_state(state)
+
+    def _collect_method_state(self, state: TrainerState) -> None:
+        if self.hook is not None:
+            again = self._averaged_at == state.global_step  # a second mean may round differently
+            self._unsaved = self.hook.state_dict() if again else self.hook.full_state_dict()
+            self._averaged_at = state.global_step
+
+    def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
+        if self._unsaved is not None:
+            state_dict[checkpoints.KEY], self._unsaved = self._unsaved, None
+
+    def _override(self, name: str, value: Any) -> None:
+        """Change one of the TrainingArguments until the next step or epoch ends."""
+        args = self._trainer.args
+        self._overrides.callback(setattr, args, name, getattr(args, name))
+        setattr(args, name, value)
+
+    def _warn(self, text: str) -> None:
+        if self._trainer.is_world_process_zero():
+            warn(text)
+
+
+class _FirstCallback(TrainerCallback):
+    """Ends an evaluation before the other callbacks see the next event of the training loop."""
+
+    def __init__(self, trainer: Trainer, last: Callback) -> None:
+        self._trainer, self._last = trainer, last
+
+    def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+        # restore_callback_states_from_checkpoint appends new callbacks.
+        self._trainer.callback_handler.callbacks.sort(key=lambda each: each is self._last)
+
+    def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
+        self._last.end_evaluation()
+
+    on_epoch_begin = on_epoch_end = on_step_begin
+
+    def on_train_end(self, *args: Any, **kwargs: Any) -> None:
+        self._last.end_evaluation(keep_weights=_loads_best(self._trainer))
+
+
+def _loads_best(trainer: Trainer) -> bool:
+    return bool(trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint)
+
+
+def _is_best(args: Any, state: TrainerState, metrics: dict[str, float]) -> bool | None:
+    """Return whether Trainer will find a new best model; None if its metric is not among these."""
+    value = metrics.get("eval_" + args.metric_for_best_model.removeprefix("eval_"))
+    sign = 1 if args.greater_is_better else -1
+    best = -math.inf if state.best_metric is None else sign * state.best_metric
+    return None if value is None else bool(sign * value > best)
+
+
+def _weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    tensors = *model.named_parameters(), *model.named_buffers()
+    return {name: tensor for name, tensor in tensors if has_mean(tensor)}
+
+
+@contextmanager
+def _keep_weights(model: torch.nn.Module) -> Iterator[None]:
+    """Undo what the block writes into the model."""
+    copies = [(x, x.detach().to("cpu", copy=True)) for x in _weights(model).values()]
+    yield
+    for tensor, copy in copies:
+        tensor.data.copy_(copy)
+
+
+def _find_ddp(trainer: Trainer, has_method: bool) -> DistributedDataParallel | None:
+    """Return the DDP model; None in a single process, or if the model is sharded."""
+    for module in trainer.model_wrapped.modules():  # torch.compile wraps the DDP model
+        if isinstance(module, DistributedDataParallel):
+            return module
+    if trainer.args.world_size == 1:
+        return None
+    dtensors = any(isinstance(each, DTensor) for each in trainer.model_wrapped.parameters())
+    if trainer.accelerator.distributed_type.startswith("MULTI_") and not dtensors:
+        raise UsageError(
+            "Trainer has not wrapped the model in DDP, so each rank would train its own. This "
+            "happens after trainer.evaluate() or predict(): pass eval_on_start=True instead"
+        )
+    if has_method:
+        raise UsageError(
+            "a compressor or synchronizer needs DDP, but this model is sharded; load it whole, or "
+            "call train(trainer) without a method"
+        )
+    return None

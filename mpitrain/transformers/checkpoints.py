@@ -1,0 +1,174 @@
+"""Finds, checks and marks the checkpoints in a Trainer's `output_dir`.
+
+Trainer itself writes our state into every checkpoint, under the key "mpitrain": the method's in
+`optimizer.pt`, and a record among the `stateful_callbacks` of `trainer_state.json`, its last file.
+
+    start       counts the starts in this directory; unlike file times, it survives a copy
+    experiment  see `checkpoint.experiment`
+    weights     a digest of the weights that the program passed to Trainer
+    length      `max_steps` and `num_train_epochs`
+    callbacks   those that may have stopped the run early
+    ended       whether the run has ended here
+
+`_final` holds the model and the state with which `train` returned. Its record also has `metrics`,
+and `after`: the start and step of the newest checkpoint at that time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import zipfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors import SafetensorError, safe_open
+from transformers import Trainer
+
+from mpitrain.checkpoint import fence
+from mpitrain.utils import filesystem
+from mpitrain.utils.user_code import warn
+
+TRAINER_STATE, OPTIMIZER = "trainer_state.json", "optimizer.pt"
+TORCH_FILES = OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"
+KEY = "mpitrain"
+FINAL = "_final"  # Trainer neither rotates nor uploads a folder of this name
+
+
+class Saved(NamedTuple):
+    """A checkpoint. They sort in the order in which they were written."""
+
+    start: int
+    step: int
+    folder: Path
+    epoch: float
+    best: str  # the name of the best checkpoint's folder, or ''
+    record: dict[str, Any]  # empty if plain Trainer or an older release wrote it
+
+
+def read(folder: Path) -> Saved:
+    state = json.loads((folder / TRAINER_STATE).read_bytes())
+    record = (state.get("stateful_callbacks") or {}).get(KEY, {})
+    epoch, best = state["epoch"] or 0, Path(state["best_model_checkpoint"] or "").name
+    return Saved(record.get("start", 0), state["global_step"], folder, epoch, best, record)
+
+
+def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
+    """Return the checkpoints whose state can be read, the one written last first."""
+    found = []
+    for folder in _folders(output_dir):
+        try:
+            found.append(read(folder))
+        except (FileNotFoundError, ValueError):
+            if not quiet:
+                warn(f"skipping the incomplete checkpoint {str(folder)!r}: {find_defect(folder)}")
+    return sorted(found, reverse=True)
+
+
+def _folders(output_dir: Path) -> Iterator[Path]:
+    for folder in output_dir.iterdir() if output_dir.exists() else ():
+        if re.fullmatch(r"checkpoint-\d+", folder.name) and folder.is_dir():
+            yield folder
+
+
+def newest_complete(found: list[Saved]) -> Saved | None:
+    """Return the first complete checkpoint, and warn about those before it."""
+    unfinished = None
+    for saved in found:
+        folder = saved.folder
+        if defect := find_defect(folder):
+            warn(f"skipping the incomplete checkpoint {str(folder)!r}: {defect}")
+        elif saving_marker(folder.parent, saved.step).exists():
+            warn(f"{str(folder)!r} may lack a rank's random generators: its save did not finish")
+            unfinished = unfinished or saved
+        else:
+            return saved
+    return unfinished  # better than step 0: Trainer may have deleted the older ones
+
+
+def order_for_rotation(found: list[Saved]) -> None:
+    """Make `save_total_limit` delete the oldest first, even in a copy.
+
+    Trainer goes by the folders' times, or by their steps if the times are within a second.
+    """
+    latest = float("inf")
+    for saved in found:
+        with suppress(OSError):  # another user's folder
+            latest = min(latest, saved.folder.stat().st_mtime) - 1
+            os.utime(saved.folder, (latest, latest))
+
+
+def begin_save(output_dir: str, step: int) -> None:
+    fence.check(f"save checkpoint-{step}")
+    # An older run's file would make this folder look complete while it is overwritten.
+    Path(output_dir, f"checkpoint-{step}", TRAINER_STATE).unlink(missing_ok=True)
+    Path(output_dir).mkdir(parents=True, exist_ok=True)
+    filesystem.replace_file(saving_marker(output_dir, step), b"")
+
+
+def save_final(trainer: Trainer, metrics: dict[str, float]) -> None:
+    """Save the result of a run that has ended. Collective."""
+    folder = Path(trainer.args.output_dir, FINAL)
+    try:
+        if trainer.args.should_save:
+            fence.check(f"save {FINAL}")
+            (folder / TRAINER_STATE).unlink(missing_ok=True)
+            shutil.rmtree(folder, ignore_errors=True)
+        trainer.save_model(str(folder), _internal_call=True)  # or it would push to the Hub
+        if trainer.args.should_save:
+            after = _position(find_all(folder.parent, quiet=True))
+            trainer.state.stateful_callbacks[KEY].update(after=after, metrics=dict(metrics))
+            trainer.state.save_to_json(str(folder / TRAINER_STATE))
+    except Exception as error:  # the program may have its own way to save the trained model
+        warn(f"cannot save {str(folder)!r}, so another start may train again: {error}")
+    trainer.accelerator.wait_for_everyone()
+
+
+def read_final(output_dir: Path, found: list[Saved]) -> Saved | None:
+    """Return the result of the last run, unless the newest checkpoint has changed since."""
+    if find_defect(output_dir / FINAL):
+        return None
+    final = read(output_dir / FINAL)
+    return final if final.record.get("after") == _position(found) else None
+
+
+def _position(found: list[Saved]) -> list[int]:
+    return [found[0].start, found[0].step] if found else []
+
+
+def saving_marker(output_dir: str | Path, step: int) -> Path:
+    """Return the file that exists until all ranks have saved. Trainer does not wait for them."""
+    return Path(output_dir, f".saving-{step}")
+
+
+def find_defect(checkpoint: Path) -> str:
+    """Return why a checkpoint is incomplete, or ''. I/O errors are raised: they are not damage."""
+    try:
+        json.loads((checkpoint / TRAINER_STATE).read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return f"it has no {TRAINER_STATE}"
+    except ValueError:
+        return f"its {TRAINER_STATE} is truncated"
+    for path in (path for pattern in TORCH_FILES for path in checkpoint.glob(pattern)):
+        with path.open("rb") as file:  # each rank writes its own RNG state, perhaps after rank 0
+            if not zipfile.is_zipfile(file):
+                return f"its {path.name} is truncated"
+    for path in checkpoint.glob("*.safetensors"):
+        try:
+            safe_open(path, "pt")  # compares the header with the file's size
+        except SafetensorError:
+            return f"its {path.name} is truncated"
+    return ""
+
+
+def read_method_state(checkpoint: Path) -> dict[str, Any] | None:
+    """Return the method's state in a checkpoint, without reading the optimizer's tensors."""
+    path = Path(checkpoint, OPTIMIZER)
+    if not path.exists():
+        return None
+    return torch.load(path, map_location="cpu", weights_only=True, mmap=True).get(KEY)
