@@ -154,6 +154,7 @@ ALL = [
     STAND_IN,
     [Suite("rdma")],
     [Suite("intel")],
+    [Suite("lowest")],
 ]
 TABLE = {"test": TEST, "landing": REST, "all": ALL, "stand-in": [STAND_IN]}
 
@@ -220,7 +221,7 @@ def left_out():
     last = min(known.get(each.title, ("",))[0] for turn in ALL for each in turn)
     return (
         "left out, for `make test-all`: tests marked long; on 3 ranks and more what 2 have "
-        "shown; other MPIs;\nemulated nodes; RDMA and NFS; simulated GPUs; "
+        "shown; other MPIs;\nlowest versions; emulated nodes; RDMA and NFS; simulated GPUs; "
         f"jobs in Slurm{f': {why}' if why else ' but one'} "
         f"(its oldest part ran last: {last or 'never'})"
     )

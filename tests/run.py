@@ -11,7 +11,8 @@ a GPU. system: the commands, which start their own ranks. cluster, slurm: on emu
 on Debian. site: tests/mpi with Debian's MPI. gpu-2, gpu-3: tests/cuda on so many simulated GPUs.
 gpu-programs: tests/simulated_gpu, which start their own ranks there. torch-3, torch-4: torch's own
 tests of torch.distributed over mpitrain, on so many ranks. rdma: on two virtual machines with RDMA
-verbs and NFS. intel: a smoke test with Intel MPI. The plans are
+verbs and NFS. intel: a smoke test with Intel MPI. lowest: training, checkpoints and the Trainers
+with the lowest versions that setup.cfg admits. The plans are
 tables in plans.py. A suite that ends without a report counts as one failure. Tests skipped in
 every suite that ran them are counted, and listed in build/skipped.txt: they have not passed.
 """
@@ -45,6 +46,7 @@ SECONDS = {
     "torch-4": 1200,
     "rdma": 5400,
     "intel": 900,
+    "lowest": 2400,
 }
 FOLDERS = {
     "cuda": ("2", "tests/cuda"),
@@ -53,7 +55,11 @@ FOLDERS = {
     "torch-3": ("3", "tests/torch"),
     "torch-4": ("4", "tests/torch"),
 }  # that ranks run: how many, and where
-SCRIPTS = {"site": ["tests/site_mpi.sh"], "intel": ["tests/intel_mpi.sh"]}
+SCRIPTS = {
+    "site": ["tests/site_mpi.sh"],
+    "intel": ["tests/intel_mpi.sh"],
+    "lowest": ["tests/lowest_versions.sh"],
+}
 # Images of containers set it; then each of a thousand starts compiles the sources anew.
 ENVIRON = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 OUTCOMES = ("passed", "failed", "skipped")
