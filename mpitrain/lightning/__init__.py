@@ -6,7 +6,6 @@ the ranks' random generators are stored under the key "mpitrain" of Lightning's 
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import time
@@ -14,6 +13,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from mpitrain import config
@@ -21,9 +21,10 @@ from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
-from mpitrain.runtime import steps
+from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.utils.digests import digest, has_mean
 
 try:
     from lightning.pytorch import Callback, Trainer
@@ -31,13 +32,16 @@ try:
     from lightning.pytorch.strategies import DDPStrategy
     from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 
-    from mpitrain.lightning.history import append_history, is_truncated, read_history
+    from mpitrain.lightning import restart
+    from mpitrain.lightning.averaging import Averaging
+    from mpitrain.lightning.history import append_history, find_newest, read_history
     from mpitrain.lightning.loaders import (
         PositionedLoader,
         has_our_sampler,
         reload_train_loader,
         set_epoch,
     )
+    from mpitrain.lightning.position import Position, describe_epoch, ends_epoch, validation_is_due
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "lightning":
         raise
@@ -49,21 +53,21 @@ __all__ = ["MPITrainStrategy", "last_checkpoint"]
 
 KEY = "mpitrain"
 STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
+FINISHED = "finished-step="  # and of one at the end of training
 
 
 def last_checkpoint(trainer: Trainer) -> str | None:
     """Return the path of the newest checkpoint of this run, or None before the first. Local.
 
     It considers all complete checkpoints that `MPITrainStrategy` has saved with the same
-    `default_root_dir`, at a stop or for `ModelCheckpoint`. Pass it to `fit` as `ckpt_path`.
+    `default_root_dir`, at a stop, at the end or for `ModelCheckpoint`. Pass it to `fit` as
+    `ckpt_path`.
     """
+    if isinstance(strategy := getattr(trainer, "strategy", None), MPITrainStrategy):
+        strategy._records_end = True
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
-    for path in reversed(read_history(trainer.default_root_dir)):
-        if not is_truncated(path):
-            return path
-        rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
-    return None
+    return find_newest(trainer.default_root_dir)
 
 
 class MPITrainStrategy(DDPStrategy):
@@ -95,7 +99,19 @@ class MPITrainStrategy(DDPStrategy):
         self.compressor, self.synchronizer = compressor, synchronizer
         self.method: DDPState | None = None
         self._monitor: StopMonitor | None = None
-        self._loaded: Mapping[str, Any] | None = None  # our entry, from a resume to its first batch
+        self._averaging: Averaging | None = None
+        self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
+        self._synchronized: Any = None  # the optimizer whose steps the synchronizer counts
+        self._loaded: Mapping[str, Any] = {}  # our entry in the checkpoint of a resume
+        self._position: Position | None = None  # from a resume to its first batch
+        self._resumes = False  # a Tuner loads checkpoints too, in the middle of `fit`
+        self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
+        self._experiment: dict[str, Any] = {}
+        self._limits: dict[str, Any] = {}
+        self._accumulation = 1  # before hooks change it
+        self._records_end = False  # a program that uses no checkpoints gets none
+        self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
+        self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
         self._save_began = 0.0
         self._step = 0  # after which `should_stop` was last called
@@ -108,16 +124,42 @@ class MPITrainStrategy(DDPStrategy):
 
     # -- setup and teardown ----------------------------------------------------------------------
 
-    def setup(self, trainer: Trainer) -> None:
-        self.method, self._loaded, self._postponed = None, None, False
+    def set_world_ranks(self) -> None:
+        """Take `devices` and `num_nodes` from the launcher, unless they fit its ranks."""
+        me = launch.identity()
+        if 1 < me.size == self.world_size != self.num_nodes * self.num_processes:
+            assert self.accelerator is not None
+            devices = self.parallel_devices or []
+            if len(devices) < me.local_size:
+                wanted = self.accelerator.parse_devices(me.local_size)
+                devices = self.accelerator.get_parallel_devices(wanted)
+            self.parallel_devices = devices[: me.local_size]
+            self.num_nodes = -(-me.size // me.local_size)
+        super().set_world_ranks()
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        return {"num_replicas": self.world_size, "rank": self.global_rank}  # nodes may be unequal
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self.method = self._synchronized = self._averaging = self._position = self._saved_at = None
+        self._default_savers = [x for x in restart.savers(self._trainer) if x.dirpath is None]
+
+    def setup(self, trainer: Any) -> None:
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
         polling.active = True  # or the launcher's signals would reach Lightning's handlers
-        callbacks = trainer.callbacks  # type: ignore[attr-defined]
-        if not any(isinstance(callback, _AfterBatch) for callback in callbacks):
-            callbacks.append(_AfterBatch())
+        first, last = self._hooks = [_BeforeCallbacks(), _AfterCallbacks()]
+        trainer.callbacks = [first, *trainer.callbacks, last]
+        self._resumes, self._postponed = trainer.ckpt_path is not None, False
+        self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
+        if self.method is not None:
+            self._averaging = Averaging(trainer, self.method, self._synchronized is not None)
+        self._experiment = restart.describe_arguments(trainer)
+        self._limits = restart.describe_limits(trainer)
 
     def _register(self) -> DDPState | None:
         assert self.model is not None
@@ -134,6 +176,7 @@ class MPITrainStrategy(DDPStrategy):
                 f"synchronizer={self.synchronizer!r} needs one optimizer, and configure_optimizers "
                 f"returns {len(self.optimizers)}: use parameter groups, or only a compressor"
             )
+        self._synchronized = optimizer
         return register_synchronizer(
             self.model, optimizer, self.synchronizer, compressor=self.compressor, scaler=scaler
         )
@@ -144,70 +187,132 @@ class MPITrainStrategy(DDPStrategy):
             self._monitor = StopMonitor(dist.group.WORLD)
             self._step = self._trainer.global_step
             steps.note_loaded(self._step)
-            if self._loaded is not None:
+            if self._position is not None:
                 self._monitor.resumed(self._step)
 
     def on_exception(self, exception: BaseException) -> None:
         self._monitor = None  # closing it is collective, and the other ranks may be elsewhere
+        if self._averaging is not None:
+            self._averaging.close(exception)
         super().on_exception(exception)
 
     def teardown(self) -> None:
         if self._monitor is not None:
             self._monitor.finished()
             self._monitor = None
+        if self._hooks:
+            trainer: Any = self._trainer
+            trainer.callbacks = [each for each in trainer.callbacks if each not in self._hooks]
+        if self._position is not None and self._position.finished:
+            self._restore_metrics()
+        self._loaded, self._trained = {}, {}
         super().teardown()
 
     # -- training --------------------------------------------------------------------------------
 
     def on_train_start(self) -> None:
         self._watch()
-        if self._loaded is not None:
-            self._rescale_position(self._loaded.get("batches"))
-            self._correct_epoch_end()
+        self._check_experiment()
+        if self._records_end:
+            restart.warn_if_only_best_is_saved(self._trainer)
+        if self._position is not None:
             self._restore_generators()
+            self._restore_metrics()
+            self._position.catch_up(self._expect_validation)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        self._loaded = None
+        if self._position is not None:
+            self._trainer.fit_loop.on_iteration_done()  # or plateau schedulers skip this epoch
+        self._loaded, self._position = {}, None
+        self._continue_round()  # a Tuner removes our callbacks
+        old = self._synchronized  # a wrapper such as Lookahead shares its groups, and steps it
+        if old is not None and old.param_groups[0] is not self.optimizers[0].param_groups[0]:
+            raise UsageError(
+                f"the optimizer was replaced at step {self._trainer.global_step}, and synchronizer="
+                f"{self.synchronizer!r} follows the first: change its param_groups instead, or "
+                "call fit once for each optimizer"
+            )
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> Any:
+        self._continue_round()  # manual optimization may step at the end of an epoch
+        return super().optimizer_step(*args, **kwargs)
 
     def on_validation_start(self) -> None:
         self._watch()  # the sanity check precedes `on_train_start`
-        self._synchronize()
+        if self._averaging is not None:
+            self._averaging.open()
+
+    def on_validation_end(self) -> None:
+        if self._averaging is not None:
+            self._averaging.end_validation()  # the mean stays, for a save at the end of the epoch
+        if self._trainer.sanity_checking:
+            self._continue_round()
 
     def on_train_end(self) -> None:
+        """Record the end, unless the last checkpoint shows it."""
+        trainer, weights = self._trainer, self._weights()
+        if not self._trained:  # a Tuner's trial
+            self._synchronize()
+            return
+        for name in list(self._trained):
+            if name not in weights or digest(weights[name]) == digest(self._trained[name]):
+                del self._trained[name]
+        if self._averaging is not None:
+            self._averaging.finish({name: weights[name] for name in self._trained})
+        due = self._records_end and bool(self._trained or self._saved_at != self._progress())
+        if self.broadcast(due) and not trainer.fast_dev_run:  # type: ignore[attr-defined]
+            self._save(FINISHED)
+
+    def _before_train_end(self) -> None:
+        """Keep the weights for a longer run: hooks may replace them by their moving average."""
         self._synchronize()
+        self._trained = {name: x.to("cpu", copy=True) for name, x in self._weights().items()}
+
+    def _weights(self) -> dict[str, torch.Tensor]:
+        module = self._trainer.lightning_module
+        tensors = [*module.named_parameters(), *module.named_buffers()]
+        return {name: tensor.detach() for name, tensor in tensors if has_mean(tensor)}
+
+    def _progress(self) -> tuple[int, int, bool]:
+        trainer = self._trainer
+        epochs: Any = trainer.fit_loop.epoch_progress.current
+        return trainer.global_step, epochs.processed, trainer.should_stop
+
+    def _continue_round(self) -> None:
+        if self._averaging is not None:
+            self._averaging.close()
 
     def _synchronize(self) -> None:
-        if self.method is not None:
-            self.method.synchronize()
+        if self._averaging is not None:
+            self._averaging.synchronize()
 
-    def _after_batch(self, batch_idx: int) -> None:
+    def _expect_validation(self) -> None:
+        """Note the generators: Lightning starts a validation's loader before its first hook."""
+        trainer = self._trainer
+        if self._averaging and (validation_is_due(trainer) or trainer.val_check_batch is None):
+            self._averaging.generators = rng.capture()
+
+    def _after_batch(self) -> None:
         """Stop if requested, but only after an optimizer step: checkpoints hold no gradients."""
         trainer, monitor = self._trainer, self._monitor
         if monitor is None or trainer.global_step == self._step:
             return
         self._step = trainer.global_step
         steps.note_step(self._step)
-        ends_epoch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if 0 <= trainer.max_steps <= self._step or (ends_epoch and last_epoch):
+        if 0 <= trainer.max_steps <= self._step or (ends_epoch(trainer) and last_epoch):
             self._synchronize()  # for the hooks that run before our `on_train_end`
         elif monitor.should_stop():
-            # A resume from here would skip the validation and the hooks at the end of the epoch.
-            if (ends_epoch or _validates_after(trainer, batch_idx)) and not self._postponed:
+            # A resume from here would lack the outputs that hooks have collected in the epoch.
+            if (ends_epoch(trainer) or validation_is_due(trainer)) and not self._postponed:
                 self._postponed = True
             else:
                 self._save_and_exit(monitor)
 
     def _save_and_exit(self, monitor: StopMonitor) -> None:
-        trainer, result = self._trainer, monitor.outcome
+        result = monitor.outcome
         assert result is not None
-        root = trainer.default_root_dir
-        path = os.path.join(root, f"{STOPPED}{self._step}.ckpt")
-        trainer.save_checkpoint(path, weights_only=False)
-        history = read_history(root) if self.is_global_zero else []
-        stops = [old for old in history if old.startswith(os.path.join(root, STOPPED))]
-        for old in stops[:-2]:  # keep a spare: an asynchronous save may still be in progress
-            self.remove_checkpoint(old)
+        path = self._save(STOPPED)
         rank_zero_info(f"mpitrain: {result.why}; step {self._step} is saved in {path}")
         monitor.close()
         slurm = self.cluster_environment
@@ -224,10 +329,21 @@ class MPITrainStrategy(DDPStrategy):
 
     # -- saving ----------------------------------------------------------------------------------
 
+    def _save(self, prefix: str) -> str:
+        root = self._trainer.default_root_dir
+        prefix = os.path.join(root, prefix)
+        path = f"{prefix}{self._trainer.global_step}.ckpt"
+        self._trainer.save_checkpoint(path, weights_only=False)
+        history = read_history(root) if self.is_global_zero else []
+        ours = [old for old in history if old.startswith(prefix)]
+        for old in ours[:-2]:  # keep a spare: an asynchronous save may still be in progress
+            self.remove_checkpoint(old)
+        return path
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Synchronize the replicas: Lightning calls this first in every save, on all ranks."""
         self._save_began = time.monotonic()
-        self._method_state = self.method.full_state_dict() if self.method else None
+        self._method_state = self._averaging.full_state_dict() if self._averaging else None
         return super().lightning_module_state_dict()
 
     def save_checkpoint(
@@ -235,12 +351,10 @@ class MPITrainStrategy(DDPStrategy):
     ) -> None:
         trainer, method_state, self._method_state = self._trainer, self._method_state, None
         resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit"
+        self._saved_at = self._progress() if resumable else None
         if resumable:
-            generators = [None] * self.world_size if self.is_global_zero else None
-            if dist.is_initialized():
-                dist.gather_object(rng.capture(), generators, dst=0)
-            batches = trainer.num_training_batches
-            checkpoint[KEY] = {"method": method_state, "generators": generators, "batches": batches}
+            checkpoint[KEY] = {"method": method_state, **self._describe_run()}
+            self._records_end |= bool(restart.savers(trainer))
         if self.is_global_zero:
             fence.check(f"save {filepath}")
         super().save_checkpoint(checkpoint, filepath, storage_options)
@@ -249,6 +363,22 @@ class MPITrainStrategy(DDPStrategy):
             if self._monitor is not None:
                 self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
 
+    def _describe_run(self) -> dict[str, Any]:
+        trainer = self._trainer
+        generators = [None] * self.world_size if self.is_global_zero else None
+        if dist.is_initialized():
+            before = trainer.validating and self._averaging and self._averaging.generators
+            dist.gather_object(before or rng.capture(), generators, dst=0)
+        accumulation = trainer.accumulate_grad_batches
+        return {
+            **describe_epoch(trainer),
+            "generators": generators,
+            "accumulation": accumulation if accumulation != self._accumulation else None,
+            "experiment": self._experiment,
+            "stopped_by": restart.limits_of_stop(trainer, self._limits),
+            "trained": self._trained,
+        }
+
     def remove_checkpoint(self, filepath: Any) -> None:
         if self.is_global_zero:
             fence.check(f"remove {filepath}")
@@ -256,10 +386,21 @@ class MPITrainStrategy(DDPStrategy):
 
     # -- resuming --------------------------------------------------------------------------------
 
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        super().load_model_state_dict(checkpoint, strict)
+        trainer = self._trainer
+        if trainer.state.fn == "fit":
+            newest = find_newest(trainer.default_root_dir) if self.is_global_zero else None
+            # A branch from an older checkpoint must not delete the best model of the first run.
+            branches = self.broadcast(newest != str(trainer.ckpt_path))
+            restart.prepare_callbacks(trainer, checkpoint, [] if branches else self._default_savers)
+
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        super().load_optimizer_state_dict(checkpoint)
         entry = dict(checkpoint.get(KEY, {}))
-        method_state, self._loaded = entry.pop("method", None), entry
+        method_state = entry.pop("method", None)
+        if self._resumes:
+            self._resume(entry)
+        super().load_optimizer_state_dict(checkpoint)
         if method_state is not None and self.method is not None:
             self.method.load_state_dict(method_state)
         elif method_state is not None and method_state["kept"]:
@@ -267,76 +408,81 @@ class MPITrainStrategy(DDPStrategy):
                 "the checkpoint's residuals or outer momentum are dropped: MPITrainStrategy has no "
                 "compressor or synchronizer"
             )
-        if self._trainer.train_dataloader is not None:
-            reload_train_loader(self._trainer)
+
+    def _resume(self, entry: dict[str, Any]) -> None:
+        trainer, stopped_by = self._trainer, entry.get("stopped_by")
+        if stopped_by and stopped_by.items() <= self._limits.items():
+            trainer.should_stop = True
+        self._resumes, self._loaded, self._position = False, entry, Position(trainer, entry)
+        if trainer.train_dataloader is not None or self._position.finished:
+            reload_train_loader(trainer)
+        if self._position.finished:
+            self._check_experiment(finished=True)
+            self._restore_generators()
+            rank_zero_info(
+                f"mpitrain: nothing to train: the run ended at step {trainer.global_step}; to "
+                "continue it, raise max_epochs, max_steps or the limit that stopped it"
+            )
+        else:
+            for name, tensor in self._weights().items():
+                tensor.copy_(entry.get("trained", {}).get(name, tensor))
+
+    def _check_experiment(self, finished: bool = False) -> None:
+        self._experiment["datasets"] = restart.describe_datasets(self._trainer)
+        if "experiment" in self._loaded:
+            restart.compare(self._trainer, self._loaded["experiment"], self._experiment, finished)
 
     def process_dataloader(self, dataloader: object) -> object:
         """Skip the batches that a resumed run has done, and set the epoch of an `mt.Sampler`."""
         stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
-        trainer, resumed = self._trainer, self._loaded is not None
+        trainer, resumed = self._trainer, self._batches_done() > 0
         if not (trainer.training and (resumed or has_our_sampler(dataloader))):
             return dataloader
         if stateful:  # Lightning loads its position, but sets the epoch after it has begun to load
             set_epoch(dataloader, trainer.current_epoch)
             return dataloader
         warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        return PositionedLoader(
-            dataloader, lambda: trainer.current_epoch, self._batches_done, self._restore_generators
-        )
+        return PositionedLoader(dataloader, lambda: trainer.current_epoch, self._batches_done)
 
     def _batches_done(self) -> int:
-        trainer = self._trainer
-        return (
-            0 if self._loaded is None or trainer.is_last_batch else trainer.fit_loop.batch_idx + 1
-        )
+        return self._position.batches_done() if self._position else 0
 
-    def _rescale_position(self, before: float | None) -> None:
-        """Continue at the same fraction of the epoch if it had another number of batches."""
-        trainer = self._trainer
-        now, done = trainer.num_training_batches, trainer.fit_loop.batch_idx + 1
-        if before and before != now and math.isfinite(before + now) and done:
-            scaled = int(done * now // before)
-            if not trainer.is_last_batch:
-                scaled -= scaled % trainer.accumulate_grad_batches
-            progress = trainer.fit_loop.epoch_loop.batch_progress.current
-            for name in ("ready", "started", "processed", "completed"):
-                setattr(progress, name, getattr(progress, name) + scaled - done)
-
-    def _correct_epoch_end(self) -> None:
-        """With `max_steps`, Lightning counts an ended epoch as both finished and unfinished."""
-        trainer, loop = self._trainer, self._trainer.fit_loop
-        if not loop.restarted_on_epoch_end:
-            return
-        if trainer.is_last_batch or loop.batch_idx + 1 >= trainer.num_training_batches:
-            loop.epoch_progress.increment_completed()
-            loop.reset_restart_stage()
-            loop.epoch_loop.restarting = False
-        else:  # a lower `max_steps` ended it
-            progress: Any = loop.epoch_progress
-            progress.current.processed -= 1
-            progress.total.processed -= 1
-            loop.update_restart_stage()
+    def _restore_metrics(self) -> None:
+        for name, value in self._loaded.get("metrics", {}).items():
+            self._trainer.callback_metrics[name] = value.to(self.root_device)
 
     def _restore_generators(self) -> None:
-        generators = self._loaded.get("generators") if self._loaded else None
+        generators = self._loaded.get("generators")
         if generators and self.global_rank < len(generators):
             rng.restore(generators[self.global_rank] or {})
         elif generators:
             rng.seed_new_rank(self.global_rank, generators[0] or {})
 
 
-class _AfterBatch(Callback):
+class _BeforeCallbacks(Callback):
+    """Runs before the other callbacks and the module. A strategy's own hooks run after them."""
+
+    def on_validation_start(self, trainer: Any, *_: Any) -> None:
+        if trainer.strategy._averaging is not None:
+            trainer.strategy._averaging.begin_validation()
+
+    def on_train_epoch_end(self, trainer: Any, *_: Any) -> None:
+        if trainer.strategy._averaging is not None:
+            trainer.strategy._averaging.open()  # hooks see the same with and without a validation
+
+    def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._continue_round()
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._continue_round()
+
+    def on_train_end(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._before_train_end()
+
+
+class _AfterCallbacks(Callback):
     """Supplies the one hook that a strategy lacks."""
 
-    def on_train_batch_end(
-        self, trainer: Trainer, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
-    ) -> None:
-        if isinstance(trainer.strategy, MPITrainStrategy):
-            trainer.strategy._after_batch(batch_idx)
-
-
-def _validates_after(trainer: Trainer, batch_idx: int) -> bool:
-    """Return whether `val_check_interval` ends with this batch."""
-    index = batch_idx if trainer.check_val_every_n_epoch else trainer.fit_loop.total_batch_idx
-    interval = trainer.val_check_batch or math.inf
-    return trainer.enable_validation and (index + 1) % interval == 0
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._after_batch()
+        trainer.strategy._expect_validation()

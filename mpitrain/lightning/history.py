@@ -5,11 +5,21 @@ from __future__ import annotations
 import os
 
 from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.pytorch.utilities import rank_zero_warn
 
 from mpitrain.checkpoint import fence
 from mpitrain.utils.filesystem import revalidate
 
 HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
+
+
+def find_newest(root: str) -> str | None:
+    """Return the complete checkpoint that was written last."""
+    for path in reversed(read_history(root)):
+        if not _is_truncated(path):
+            return path
+        rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
+    return None
 
 
 def read_history(root: str) -> list[str]:
@@ -31,7 +41,7 @@ def _exists(path: str) -> bool:
     return True
 
 
-def is_truncated(path: str) -> bool:
+def _is_truncated(path: str) -> bool:
     """Return whether a file begins like the zip archive of `torch.save`, but lacks its end.
 
     Lightning overwrites `last.ckpt` with a copy from the temporary directory, which a kill cuts.

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from mpitrain.checkpoint import rng
 from mpitrain.data import Sampler
+
+
+@contextmanager
+def keep_generators() -> Iterator[None]:
+    """Leave the global random generators as they are at entry."""
+    streams = rng.capture()
+    yield
+    rng.restore(streams)
 
 
 class PositionedLoader:
@@ -20,14 +30,11 @@ class PositionedLoader:
     """
 
     def __init__(
-        self,
-        loader: Any,
-        epoch: Callable[[], int],
-        batches_done: Callable[[], int],
-        restore_generators: Callable[[], None],
+        self, loader: Any, epoch: Callable[[], int], batches_done: Callable[[], int]
     ) -> None:
-        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done)
-        vars(self).update(_restore_generators=restore_generators)
+        if isinstance(loader, PositionedLoader):  # a CombinedLoader keeps it for the next reload
+            loader = loader._loader
+        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done, _skipped=0)
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
@@ -41,9 +48,12 @@ class PositionedLoader:
     def __iter__(self) -> Iterator[Any]:
         if has_our_sampler(self._loader):  # Lightning does not set the epoch of a batch sampler
             self._loader.batch_sampler.set_epoch(self._epoch())
-        done = self._batches_done()
-        batches = _skip(self._loader, done) if done else self._loader
-        self._restore_generators()  # starting an iterator draws a seed, and skipping may draw more
+        batches, count = self._loader, self._batches_done() - self._skipped
+        if count > 0:
+            with keep_generators():  # starting an iterator draws a seed, and skipping may draw more
+                batches, skipped = _skip(self._loader, count)
+            # The shorter of several loaders ends here. If Lightning cycles it, the rest is skipped.
+            vars(self)["_skipped"] += count - count % max(skipped, 1)
         yield from batches
 
 
@@ -51,22 +61,18 @@ def has_our_sampler(loader: object) -> bool:
     return isinstance(getattr(loader, "batch_sampler", None), Sampler)
 
 
-def _skip(loader: Any, count: int) -> Iterator[Any]:
-    """Return a started iterator at batch `count`. A plain DataLoader loads no skipped batch."""
-    if hasattr(loader, "__len__") and not isinstance(
-        getattr(loader, "dataset", 0), IterableDataset
-    ):
-        count %= max(len(loader), 1)  # the shorter of several loaders is cycled
-        if type(loader) is DataLoader and loader.batch_sampler is not None:
-            names = "num_workers collate_fn pin_memory timeout worker_init_fn generator"
-            names += " multiprocessing_context prefetch_factor"
-            options = {name: getattr(loader, name) for name in names.split()}
-            rest: Any = islice(loader.batch_sampler, count, None)
-            return iter(DataLoader(loader.dataset, batch_sampler=rest, **options))
-    batches = iter(loader)
-    for _ in islice(batches, count):
-        pass
-    return batches
+def _skip(loader: Any, count: int) -> tuple[Iterator[Any], int]:
+    """Skip at most `count` batches; return the started iterator and their number."""
+    plain = type(loader) is DataLoader and not isinstance(loader.dataset, IterableDataset)
+    by_index = plain and loader.batch_sampler is not None  # which loads no skipped batch
+    rest = iter(loader.batch_sampler if by_index else loader)
+    skipped = sum(1 for _ in islice(rest, count))
+    if by_index:
+        names = "num_workers collate_fn pin_memory timeout worker_init_fn generator"
+        names += " multiprocessing_context prefetch_factor"
+        options = {name: getattr(loader, name) for name in names.split()}
+        rest = iter(DataLoader(loader.dataset, batch_sampler=rest, **options))
+    return rest, skipped
 
 
 def reload_train_loader(trainer: Any) -> None:

@@ -7,7 +7,8 @@ import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
 CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
-CASES += ",raised_max_steps,other_batch_size"
+CASES += ",raised_max_steps,other_batch_size,evaluation,finished,whole_epochs,partial_epochs"
+CASES += ",unusual_positions,combined_loaders,derived_weights,replaced_optimizer,devices"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -23,7 +24,7 @@ def check(command, environ, out, *runs):
 
 @pytest.mark.long
 def test_it_matches_the_references_and_resumes_on_gloo_and_our_backend(environ, tmp_path):
-    runs = "gloo:plain,methods", f"mpitrain:{CASES}"
+    runs = "gloo:plain,methods", f"mpitrain:{CASES},released"
     check([*COMMAND, "launch", "-n", "2"], environ, tmp_path, *runs)
 
 

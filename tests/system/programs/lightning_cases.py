@@ -3,10 +3,12 @@
 The references simulate all ranks in this process, in plain torch.
 """
 
+import contextlib
 import copy
 import logging
 import math
 import os
+import random
 import shutil
 import signal
 import sys
@@ -19,16 +21,25 @@ import lightning
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import (
+    EarlyStopping,
+    EMAWeightAveraging,
+    GradientAccumulationScheduler,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+)
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.utilities import CombinedLoader
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 from mpitrain.lightning.history import append_history
-from mpitrain.runtime import attempts
+from mpitrain.runtime import attempts, launch
 
 RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 ACCUMULATE, CLIP, EPOCHS, SHARE = 2, 0.05, 2, 0.05
@@ -121,6 +132,9 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     """Train or resume; return the trainer, whose `code` is the exit code or None."""
     kind = DDPStrategy if method is None else MPITrainStrategy
     options = {
+        "devices": SIZE,
+        "logger": False,
+        "enable_progress_bar": False,
         "max_epochs": EPOCHS,
         "accumulate_grad_batches": ACCUMULATE,
         "gradient_clip_val": CLIP,
@@ -130,11 +144,8 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     }
     trainer = lightning.Trainer(
         accelerator="cpu",
-        devices=SIZE,
         strategy=kind(process_group_backend=backend, **(method or {})),
         default_root_dir=out / backend / name,
-        logger=False,
-        enable_progress_bar=False,
         enable_model_summary=False,
         **options,
     )
@@ -380,8 +391,10 @@ def model_checkpoint():
             return fit(label, Module(0.2), TOP_K, ckpt_path=ckpt_path, **options)
 
         whole = run(f"saved {name}")
-        paths = sorted((out / backend / f"saved {name}").glob("*.ckpt"))
-        assert len(paths) >= 2 and last_checkpoint(whole) == str(paths[-1])
+        paths = sorted((out / backend / f"saved {name}").glob("step*.ckpt"))
+        assert len(paths) >= 2
+        newest = f"finished-step={EPOCHS * STEPS}.ckpt" if name == "steps" else paths[-1].name
+        assert Path(last_checkpoint(whole)).name == newest
         for path in paths[:-1]:
             resumed = run(f"{name} {path.stem}", path).lightning_module
             assert resumed.seen == whole.lightning_module.seen[-len(resumed.seen) :], path
@@ -403,8 +416,207 @@ def raised_max_steps():
 def other_batch_size():
     """A checkpoint from an epoch's last batch is followed by the whole next epoch."""
     fit("sizes", Module(), {}, callbacks=[SaveAt(STEPS)], max_steps=STEPS + 1)
-    seen = fit("sizes", Module(), {}, DataLoader(DATA, 1)).lightning_module.seen
+    path = out / backend / "sizes" / "unused.ckpt"
+    seen = fit("sizes", Module(), {}, DataLoader(DATA, 1), ckpt_path=path).lightning_module.seen
     assert [epoch for epoch, _ in seen] == [1] * (48 // SIZE)
+
+
+def warns(text):
+    return pytest.warns(UserWarning, match=text) if RANK == 0 else contextlib.nullcontext()
+
+
+class Monitored(Module):
+    """Its score is best in epoch 1, and a plateau halves its rate."""
+
+    def __init__(self, signal_at=None, width=1, batch_size=2):
+        super().__init__(0.2, signal_at)
+        self.save_hyperparameters("width", "batch_size")
+        self.evaluated = {}
+
+    def validation_step(self, batch, index):
+        super().validation_step(batch, index)
+        self.evaluated[self.global_step] = flat(self)
+        self.log("score", abs(self.current_epoch - 1.0))
+
+    def configure_optimizers(self):
+        optimizer = sgd(self.parameters())
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, patience=0)
+        return [optimizer], [{"scheduler": plateau, "monitor": "score"}]
+
+
+def evaluation():
+    """Validation changes no bit, and each of two savers stores the model that it saw."""
+    method = {"synchronizer": mt.DiLoCo(every=5)}
+
+    class Drawing(Module):
+        def on_train_epoch_end(self):
+            self.seen.append(random.random())
+
+    quiet = fit("quiet", Drawing(0.2), method).lightning_module
+    watched = fit("watched", Drawing(0.2), method, validate=True, val_check_interval=1)
+    assert torch.equal(flat(quiet), flat(watched.lightning_module))
+    assert quiet.seen[-1] != quiet.seen[STEPS * ACCUMULATE], "only validation's draws are undone"
+    for late in (False, True):
+        best = ModelCheckpoint(monitor="score", save_on_train_epoch_end=late)
+        hooks = [EMAWeightAveraging(decay=0.5)] * late
+        hooks += [ModelCheckpoint(save_on_train_epoch_end=False), best]
+        options = {"callbacks": hooks, "enable_checkpointing": True, "max_epochs": 3}
+        module = fit(f"best {late}", Monitored(), method, validate=True, **options).lightning_module
+        saved = Monitored.load_from_checkpoint(best.best_model_path)
+        assert torch.equal(flat(saved), module.evaluated[2 * STEPS])
+
+
+def finished():
+    """A stopped run keeps its best model, and an ended one stays ended or names what differs."""
+
+    def run(module, patience=2, method=DILOCO, loader=None):
+        hooks = [EarlyStopping("score", patience=patience), ModelCheckpoint(monitor="score")]
+        options = {"callbacks": hooks, "enable_checkpointing": True, "max_epochs": 9}
+        logger = CSVLogger(out / backend / "ended")
+        trainer = fit("ended", module, method, loader, True, logger=logger, **options)
+        assert hooks[1].best_model_path.endswith(f"epoch=1-step={2 * STEPS}.ckpt")
+        return trainer
+
+    with warns("a crash loses"):
+        assert run(Monitored(signal_at=2 * STEPS * ACCUMULATE)).code is not None
+    first, again = run(Monitored()), run(Monitored(batch_size=4), loader=DataLoader(DATA, 4))
+    assert first.global_step == again.global_step == 4 * STEPS and not again.model.seen
+    assert torch.equal(flat(first.model), flat(again.model))
+    assert again.callback_metrics["score"] == 2
+    with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*other samples"):
+        run(Monitored(), method={}, loader=DataLoader(-DATA, 2))
+    with warns("width was 1 and is 2"):
+        assert run(Monitored(width=2), patience=4).global_step == 6 * STEPS
+
+
+def whole_epochs():
+    """Schedules continue from a save after a batch, a validation or an epoch."""
+
+    def run(name, when, path=None):
+        saver = ModelCheckpoint(out / backend / name, "{step:03d}", save_top_k=-1, **when)
+        hooks = [GradientAccumulationScheduler({0: 4, 1: 2}), saver]
+        options = {"callbacks": hooks, "enable_checkpointing": True, "accumulate_grad_batches": 1}
+        options.update(max_epochs=3, limit_train_batches=4, enable_progress_bar=True)
+        return fit(name, Monitored(), DILOCO, None, True, path, **options)
+
+    intervals = [{"every_n_train_steps": 1}, {"save_on_train_epoch_end": False}, {}]
+    for index, when in enumerate(intervals):
+        whole = run(f"whole {index}", when)
+        for path in sorted((out / backend / f"whole {index}").glob("step=00[123].ckpt")):
+            resumed = run(f"whole {index} {path.stem}", when, path)
+            assert resumed.lr_scheduler_configs[0].scheduler.last_epoch == 3, path
+            assert torch.equal(flat(resumed.model), flat(whole.model)), path
+
+
+def partial_epochs():
+    """What a resume cannot make up is named, and hooks do not run without their outputs."""
+
+    class Collecting(Module):
+        def on_train_epoch_start(self):
+            self.trainer.accumulate_grad_batches = 4
+
+        def on_train_batch_start(self, *_):
+            self.log("mean", 1.0, on_epoch=True)
+
+        def on_train_epoch_end(self):
+            assert self.seen
+
+    for at, hook, metric in [(1, "start", "value of 'mean' lacks"), (STEPS // 2, "end", "")]:
+        whole = fit(hook, Collecting(), {}, callbacks=[SaveAt(at)])
+        with warns(f"{metric}.*Collecting.on_train_epoch_{hook} is not"):
+            resumed = fit(hook, Collecting(), {}, ckpt_path=out / backend / hook / "unused.ckpt")
+        assert torch.equal(flat(resumed.model), flat(whole.model))
+
+
+def unusual_positions():
+    """A save within the last batch repeats it, and an epoch that a hook has ended stays ended."""
+
+    class Saving(Module):
+        def on_train_batch_start(self, batch, index):
+            if self.global_step == 2:
+                self.trainer.save_checkpoint(out / backend / "within.ckpt")
+
+    class Ending(Module):
+        def on_train_batch_start(self, batch, index):
+            return -1 if index == 2 else None
+
+    options = {"accumulate_grad_batches": 1, "limit_train_batches": 3}
+    whole = fit("within", Saving(), {}, **options).model
+    resumed = fit("within", Module(), {}, ckpt_path=out / backend / "within.ckpt", **options).model
+    assert resumed.seen == whole.seen[2:]
+    fit("ending", Ending(), {}, max_epochs=1)
+    assert [epoch for epoch, _ in fit("ending", Ending(), {}).model.seen] == [1, 1]
+
+
+def combined_loaders():
+    class Joined(Module):
+        def training_step(self, batch, index):
+            return super().training_step(torch.cat([x for x in batch if x is not None]), index)
+
+    for mode in ("max_size", "max_size_cycle"):
+
+        def loader(mode=mode):
+            return CombinedLoader([DataLoader(DATA[: 6 * SIZE], 2), DataLoader(DATA, 2)], mode)
+
+        stop_and_resume(mode, {}, loader, 2, kind=Joined)
+
+
+class UndeclaredAverage(lightning.Callback):
+    def on_train_batch_end(self, trainer, module, *_):
+        weight = module.net[0].weight.detach()
+        self.average = getattr(self, "average", weight).lerp(weight, 0.1)
+
+    def on_train_end(self, trainer, module):
+        module.net[0].weight.data.copy_(self.average)
+
+
+def derived_weights():
+    """Averages end equal, come back in a further start, and do not feed a longer run."""
+
+    def run(name, hook, **options):
+        module = fit(name, Module(), DILOCO, callbacks=[hook], **options).model
+        assert_replicas_equal(module)
+        return flat(module)
+
+    with warns("UndeclaredAverage.average differs"):
+        run("own average", UndeclaredAverage())
+    first, again = (run("swa", StochasticWeightAveraging(0.1, 1)) for _ in range(2))
+    assert torch.equal(first, again)
+    run("longer", EMAWeightAveraging(decay=0.5), max_steps=STEPS - 2)
+    longer = run("longer", EMAWeightAveraging(decay=0.5))
+    hooks = [EMAWeightAveraging(decay=0.5), SaveAt(STEPS - 2)]
+    assert torch.equal(longer, flat(fit("long", Module(), DILOCO, callbacks=hooks).model))
+
+
+def replaced_optimizer():
+    class Replacing(Module):
+        def on_train_epoch_end(self):
+            self.trainer.strategy.setup_optimizers(self.trainer)
+
+    with pytest.raises(mt.errors.UsageError, match="optimizer was replaced"):
+        fit("replaced", Replacing(), DILOCO)
+    assert_replicas_equal(fit("replaced int8", Replacing(), {"compressor": "int8"}).model)
+
+
+def devices():
+    assert_close(fit("devices", Module(), DILOCO, devices="auto").model, diloco_reference())
+    tasks = {"SLURM_NTASKS": "6", "SLURM_NTASKS_PER_NODE": "3", "SLURM_NODEID": "0"}
+    tasks.update(SLURM_PROCID=str(RANK), SLURM_LOCALID=str(RANK))
+    identity = launch.Identity(RANK, 6, RANK, 3, "srun")
+    with (
+        mock.patch.dict(os.environ, tasks),
+        mock.patch.object(launch, "identity", lambda: identity),
+    ):
+        strategy = MPITrainStrategy(cluster_environment=SLURMEnvironment())
+        trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, logger=False)
+    assert (trainer.num_nodes, trainer.num_devices) == (2, 3)
+
+
+def released():
+    """Release 897b5fa saved this file on two ranks, in the run that `whole` repeats."""
+    path = Path(__file__).parents[2] / "pure" / "released" / "lightning-897b5fa.ckpt"
+    whole = fit("released whole", Module(0.2), DILOCO, callbacks=[SaveAt(3)])
+    assert_close(fit("released", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
 
 
 def stop_for_other_ranks():
