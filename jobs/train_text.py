@@ -84,7 +84,8 @@ def main():
                              f"{command_line(args, comm.size, out)}")
                 return ending.stopped(step)
             if step % args.eval_every == 0 and not last:
-                bits = held_out_bits(model, held_out, comm)
+                with opt.averaged_model():
+                    bits = held_out_bits(model, held_out, comm)
                 progress.record("validation", step=step, bits_per_byte=bits)
                 progress.say(f"step {step}: {bits:.3f} bits per byte on held-out text")
         bits = held_out_bits(model, held_out, comm)

@@ -280,8 +280,7 @@ class DDPState:
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        if strategy.step() or strategy.lockstep:
-            strategy.compare_batches()
+        strategy.compare_batches(round_ended=strategy.step())
         if trace.on:
             trace.note("traffic", nbytes=strategy.nbytes)
 

@@ -163,7 +163,7 @@ def _snapshot_generators() -> Callable[[], None]:
         (numpy.random.set_state, numpy.random.get_state(legacy=False)),
         (torch.set_rng_state, torch.get_rng_state()),
     ]
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if torch.cuda.is_initialized():
         states.append((torch.cuda.set_rng_state, torch.cuda.get_rng_state()))
 
     def restore() -> None:

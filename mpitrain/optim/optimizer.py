@@ -151,8 +151,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._end_round()
             else:
                 self._saves = self._saves[1], self._saves[1]
-                if strategy.lockstep:
-                    strategy.compare_batches()
+                strategy.compare_batches(round_ended=False)
             gradients.changed()
             parts.changes.note()
         if strategy.needs_scale and parts.consistency.hyperparameters.scale is not None:
@@ -177,7 +176,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         checksum = parts.consistency.checksum(self.steps, strategy.rounds)
         control.finish(parts.gradients.lane.lane, checksum)
         self._saves = self._saves[1], control.saves
-        strategy.compare_batches()
+        strategy.compare_batches(round_ended=True)
         if not (parts.autotuner.over or strategy.rounds.local):
             parts.autotuner.step()
 
@@ -224,7 +223,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Wait until all gradients are averaged and all parameters are updated.
 
         All ranks must call it. With local steps it ends the round; see also `averaged_model`.
-        If nothing is pending, it costs one all-reduce of 64 bytes.
+        If nothing is pending, it costs one all-reduce of 64 bytes; with local steps, one pass over
+        the parameters to compare their digests.
 
         Args:
             gradients: False if `p.grad` will not be read, which saves "dear" an all-gather.

@@ -1,56 +1,71 @@
 """Warns if all ranks read the same batches, or if the method's optimizer no longer steps."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import torch
 from torch import Tensor
 
+from mpitrain.utils.protocols import Channel, Work
 from mpitrain.utils.torch_compat import disable_dynamo
 from mpitrain.utils.user_code import warn
 
-STEPS, EQUAL_STEPS = 3, 2  # gradients are compared in so many steps, and so many must be equal
+STEPS = 2  # whose gradients are compared; the first may be a warm-up on a fixed batch
 TOLERANCE = 1e-5  # relative; the kernels of a GPU need not be deterministic
 CHANGES = 3  # of a parameter without a step; SAM changes it less often
 
 
 class SameBatchesCheck:
-    """Compares the ranks' local gradients until they differ, which is usually the first step.
+    """Compares the ranks' local gradients of the first steps, in one small all-reduce.
 
-    Create it before the hooks that take gradients for the all-reduce.
+    Create it before the hooks that take gradients into buckets.
     """
 
-    def __init__(self, params: Sequence[Tensor], rank: int, size: int) -> None:
-        self.steps_left = STEPS if size > 1 else 0
-        self._rank, self._size, self._count, self._equal_steps = rank, size, len(params), 0
-        self._summaries: dict[int, Tensor] = {}  # norm and sum, by parameter index
+    def __init__(self, params: Sequence[Tensor], channel: Channel, rank: int, size: int) -> None:
+        self._channel, self._rank, self._size = channel, rank, size
+        self._steps = 0 if size > 1 else STEPS
+        self._summaries: dict[tuple[int, int], Tensor] = {}  # norm and sum, by step and parameter
+        shape = 2, STEPS, len(params), 2
+        self._extremes = torch.zeros(shape, dtype=torch.float64, device="cpu")  # of x and -x
+        self._work: Work | None = None
         self._handles = [
             param.register_post_accumulate_grad_hook(partial(self._record, index))
             for index, param in enumerate(params)
-            if param.requires_grad and param.is_floating_point() and self.steps_left
+            if param.requires_grad and param.is_floating_point() and size > 1
         ]
 
     @disable_dynamo
     def _record(self, index: int, param: Tensor) -> None:
         if type(param.grad) is Tensor and param.grad.layout is torch.strided:
             gradient = param.grad.detach()
-            self._summaries[index] = torch.stack([gradient.norm(), gradient.sum()])
+            self._summaries[self._steps, index] = torch.stack([gradient.norm(), gradient.sum()])
 
-    def compare(self, all_reduce_max: Callable[[Tensor], None]) -> None:
-        """Call it after a step, while there are `steps_left`. Collective."""
-        own = torch.zeros(self._count, 2, dtype=torch.float64, device="cpu")
-        while self._summaries:
-            index, summary = self._summaries.popitem()
-            own[index] = summary.cpu()
-        extremes = torch.stack([own, -own]).nan_to_num(0.0, 0.0, 0.0)
-        all_reduce_max(extremes.view(-1))
-        spread, scale = extremes.sum(0), extremes[0].abs().sum(1, keepdim=True)
-        equal = bool((spread <= TOLERANCE * scale).all())
-        self.steps_left -= 1
-        self._equal_steps += equal and bool(scale.any())
-        if not equal or not self.steps_left or self._equal_steps == EQUAL_STEPS:
+    def step(self, may_wait: bool = True) -> None:
+        """Call it after the same steps on all ranks.
+
+        It never waits in the step that launches the all-reduce: with two optimizers, another rank
+        may still be in a backward that needs this rank's next call.
+        """
+        if may_wait:
+            self.finish()
+        self._steps += 1
+        if self._steps == STEPS:
             self.close()
-        if self._equal_steps == EQUAL_STEPS and self._rank == 0:
+            while self._summaries:
+                place, summary = self._summaries.popitem()
+                self._extremes[0][place] = summary.cpu().nan_to_num(0.0, 0.0, 0.0)
+            self._extremes[1] = -self._extremes[0]
+            flat = self._extremes.view(-1)
+            self._work = self._channel.all_reduce(flat, op="max", what="gradient norms")
+
+    def finish(self) -> None:
+        """Wait for the all-reduce, if it is in flight, and warn if the gradients were equal."""
+        work, self._work = self._work, None
+        if work is None:
+            return
+        work.wait()
+        spread, scale = self._extremes.sum(0), self._extremes[0].abs().sum(-1, keepdim=True)
+        if self._rank == 0 and scale.any() and (spread <= TOLERANCE * scale).all():
             warn(
                 f"all {self._size} ranks compute the same gradients, so they seem to read the same "
                 "batches: divide the data with mpitrain.Sampler or DistributedSampler, or seed "
@@ -58,7 +73,6 @@ class SameBatchesCheck:
             )
 
     def close(self) -> None:
-        self.steps_left = 0
         while self._handles:
             self._handles.pop().remove()
 

@@ -111,7 +111,9 @@ class Strategy:
 
     def _add_checks(self) -> None:
         comm, params = self._comm, self._params
-        self._same_batches = SameBatchesCheck(params, comm.rank, comm.size)
+        self._lockstep = waits_for_all_ranks(self._options["synchronizer"])
+        channel = self._dense.lane if self.stateful else self.channel
+        self._same_batches = SameBatchesCheck(params, channel, comm.rank, comm.size)
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
         self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
         self._cleanup.callback(self._same_batches.close)
@@ -228,13 +230,10 @@ class Strategy:
     def _max(self, values: torch.Tensor) -> None:
         self.channel.all_reduce(values, op="max", what="costs").wait()
 
-    def compare_batches(self) -> None:
-        """Warn in the first steps if the ranks read the same batches. Collective until then."""
-        if self._same_batches.steps_left:
-            channel = self._dense.lane if self.stateful else self.channel
-            self._same_batches.compare(
-                lambda values: channel.all_reduce(values, op="max", what="gradient norms").wait()
-            )
+    def compare_batches(self, round_ended: bool) -> None:
+        """Call it after each step, and also where a rank without batches ends a round."""
+        if round_ended or not self.rounds.uneven:
+            self._same_batches.step(round_ended or self._lockstep)
 
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
@@ -311,11 +310,6 @@ class Strategy:
         return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
 
     @property
-    def lockstep(self) -> bool:
-        """Whether all ranks make this step, and the method lets them wait for each other."""
-        return not self.rounds.uneven and waits_for_all_ranks(self._options["synchronizer"])
-
-    @property
     def level(self) -> bool:
         """Whether all ranks have the same model, if only temporarily."""
         return self.rounds.level or self.model_average.active
@@ -339,6 +333,7 @@ class Strategy:
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
         self.model_average.synchronize()
+        self._same_batches.finish()
         if self.stateful:
             self._pipeline.wait_all()
 

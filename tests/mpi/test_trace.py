@@ -88,7 +88,7 @@ def test_a_step_of_training_is_recorded_with_its_parts(comm, folder):
         span
         for span in rank.spans
         if span.about.get("lane", "").startswith("world bucket")
-        and span.about.get("call", "").startswith("all_reduce")
+        and span.about.get("call", "").startswith("all_reduce mean")
     ]
     assert len({span.about["place"] for span in buckets}) >= 4
     assert {span.about["call"] for span in buckets} == {buckets[0].about["call"]}
