@@ -77,6 +77,8 @@ def train(
     if callback.hook is not None:
         traffic = callback.hook.traffic
         result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
+    elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
+        result.metrics.update(sent_bytes=0, dense_bytes=0)
     return result
 
 

@@ -248,7 +248,8 @@ def a_warning_in_the_last_step_does_not_stop():
 def a_finished_run_takes_no_further_step():
     options = {"save_strategy": "steps", "save_steps": 100}
     final, again = trained(make("finished", **options), **DILOCO), make("finished", **options)
-    assert torch.equal(trained(again, **DILOCO), final) and again.state.global_step == STEPS
+    assert train(again, **DILOCO).metrics["sent_bytes"] == 0
+    assert torch.equal(flat(again.model), final) and again.state.global_step == STEPS
     assert sorted(os.listdir(FOLDER / "finished")) == ["_final", f"checkpoint-{STEPS}"]
 
 
@@ -560,11 +561,12 @@ def unusable_configurations_are_refused():
     with pytest.raises(mt.errors.UsageError, match="omits method state"):
         trainer.train(resume_from_checkpoint=True)
     (trainer := make("evaluated")).evaluate()  # Accelerate then omits DDP
-    if accelerate.__version__.startswith("1.3."):  # but not the lowest version
-        torch.testing.assert_close(trained(trainer), reference(None))
-    else:
-        with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
-            train(trainer)
+    if accelerate.__version__.startswith("1.3."):  # the lowest version uses DDP in both cases
+        for each in trainer, make("no-gpu", use_cpu=False):
+            torch.testing.assert_close(trained(each), reference(None))
+        return
+    with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
+        train(trainer)
     with pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True"):
         train(make("refused", use_cpu=False))
 
