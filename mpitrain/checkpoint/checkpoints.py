@@ -12,6 +12,7 @@ from mpitrain.checkpoint import (
     collective,
     dtensors,
     exchange,
+    fence,
     files,
     names,
     per_rank,
@@ -102,6 +103,8 @@ class Checkpoints:
         self.skipped = []
         self.waited = 0.0
         self._beyond = set()  # steps above what was saved, of which a warning has told
+        self._step = None     # of the last save or snapshot since the last load
+        self._differing = []  # tensors that differ between ranks, of which a warning has told
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
         self._choose_writers()
@@ -122,8 +125,8 @@ class Checkpoints:
 
         Args:
             step: The number of completed steps.
-            model: A module, wrapped or not. Its buffers are taken from rank 0. DTensors, as of
-                FSDP2, are stored as whole tensors, which no rank has to hold.
+            model: A module, wrapped or not. DTensors, as of FSDP2, are stored as whole tensors,
+                which no rank has to hold. Other tensors are saved per rank if the ranks differ.
             optimizer: The model's torch optimizer or `DistributedOptimizer`.
             scheduler: Any object with `state_dict` and `load_state_dict`. Taken from rank 0.
             scaler: A GradScaler. Taken from rank 0.
@@ -139,7 +142,7 @@ class Checkpoints:
 
         Raises:
             UsageError: If a value cannot be stored.
-            Disagreement: If the ranks hold different state.
+            Disagreement: If the ranks differ in the step, or in names or shapes.
             SaveFailed: If writing fails, or another running job has saved this step. Older
                 checkpoints stay intact.
         """
@@ -153,10 +156,10 @@ class Checkpoints:
         self._finish(step)
         if self._directory.read_only:
             self._choose_writers(required=True)
-        if self._comm.rank == 0:
-            self._look_beyond(step)
+        self._continue_at(step)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
-                 "data": data, "extra": extra, "state": state, "streams": self._streams}
+                 "data": data, "extra": extra, "state": state, "streams": self._streams,
+                 "differing": self._differing}
         if not blocking and self.mode == "collective":
             raise UsageError("blocking=False cannot be used with mode='collective', because the "
                              "background writer processes have no MPI; use mode='shared'")
@@ -197,10 +200,14 @@ class Checkpoints:
         steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
+        if not self._step or step < self._step:  # otherwise spare the shared file system
+            self._finish()
+            self._continue_at(step)
+        self._step = step
         path = self._snapshots.take(step, {
             "model": model, "optimizer": names.unwrapped_optimizer(optimizer),
             "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
-            "streams": self._streams})
+            "streams": self._streams, "differing": self._differing})
         self._comm.note_step(step, saved=True)  # for the status page only
         return path
 
@@ -229,7 +236,8 @@ class Checkpoints:
 
         Raises:
             Damaged: If all checkpoints are damaged.
-            Mismatch: If the model, dataset or format does not match. Nothing is modified.
+            Mismatch: If an object or the format does not match. The message says what was modified:
+                nothing, unless an object's own load logic has refused the state.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading.
         """
         optimizer = names.unwrapped_optimizer(optimizer)
@@ -238,7 +246,7 @@ class Checkpoints:
         per_rank.check_objects(state)
         self._prepare(model, state)
         self._finish()
-        self.skipped = []
+        self.skipped, self._step = [], None
         training = TrainingState(parts, self._streams)
         if hasattr(data, "follow_state"):
             data.follow_state(training)
@@ -345,11 +353,33 @@ class Checkpoints:
             coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
         self._single_writer = not coherent and self.mode != "sharded"
 
+    def _continue_at(self, step):
+        """Make later loads pass over what lies beyond `step`, unless that is 0.
+
+        A program may save its initial state at every start, before it loads.
+        """
+        self._step = step
+        if self._comm.rank == 0:
+            self._look_beyond(step)
+        if self._snapshots and step:
+            self._snapshots.set_back(step)
+
     def _look_beyond(self, step):
-        """Warn of steps above `step` that a load would prefer: of another run, most likely."""
-        damaged = {name for name, _ in self.skipped}
-        found = {other for other, name in self._directory.checkpoints()
-                 if other > step and name not in damaged}
+        """Abandon the checkpoints above `step`, and warn of those that a load would prefer."""
+        beyond = {name: other for other, name in self._directory.checkpoints() if other > step}
+        if not beyond:
+            return
+        preferred = beyond.keys() - self._directory.abandoned() - {name for name, _ in self.skipped}
+        if step and not fence.is_superseded() and (own := preferred - self._claims.protected()):
+            with contextlib.suppress(OSError):  # the warning below then applies
+                for name in sorted(own):
+                    self._directory.abandon(name)
+                preferred -= own
+                LOG.warning("%s holds step %d of another run, or from before this one was set back "
+                            "to step %d. It is marked as abandoned, so load() passes over it; to "
+                            "undo that, remove the files *.abandoned", self._directory.path,
+                            max(map(beyond.get, own)), step)
+        found = set(map(beyond.get, preferred))
         if found - self._beyond:
             self._beyond |= found
             LOG.warning("%s holds step %d of another run, which load() would choose instead of "

@@ -2,8 +2,9 @@
 
 import json
 import os
+from collections import OrderedDict
 
-from mpitrain.checkpoint import communication, files, per_rank, rng
+from mpitrain.checkpoint import communication, files, names, per_rank, rng
 from mpitrain.checkpoint.directory import Directory
 from mpitrain.checkpoint.dtypes import DTYPES
 from mpitrain.checkpoint.job import Job
@@ -14,6 +15,7 @@ from mpitrain.checkpoint.save import MODES
 from mpitrain.checkpoint.streams import of_new_rank
 from mpitrain.checkpoint.verify import read_back
 from mpitrain.errors import Damaged, UsageError
+from mpitrain.utils import torch_compat
 
 SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16",
                "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2", "int64": "I64",
@@ -58,6 +60,10 @@ def to_torch(index, out):
 
     with Reader(index) as reader:
         state = reader.tree("model")
+        if versions := (reader.tree("owners") or {}).get("modules"):
+            state = OrderedDict(state)
+            torch_compat.set_module_metadata(state, {
+                names.clean(f"{name}.")[:-1]: item for name, item in versions.items()})
     with open(out, "wb") as file:
         try:
             torch.save(state, file)
@@ -84,6 +90,9 @@ def rewrite(index, out, size, mode):
 
     The generators of ranks that were not there are seeded as on loading.
     """
+    if size != index.world_size:  # all ranks get rank 0's buffers, as in a load
+        index = index._replace(datasets={path: stored for path, stored in index.datasets.items()
+                                         if path != per_rank.BUFFERS})
     own = [path for path in index.datasets if path.startswith(per_rank.FOLDER)]
     if own and size != index.world_size:
         raise UsageError(f"{own[0]} holds a state for each of {index.world_size} ranks, which "

@@ -50,13 +50,25 @@ class Directory:
         return os.path.join(self.path, name)
 
     def checkpoints(self):
-        """Return (step, name) of all checkpoints, sound or not, newest step first."""
-        try:
-            found = os.listdir(self.path)
-        except FileNotFoundError:
-            return []
+        """Return (step, name) of all, sound or not: highest step first, but the abandoned last."""
+        found = self._names()
         return sorted(((step_of(name), name) for name in found if step_of(name) is not None),
-                      reverse=True)
+                      key=lambda pair: (_marker(pair[1]) not in found, pair), reverse=True)
+
+    def abandoned(self):
+        """Return the names of the checkpoints after which the run has gone back to a lower step."""
+        found = self._names()
+        return {name for name in found if _marker(name) in found}
+
+    def abandon(self, name, abandoned=True):
+        """Mark a checkpoint as abandoned, or no longer."""
+        self._mark(_marker(name), abandoned)
+
+    def _names(self):
+        try:
+            return set(os.listdir(self.path))
+        except FileNotFoundError:
+            return set()
 
     def temporary(self, step, owner=None):
         """Return a name for a save of `step` that is under way; owner: who writes it, if not us."""
@@ -141,9 +153,17 @@ class Directory:
 
     def pin(self, step, pinned=True):
         """Pin the checkpoint of `step`, or no longer."""
-        path = self.file(f"step-{step:08d}.pin")
-        if pinned:
+        self._mark(f"step-{step:08d}.pin", pinned)
+
+    def _mark(self, name, present):
+        path = self.file(name)
+        if present:
             with open(path, "a", opener=filesystem.open_regular):
                 pass
         else:
-            files.remove(path)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)
+
+
+def _marker(name):
+    return name.removesuffix(".h5") + ".abandoned"

@@ -134,4 +134,7 @@ def tensor_rows(job):
 
 def attributes(job, shards):
     """Return the step's own attributes of the root group."""
-    return {"step": job.step, "world_size": job.size, "block_bytes": job.block, "shards": shards}
+    typed = any(entry.path == "/documents/typed" for entry in job.entries)
+    versions = {"format_version": 3, "min_reader": 3} if typed else {"format_version": 2}
+    return {**versions, "step": job.step, "world_size": job.size, "block_bytes": job.block,
+            "shards": shards}

@@ -7,7 +7,7 @@ h5ls and h5dump read it. Integers and floats are little-endian.
     /                       attributes: format, format_version, min_reader, step, world_size,
                             block_bytes
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
-                            scaler, data, state, extra, communication, provenance
+                            scaler, data, state, extra, communication, owners, typed, provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
                             what a wrapper put before it ("module.", "_orig_mod."); of a DTensor the
                             whole tensor, without mesh or placements
@@ -17,6 +17,9 @@ h5ls and h5dump read it. Integers and floats are little-endian.
                             r is rank r's state: the length of a JSON text (8 bytes); that text,
                             {"tree": a document, "tensors": [[path, dtype, shape], ...]}; the
                             logical bytes of these tensors; zeros
+    /per_rank/buffers       likewise: by name, the model's buffers and extra state that differ
+    /per_rank/tensors/<path>    (world_size, *shape): a parameter or optimizer state that differs
+                            between ranks; <path> itself holds rank 0's
     /rng/<stream>           uint8 (world_size, n): row r is the state of rank r's generator:
                             torch_cpu, torch_cuda, numpy, python, and the program's own streams
     /communication/<name>   (world_size, n): row r is what rank r keeps back of its gradients, such
@@ -51,7 +54,11 @@ An object with a single key that begins with "$" stands for what JSON
 lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict": [[key, value],
 ...]} where a key is no string, {"$counter": ...} likewise, {"$bytes": base64}, {"$float": "nan"},
 {"$dtype": "float32"}; a dictionary that could be mistaken for one of these is written as "$dict".
-Two keys may name one path: they are one tensor (tied weights).
+Two keys may name one path: they are one tensor (tied weights). Typed values are {"$parameter":
+[path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`.
+
+The document `owners` has "classes" of optimizers and schedulers, "modules", the metadata of the
+model's state dict, and "wrapper", the buffers of a wrapper around the model.
 
 The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of a
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they
@@ -77,11 +84,13 @@ system is coherent, every file has one writer: rank 0 writes all blocks of a sha
 
 **Versions.** A reader refuses a file whose min_reader is above its own VERSION and ignores groups
 and documents it does not know. Version 1 is the first; version 2 has `communication`, which readers
-of version 1 do not miss.
+of version 1 do not miss. Version 3 has typed values and then the document `typed`; a file without
+them is written as version 2.
 
 **The directory** holds, besides: `latest`, the name of the newest file, a hint for people which the
 loader does not trust; `history.jsonl`, a line for each commit, load, failure and removal;
 `step-00001200.pin` beside a file that pruning must not remove; `.tmp-*`, saves under way or dead;
+`step-00001200.abandoned` beside a file after which the run has gone back to a lower step;
 `snapshots.json`, which says what node-local snapshots belong to the run, see `snapshots`.
 """
 
@@ -89,8 +98,8 @@ import re
 from typing import NamedTuple
 
 FORMAT = "mpitrain-checkpoint"
-VERSION = 2          # written as format_version; raised when a reader needs to know
-MIN_READER = 1       # the oldest VERSION that reads what we write
+VERSION = 3          # the newest format_version; raised when a reader needs to know
+MIN_READER = 1       # the oldest VERSION that reads a file without typed values
 BLOCK = 1 << 20      # bytes of a block, as written: small enough to spread and to stay in cache
 SPAN_BLOCKS = 8      # blocks of a DTensor that a rank assembles at a time
 LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take many times as much

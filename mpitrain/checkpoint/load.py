@@ -6,19 +6,30 @@ changed. So all is read twice; the second time takes 1.45 times as long as a pla
 block read once, into its parameter, a damaged file would leave a mixture in the model.
 """
 
-from torch.nn.parameter import is_lazy
+import contextlib
 
-from mpitrain.checkpoint import communication, dtensors, names, per_rank, rng, streams
+from mpitrain.checkpoint import (
+    classes,
+    communication,
+    dtensors,
+    modules,
+    names,
+    per_rank,
+    rng,
+    streams,
+)
 from mpitrain.checkpoint.agree import described, on_all, on_root
-from mpitrain.checkpoint.crew import share, spare
+from mpitrain.checkpoint.crew import spare
 from mpitrain.checkpoint.directory import LOG
+from mpitrain.checkpoint.modules import check_model
 from mpitrain.checkpoint.opening import open_index
 from mpitrain.checkpoint.read_errors import reading
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.tree import decode
 from mpitrain.checkpoint.verify import verify_blocks
-from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
+from mpitrain.errors import Damaged, Error, Mismatch, Unreadable, UsageError
+from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
 
 
@@ -29,10 +40,11 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
     each one passed over; raises Damaged if that was all of them, Unreadable at once. newer(step)
     returns the Index of a snapshot after `step`, which then is taken instead, or None.
     """
-    candidates = on_root(comm, directory.checkpoints, Unreadable)
+    candidates, abandoned = on_root(
+        comm, lambda: (directory.checkpoints(), directory.abandoned()), Unreadable)
     LookupCache(directory.path).refresh()  # rank 0 has created or replaced these names
     for step, name in candidates:
-        if index := newer(step):
+        if index := newer(-1 if name in abandoned else step):
             return index
         try:
             index = on_root(comm, lambda name=name: open_index(directory.file(name), lister),
@@ -48,6 +60,9 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
                 LOG.warning("skipping a damaged checkpoint: %s", error)
                 directory.record("damaged", name, why=str(error))
             continue
+        if comm.rank == 0 and (highest := max(candidates))[1] in abandoned:
+            LOG.warning("loading step %d; the run was set back after it had saved step %d", step,
+                        highest[0])
         return index
     if index := newer(-1):
         return index
@@ -65,6 +80,9 @@ def load_parts(comm, index, parts, own=()):
     if parts["optimizer"] is not None:
         names.settle(parts["optimizer"])
     classified = reading(index.name)
+    classes.find.cache_clear()
+    if comm.size == index.world_size:
+        index = per_rank.own_view(index, comm.rank)
     with Reader(index) as reader:
         on_all(comm, classified(lambda: check(reader, parts, own, comm)), Mismatch)
         on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
@@ -80,31 +98,39 @@ def check(reader, parts, own=(), comm=None):
     try:
         for part, value in parts.items():
             if value is not None and (part != "state" or value):
-                _check_part(reader, part, value, parts["model"], comm)
+                _check_part(reader, part, parts, comm)
+        saved = (reader.document("owners") or {}).get("classes", {})
+        for label, kind in names.owner_classes(parts).items():
+            if saved.get(label, kind) != kind:
+                raise Mismatch(f"{label} was {saved[label]} and is {kind}")
         _check_generators(reader)
         streams.check(reader, dict(own), comm.rank if comm else 0)
     except Mismatch as error:
-        raise Mismatch(f"{reader.index.path} does not fit: {error}; if it is another run's, give "
-                       "each run a directory of its own") from error
+        raise Mismatch(f"{reader.index.path} does not fit: {error}; nothing was modified; if it is "
+                       "another run's, give each run a directory of its own") from error
     except UsageError:  # a ValueError, but about the arguments
         raise
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise Damaged(f"{name}: its metadata is malformed: {described(error)}") from error
 
 
-def _check_part(reader, part, value, model, comm):
-    document = reader.document(part)
+def _check_part(reader, part, parts, comm):
+    document, value, model = reader.document(part), parts[part], parts["model"]
     if document is None:
         raise Mismatch(f"it was saved without {part}=")
     if part == "model":
-        check_model(reader, document, value)
+        check_model(reader, document, value, _own_buffers(comm, reader, parts))
+        _check_rank_count(comm, reader.index, parts)
         return
     if part == "state":
-        for name in value:
+        for name, item in value.items():
             if name not in document:
                 raise Mismatch(f"it was saved without state[{name!r}]")
-            _own_state(comm, reader, per_rank.path_of(name),
-                       lambda name=name: decode(document[name], reader.outline))
+            state = _own_state(comm, reader, per_rank.path_of(name),
+                               lambda name=name: decode(document[name], reader.outline))
+            with _misfit(reader, f"state[{name!r}]: "):
+                if modules.loads_as_module(item):
+                    modules.check_names(modules.renamed(state, item, None), item.state_dict(), item)
         return
     tree = decode(document, reader.outline)
     if part == "optimizer":
@@ -122,7 +148,8 @@ def _check_part(reader, part, value, model, comm):
                 raise Mismatch(f"data has a position for each of {saved} ranks and there are "
                                f"{comm.size}: resume on {saved}, or leave out data=")
         if hasattr(value, "check_state_dict"):
-            value.check_state_dict(state)
+            with _misfit(reader):
+                value.check_state_dict(state)
     if part == "extra" and not isinstance(tree, dict):
         raise Damaged(f"{reader.index.name}: extra is not a dict")
 
@@ -145,59 +172,78 @@ def _check_generators(reader):
                           f"({size}, {len(state)})")
 
 
-def check_model(reader, document, model):
-    """Raise Mismatch at the first name, shape or dtype that differs."""
-    seen, parameters = {}, names.parameter_names(model)
-    mine = names.model_state(model)
-    for name, value in mine.items():
-        if name not in document:
-            raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
-        path = document[name].get("$tensor") if isinstance(document[name], dict) else None
-        if (path is None) == hasattr(value, "data_ptr"):
-            raise Mismatch(f"{name!r} is a tensor in only one of the checkpoint and the model")
-        if path is None:
-            decode(document[name], reader.outline)
-            continue
-        stored = reader.stored(path)
-        dtype = str(value.dtype).removeprefix("torch.")
-        lazy = is_lazy(value)  # it takes the stored shape, as in torch's load_state_dict
-        if not lazy and stored.shape != tuple(value.shape):
-            raise Mismatch(f"{name!r} is {stored.shape} in the checkpoint and "
-                           f"{tuple(value.shape)} in the model")
-        if stored.dtype != dtype:
-            raise Mismatch(f"{name!r} is {stored.dtype} in the checkpoint and {dtype} in the "
-                           "model")
-        if dtensors.is_dtensor(value):
-            dtensors.shard_box(value, f"{name!r}")  # refuses what cannot be loaded
-            place = dtensors.identity(value)
-        else:
-            place = (value.data_ptr(), stored.shape) if not lazy and value.numel() else name
-        if name in parameters and seen.setdefault(place, path) != path:
-            raise Mismatch(f"{name!r} shares its tensor with another parameter in the model, and "
-                           "does not in the checkpoint")
-    for name in document:
-        if name not in mine:
-            raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
+def _check_rank_count(comm, index, parts):
+    """Refuse to train on with rank 0's parameters in the place of other ranks' own."""
+    if not comm or comm.size == index.world_size:
+        return
+    for path in per_rank.differing_tensors(index)[:1]:  # the model's come first
+        text = f"{path} differed between the {index.world_size} ranks that saved it"
+        if path.startswith("/model/") and parts["optimizer"] is not None:
+            raise Mismatch(f"{text}, and there are {comm.size}: resume on {index.world_size}, or "
+                           "leave out optimizer= to load rank 0's")
+        if comm.rank == 0:
+            LOG.warning("%s; all %d ranks load rank 0's", text, comm.size)
+
+
+def _own_buffers(comm, reader, parts):
+    """Return this rank's buffers where they differ. Replicas are evaluated with one BatchNorm."""
+    buffers = _own_state(comm, reader, per_rank.BUFFERS, dict)
+    if _resumes(parts) or per_rank.differing_tensors(reader.index):
+        return buffers
+    return {name: x for name, x in buffers.items() if not name.endswith(per_rank.STATISTICS)}
+
+
+def _resumes(parts):
+    return any(parts[part] is not None for part in ("optimizer", *STATEFUL))
+
+
+@contextlib.contextmanager
+def _misfit(reader, before="", after=""):
+    """Turn an object's refusal of intact state into Mismatch, between these words."""
+    try:
+        with reading(reader.index.name):
+            yield
+    except Exception as error:
+        if isinstance(error, Error) and not isinstance(error, (Mismatch, UsageError)):
+            raise
+        raise Mismatch(before + described(error) + after) from error
 
 
 def _apply(comm, reader, parts, own):
-    """Load everything asked for; whatever was verified and checked is taken as it is."""
+    """Load everything asked for. The model is first, because a method may overwrite its weights."""
+    modified = []
+
+    def loading(label):
+        text = ", ".join([*modified, f"possibly {label}"])
+        modified.append(label)
+        return _misfit(reader, f"{reader.index.path} does not fit {label}: ",
+                       f"; the file is intact; already modified: {text}"
+                       + ", and possibly more on other ranks" * (comm.size > 1))
+
     if parts["model"] is not None:
-        _load_model(reader, parts["model"], spare(comm.local_size))
+        with loading("model"):
+            modules.load_model(reader, parts["model"], _own_buffers(comm, reader, parts),
+                               spare(comm.local_size))
     if parts["optimizer"] is not None:
-        saved = _read_optimizer(reader, parts["optimizer"], parts["model"])
-        names.load_optimizer(saved, parts["optimizer"], parts["model"])
-        communication.restore(comm, reader, parts["optimizer"])
+        with loading("optimizer"):
+            saved = _read_optimizer(reader, parts["optimizer"], parts["model"])
+            names.load_optimizer(saved, parts["optimizer"], parts["model"])
+            communication.restore(comm, reader, parts["optimizer"])
     for part in STATEFUL:
         if parts[part] is not None:
-            _load_object(comm, reader, parts[part], per_rank.FOLDER + part,
-                         reader.document(part)["state"])
+            with loading(part):
+                _load_object(comm, reader, parts[part], per_rank.FOLDER + part,
+                             reader.document(part)["state"])
     document = reader.document("state") if parts.get("state") else None
     for name, item in (parts.get("state") or {}).items():
-        _load_object(comm, reader, item, per_rank.path_of(name), document[name])
+        with loading(f"state[{name!r}]"):
+            _load_object(comm, reader, item, per_rank.path_of(name), document[name])
     if parts["extra"] is not None:
-        parts["extra"].update(reader.tree("extra"))
-    if any(parts[part] is not None for part in ("optimizer", *STATEFUL)):
+        with loading("extra"):
+            extra = reader.tree("extra")
+            classes.adopt_factories(extra, parts["extra"])
+            parts["extra"].update(extra)
+    if _resumes(parts):
         _restore_generators(comm, reader, own)
 
 
@@ -225,37 +271,14 @@ def _read_optimizer(reader, optimizer, model):
 
 def _load_object(comm, reader, item, path, document):
     """Load this rank's state into `item`. path: of its rows; document: rank 0's state."""
-    per_rank.set_state(item, _own_state(comm, reader, path,
-                                        lambda: decode(document, reader.tensor)))
+    state = _own_state(comm, reader, path, lambda: decode(document, reader.tensor))
+    if modules.loads_as_module(item):
+        state = modules.renamed(state, item, torch_compat.module_metadata(state))
+    per_rank.set_state(item, state)
     saved = reader.index.world_size
     if comm.rank == 0 and comm.size != saved and path in reader.index.datasets:
         LOG.warning("%s differed between the %d ranks that saved it; all %d ranks load rank 0's",
                     path.removeprefix(per_rank.FOLDER), saved, comm.size)
-
-
-def _load_model(reader, model, threads):
-    document, inner = reader.document("model"), names.unwrapped(model)
-    for name, value in names.model_state(model).items():
-        if is_lazy(value):
-            value.materialize(reader.stored(document[name]["$tensor"]).shape)
-    held = {_address(tensor) for tensor in (*inner.parameters(), *inner.buffers())}
-    tensors, odd = [], {}
-    for name, value in inner.state_dict().items():
-        saved = document[name.replace("_orig_mod.", "")]
-        if hasattr(value, "data_ptr") and _address(value) in held:
-            tensors.append((value, saved["$tensor"]))
-        elif dtensors.is_dtensor(value):  # made by a state_dict hook
-            reader.fill(value, saved["$tensor"])
-            odd[name] = value
-        else:  # what get_extra_state of a module returned, or a hook made of its state
-            odd[name] = decode(saved, reader.tensor)
-    share(tensors, lambda pair: reader.fill(*pair), threads)
-    if odd:
-        inner.load_state_dict(odd, strict=False)
-
-
-def _address(tensor):
-    return dtensors.identity(tensor) if dtensors.is_dtensor(tensor) else tensor.data_ptr()
 
 
 def _restore_generators(comm, reader, own=()):

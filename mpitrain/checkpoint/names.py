@@ -5,11 +5,13 @@ reordered model would silently swap state; names cannot be swapped.
 """
 
 import sys
+from collections import OrderedDict
 
 import torch
 
 from mpitrain.checkpoint.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils import torch_compat
 
 
 def unwrapped(model):
@@ -38,21 +40,30 @@ def unwrapped_optimizer(optimizer):
     return optimizer
 
 
+def wrapper_buffers(model):
+    """Return the buffers that `unwrapped` leaves out, such as the count of an AveragedModel."""
+    return {} if unwrapped(model) is model else dict(model.named_buffers(recurse=False))
+
+
+def clean(name):
+    """Return `name` without the "_orig_mod." of compiled parts."""
+    return name.replace("_orig_mod.", "")
+
+
 def model_state(model):
-    """Return the model's state_dict by clean names: "_orig_mod." of compiled parts is left out."""
-    state = {}
-    for name, value in unwrapped(model).state_dict().items():
-        clean = name.replace("_orig_mod.", "")
-        if clean in state:
-            raise UsageError(f"two entries of the model's state are called {clean!r}")
-        state[clean] = value
+    """Return the model's state_dict by clean names, with its metadata."""
+    state, original = OrderedDict(), unwrapped(model).state_dict()
+    for name, value in original.items():
+        if clean(name) in state:
+            raise UsageError(f"two entries of the model's state are called {clean(name)!r}")
+        state[clean(name)] = value
+    torch_compat.set_module_metadata(state, torch_compat.module_metadata(original))
     return state
 
 
 def parameter_names(model):
     """Return the names of all parameters, those of tied ones too."""
-    return {name.replace("_orig_mod.", "") for name, _ in unwrapped(model).named_parameters(
-        remove_duplicate=False)}
+    return {clean(name) for name, _ in unwrapped(model).named_parameters(remove_duplicate=False)}
 
 
 def group_names(optimizer, model):
@@ -63,8 +74,7 @@ def group_names(optimizer, model):
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(f"optimizer={optimizer!r:.60}: give one torch optimizer; save another one "
                          "in a Checkpoints of its own directory")
-    names = {id(parameter): name.replace("_orig_mod.", "")
-             for name, parameter in unwrapped(model).named_parameters()}
+    names = {id(parameter): clean(name) for name, parameter in unwrapped(model).named_parameters()}
     groups = []
     for number, group in enumerate(optimizer.param_groups):
         for place, parameter in enumerate(group["params"]):
@@ -103,14 +113,20 @@ def optimizer_state(optimizer, model):
                          "parameter")
     return {"class": _class_of(optimizer), "groups": groups,
             # in the order of the parameters: that of the updates may differ from rank to rank
-            "state": {name: state["state"][key] for key, name in names.items()
+            "state": {name: dict(state["state"][key]) for key, name in names.items()
                       if key in state["state"]}}
 
 
 def check_optimizer(saved, optimizer, model):
     """Raise Mismatch at the first difference between saved state and this optimizer."""
     mine = group_names(optimizer, model)
-    if saved["class"] not in (_class_of(optimizer), "AcceleratedOptimizer"):  # of older files
+    if saved["class"] == "Optimizer" != _class_of(optimizer):  # in older files, any of mpitrain's
+        had = saved["groups"][0].keys()
+        has = {key for key, value in optimizer.defaults.items() if not callable(value)}
+        if options := (has - had - {"differentiable"}) or ({"adapt"} & had) - has:
+            raise Mismatch(f"the optimizer was not {_class_of(optimizer)}: only one of the two has "
+                           f"{min(options)!r}")
+    elif saved["class"] not in (_class_of(optimizer), "AcceleratedOptimizer"):  # of older files
         raise Mismatch(f"the optimizer was {saved['class']} and is {_class_of(optimizer)}")
     if len(saved["groups"]) != len(mine):
         raise Mismatch(f"the optimizer had {len(saved['groups'])} parameter groups and has "
@@ -156,10 +172,28 @@ def load_optimizer(saved, optimizer, model):
                 held[slot] = value.to(held[slot].device)
 
 
+def owner_classes(parts):
+    """Return the classes of the scheduler, and of the optimizers and schedulers in `state`."""
+    items = {f"state[{name!r}]": item for name, item in (parts.get("state") or {}).items()}
+    items["the scheduler"] = parts.get("scheduler")
+    return {label: kind for label, item in items.items() if (kind := _owner_class(item))}
+
+
+def _owner_class(item):
+    if isinstance(item, torch.optim.Optimizer):
+        return _class_of(unwrapped_optimizer(item))
+    if type(item).__name__ == "AcceleratedScheduler":
+        item = item.scheduler
+    if not isinstance(item, torch.optim.lr_scheduler.LRScheduler):
+        return ""
+    chained = ", ".join(map(_owner_class, getattr(item, "_schedulers", ())))
+    return type(item).__name__ + (chained and f"({chained})")
+
+
 def _class_of(optimizer):
     """Return the name of the torch optimizer behind `optimizer`."""
     inner = getattr(optimizer, "inner", optimizer)
     for kind in type(inner).__mro__:
-        if not kind.__module__.startswith("mpitrain"):
+        if not kind.__module__.startswith("mpitrain.horovod"):
             return kind.__name__
     return type(inner).__name__

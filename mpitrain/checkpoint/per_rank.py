@@ -7,14 +7,17 @@ rank, in the format that `layout` describes.
 import hashlib
 import json
 import math
+from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
+from mpitrain.checkpoint import classes
 from mpitrain.checkpoint.dtypes import DTYPES, dtype_name
 from mpitrain.checkpoint.layout import quoted
 from mpitrain.checkpoint.names import settle
+from mpitrain.checkpoint.opening import Index
 from mpitrain.checkpoint.rawbytes import bytes_of, check_plain, empty, fill
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.tree import Tensors, decode, encode
@@ -22,6 +25,10 @@ from mpitrain.errors import UsageError
 
 FOLDER = "/per_rank/"
 DATA = FOLDER + "data"
+TENSORS = FOLDER + "tensors"
+BUFFERS = FOLDER + "buffers"
+# BatchNorm's buffers differ between the ranks of any DDP program.
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 LENGTH_BYTES = 8
 
 
@@ -60,6 +67,8 @@ def get_state(item: Any) -> Any:
 
 def set_state(item: Any, state: Any) -> None:
     """Load what `get_state` returned, in place."""
+    if classes.lacks_factory(state):
+        classes.adopt_factories(state, item.state_dict() if hasattr(item, "state_dict") else item)
     if hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     else:
@@ -71,6 +80,11 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
     if id(old) in seen or old is new:
         return new
     seen.add(id(old))
+    if type(new) not in (dict, list, torch.Tensor):  # older files have no other types
+        if type(old) is not type(new):
+            return new
+        if isinstance(new, (dict, list)) and getattr(new, "__dict__", new) is not new:
+            vars(old).update(vars(new))
     if isinstance(old, dict) and isinstance(new, dict):
         items = {key: _assign(old.get(key), value, seen) for key, value in new.items()}
         old.clear()
@@ -78,10 +92,12 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
             old[key] = value
     elif isinstance(old, list) and isinstance(new, list):
         old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
-    elif torch.is_tensor(old) and torch.is_tensor(new) and not old.requires_grad:
+    elif isinstance(old, deque) and isinstance(new, deque):
+        deque.__init__(old, new, new.maxlen)
+    elif torch.is_tensor(old) and torch.is_tensor(new) and old.requires_grad == new.requires_grad:
         if not old.is_contiguous() or (old.shape, old.dtype) != (new.shape, new.dtype):
             return new
-        old.copy_(new)
+        old.detach().copy_(new.detach())
     else:
         return new
     return old
@@ -91,7 +107,7 @@ class Row:
     """One rank's `state` as bytes. Errors refer to it as `place`."""
 
     def __init__(self, state: Any, place: str) -> None:
-        tensors = Tensors()
+        self.tensors = tensors = Tensors()
         header = {"tree": encode(state, place, tensors), "tensors": []}
         self._buffers = []
         for path, tensor in sorted(tensors.items()):
@@ -122,6 +138,21 @@ def read(reader: Reader, path: str, rank: int) -> Any:
         fill(tensors[name], lambda buffer, data=row[start : start + nbytes]: _copy(buffer, data))
         start += nbytes
     return decode(header["tree"], tensors.__getitem__)
+
+
+def differing_tensors(index: Index) -> list[str]:
+    """Return the paths of the parameters and optimizer state that are saved per rank."""
+    return [path for path in index.datasets if TENSORS + path in index.datasets]
+
+
+def own_view(index: Index, rank: int) -> Index:
+    """Return an Index in which the paths of `differing_tensors` lead to this rank's rows."""
+    datasets = dict(index.datasets)
+    for path in differing_tensors(index):
+        start, rows = rank * datasets[path].nbytes, datasets[TENSORS + path]
+        pieces = tuple((lo - start, hi - start, *place) for lo, hi, *place in rows.pieces)
+        datasets[path] = datasets[path]._replace(pieces=pieces)
+    return index._replace(datasets=datasets)
 
 
 def _copy(buffer: memoryview, data: memoryview) -> None:

@@ -94,6 +94,7 @@ class Pruner:
         gone = self.victims(upto)
         for name in gone:
             self._remove(self.directory.set_aside(name))
+            self.directory.abandon(name, False)
             self.directory.record("pruned", name)  # if the power fails it may be back, whole
         return gone
 
@@ -106,6 +107,7 @@ class Pruner:
         if environment().run_dir:
             outcome.write_saved(environment().run_dir, step, seconds)  # the run has come so far
         with self._tidying(name):
+            self.directory.abandon(name, False)
             self.trust(name, self._read_back)
             self.directory.mark_latest(name)
             self._foreign = self._claims.protected() if self._claims else set()

@@ -4,7 +4,7 @@ import numpy
 import torch
 
 from mpitrain.checkpoint import bulk
-from mpitrain.checkpoint.dtensors import is_dtensor
+from mpitrain.checkpoint.dtensors import is_dtensor, memory_of
 from mpitrain.checkpoint.dtypes import dtype_name
 from mpitrain.errors import UsageError
 
@@ -31,6 +31,8 @@ def bytes_of(tensor, lo, hi):
     if isinstance(tensor, numpy.ndarray):
         tensor = numpy.ascontiguousarray(tensor)
         return memoryview(tensor.reshape(-1).view(numpy.uint8))[lo:hi]
+    if type(tensor) is torch.Tensor and _plain(tensor):  # half as many calls of torch
+        return memory_of(tensor)[lo:hi]
     flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
     size = flat.element_size()
     part = flat[lo // size:hi // size].cpu().contiguous()  # flat may still have strides

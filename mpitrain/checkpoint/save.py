@@ -10,11 +10,11 @@ touched. Of the time 95 % is writing: agreements, fsyncs and checksums are not w
 import hashlib
 import json
 
-from mpitrain.checkpoint import collective, fence, files, sharded, shared
+from mpitrain.checkpoint import collective, differing, fence, files, per_rank, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.job import Job
-from mpitrain.checkpoint.layout import BLOCK, Entry, file_name, first_blocks
+from mpitrain.checkpoint.layout import BLOCK, file_name, first_blocks
 from mpitrain.checkpoint.rawbytes import bytes_of
 from mpitrain.checkpoint.state import collect
 from mpitrain.errors import Disagreement, SaveFailed
@@ -102,19 +102,29 @@ def _name(directory, state, step, owner):
 def agreed_state(comm, step, parts, start):
     """Return this rank's State, once all are known to save the same, and what rank 0 started."""
     held = []
-    replies = on_all(comm, lambda: (_described(comm, step, parts, held), start(), {
-        path: (row.digest, row.nbytes) for path, row in held[0].rows.items()}), SaveFailed)
+
+    def describe():
+        described = _described(comm, step, parts, held)
+        rows = {path: (row.digest, row.nbytes) for path, row in held[0].rows.items()}
+        return described, start(), differing.samples(held[0], comm.size), rows
+
+    replies = on_all(comm, describe, SaveFailed)
     state, first = held[0], replies[0][0]
     for rank, (reply, *_) in enumerate(replies):
         if reply != first:
             every = comm.all_gather_object(state.entries[:state.shared])
             raise Disagreement(_difference(rank, reply, first, every[rank], every[0]))
+    paths, named = differing.separate(comm, state, [reply[2] for reply in replies]), []
     for path, row in sorted(state.rows.items()):
         digests, lengths = zip(*(rows[path] for *_, rows in replies), strict=True)
-        if len(set(digests)) > 1:  # before the entries that only rank 0 knows
-            state.entries.insert(state.shared,
-                                 Entry(path, "uint8", (comm.size, max(lengths)), 1, "rows"))
-            state.sources.insert(state.shared, row.padded(max(lengths)))
+        if len(set(digests)) > 1:
+            state.add_rows(path, row, lengths)
+            named += [] if path == per_rank.DATA else [row]
+    reported = parts.get("differing", [])  # kept by Checkpoints, which warns once
+    if not reported and (paths or named):
+        reported += paths or differing.derived_weights(comm, named, parts)
+        if reported and comm.rank == 0:
+            differing.warn(reported)
     return state, replies[0][1]
 
 

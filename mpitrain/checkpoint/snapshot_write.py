@@ -129,7 +129,8 @@ class SnapshotWriter:
         return entries, list(sources)
 
     def _padded(self, entry: Entry, source: Any) -> tuple[Entry, Any]:
-        if entry.dtype != "text" and not entry.path.startswith(per_rank.FOLDER):
+        is_row = entry.path.startswith(per_rank.FOLDER) and isinstance(source, bytes)
+        if entry.dtype != "text" and not is_row:
             return entry, source
         unit = max(256, 1 << len(source).bit_length() >> 4)
         nbytes = max(self._lengths.get(entry.path, 0), -(-len(source) // unit) * unit)

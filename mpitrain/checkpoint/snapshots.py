@@ -16,7 +16,7 @@ import shlex
 import sys
 import time
 import weakref
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -126,6 +126,16 @@ class Snapshots:
         if self._comm.rank == 0 and not fence.is_superseded():
             with contextlib.suppress(OSError):  # the record before it still holds
                 self._record(step)
+
+    def set_back(self, step: int) -> None:
+        """Disown the snapshots if the run has gone back behind them, to `step`. Collective."""
+        if step < max(self._saved, self._newest.step if self._newest else -1):
+            self._token, self._saved = self._new_token(), -1
+            self._loaded = self._newest = None
+            self._is_recorded = False
+            if self._comm.rank == 0 and not fence.is_superseded():
+                with contextlib.suppress(OSError):  # the next snapshot or save records it
+                    self._record(self._newest_shared())
 
     def exist(self) -> bool:
         """Return whether this node has any."""
@@ -330,8 +340,9 @@ class Snapshots:
         valid = (name for name in names if name.token in (token, *tokens) or str(name) == loaded)
         return sorted(valid, key=lambda name: (name.step, name.token == token, name), reverse=True)
 
-    def _newest_shared(self, but: Container[str] = ()) -> int:
-        return next((step for step, name in self._shared.checkpoints() if name not in but), -1)
+    def _newest_shared(self, but: Iterable[str] = ()) -> int:
+        ignored = {*but, *self._shared.abandoned()}
+        return next((step for step, name in self._shared.checkpoints() if name not in ignored), -1)
 
     def _record(self, saved: int) -> None:
         loaded = self._loaded and str(self._loaded)

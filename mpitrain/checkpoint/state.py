@@ -1,5 +1,6 @@
 """What a training run is made of, as datasets to be: the only file that knows the parts."""
 
+import contextlib
 import json
 import platform
 import socket
@@ -16,6 +17,7 @@ from mpitrain.checkpoint.layout import LARGEST_TEXT, Entry, quoted
 from mpitrain.checkpoint.rawbytes import check_plain
 from mpitrain.checkpoint.tree import Tensors, encode
 from mpitrain.errors import UsageError
+from mpitrain.utils import torch_compat
 
 STATEFUL = ("scheduler", "scaler", "data")  # the parts with state_dict and load_state_dict
 
@@ -28,6 +30,13 @@ class State(NamedTuple):
     shared: int       # how many of them are not rank 0's alone
     position: object  # of the state of `data`, what must be the same on every rank
     rows: dict        # path -> per_rank.Row, of what may differ between ranks
+    buffers: dict     # name -> value, of the model's state that is no parameter or DTensor
+
+    def add_rows(self, path, row, lengths):
+        """Save a per_rank.Row of each rank, before the entries that only rank 0 knows."""
+        shape = len(lengths), max(lengths)
+        self.entries.insert(self.shared, Entry(path, "uint8", shape, 1, "rows"))
+        self.sources.insert(self.shared, row.padded(shape[1]))
 
 
 def collect(rank, size, parts):
@@ -47,12 +56,10 @@ def collect(rank, size, parts):
         state = names.optimizer_state(optimizer, model)
     named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
     stored_once = _encode_states(once, collective)
+    weights, buffers = None, {}
     if model is not None:
-        parameters = names.parameter_names(model)
-        documents["model"] = {
-            name: encode(value, f"/model/{quoted(name)}",
-                         shared if name in parameters or dtensors.is_dtensor(value) else own)
-            for name, value in names.model_state(model).items()}
+        weights = names.model_state(model)
+        documents["model"], buffers = _encode_model(model, weights, shared, own)
     if optimizer is not None:
         documents["optimizer"] = encode_optimizer(state, shared)
     entries = [_shared_entry(path, tensor) for path, tensor in shared.items()]
@@ -81,14 +88,40 @@ def collect(rank, size, parts):
             documents["state"] = stored_once | _encode_states(named, own)
         if parts["extra"] is not None:
             documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
+        documents["owners"] = _encode_owners(parts, weights, own)
         documents["provenance"] = provenance(size)
         entries += [entry_of(path, tensor)._replace(held="root") for path, tensor in own.items()]
         sources += own.values()
-        for name, document in documents.items():
-            text = _text_of(name, document)
+        for name, text in _texts(documents).items():
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
-    return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named))
+    return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named), buffers)
+
+
+def _encode_model(model, weights, shared, own):
+    """Return the model's document, and its buffers by name."""
+    parameters = names.parameter_names(model)
+    buffers = {name: value for name, value in weights.items()
+               if name not in parameters and not dtensors.is_dtensor(value)}
+    return {name: encode(value, f"/model/{quoted(name)}", own if name in buffers else shared)
+            for name, value in weights.items()}, buffers
+
+
+def _encode_owners(parts, weights, tensors):
+    document = {"classes": names.owner_classes(parts)}
+    if weights is not None:
+        document["wrapper"] = encode(names.wrapper_buffers(parts["model"]), "/owners", tensors)
+    if metadata := torch_compat.module_metadata(weights):
+        with contextlib.suppress(UsageError):  # the load then passes the modules' current metadata
+            document["modules"] = encode(dict(metadata), "/owners/%", tensors)
+    return document
+
+
+def _texts(documents):
+    texts = {name: _text_of(name, document) for name, document in documents.items()}
+    if any(tag in text for text in texts.values() for tag in (b'{"$typed":', b'{"$parameter":')):
+        texts["typed"] = b"true"  # see `job.attributes`
+    return texts
 
 
 def _encode_states(states, tensors):
@@ -172,4 +205,4 @@ def provenance(size):
 def _checked_extra(extra):
     if not isinstance(extra, dict):
         raise UsageError(f"extra={type(extra).__name__}: give a dict")
-    return extra
+    return dict(extra)

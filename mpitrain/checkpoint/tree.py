@@ -1,21 +1,25 @@
 """Nested Python values as JSON plus tensors: what `layout` calls documents. Not pickle, ever.
 
 A *tree* is what state_dict() methods return and people put in `extra`: dicts, lists, tuples,
-numbers, text, bytes, None, tensors and arrays. Anything else is refused when it is saved, with its
-place in the tree.
+numbers, text, bytes, None, tensors, arrays, and what `classes` describes. Anything else is refused
+when it is saved, with its place in the tree.
 """
 
 import base64
 import math
+import warnings
 from collections import Counter
+from enum import Enum
 
 import numpy
 import torch
 
-from mpitrain.checkpoint import dtensors
+from mpitrain.checkpoint import classes, dtensors
 from mpitrain.checkpoint.dtypes import DTYPES
 from mpitrain.checkpoint.layout import quoted
 from mpitrain.errors import Damaged, UsageError
+
+PLAIN = {float, bytes, list, tuple, dict, Counter, torch.dtype}
 
 
 class Tensors(dict):
@@ -39,29 +43,41 @@ class Tensors(dict):
 
 def encode(value, path, tensors):
     """Return `value` as JSON can hold it, its tensors put into `tensors` under `path`."""
-    if value is None or isinstance(value, (bool, str)):
+    if value is None or type(value) in (bool, int, str):
         return value
-    if isinstance(value, torch.Tensor):
-        return {"$tensor": tensors.add(value, path)}
-    if isinstance(value, numpy.ndarray):
-        return {"$array": tensors.add(value, path)}
-    if isinstance(value, numpy.generic):
-        return encode(value.item(), path, tensors)
-    if isinstance(value, int):
-        return int(value)
+    if type(value) not in PLAIN:
+        return _encode_object(value, path, tensors)
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else {"$float": repr(float(value))}
-    if isinstance(value, (bytes, bytearray)):
+    if isinstance(value, bytes):
         return {"$bytes": base64.b64encode(value).decode("ascii")}
     if isinstance(value, torch.dtype):
         return {"$dtype": str(value).removeprefix("torch.")}
     if isinstance(value, (list, tuple)):
         items = [encode(item, f"{path}/{k}", tensors) for k, item in enumerate(value)]
         return {"$tuple": items} if isinstance(value, tuple) else items
-    if isinstance(value, dict):
-        return _encode_dict(value, path, tensors)
-    raise UsageError(f"{path} is a {type(value).__name__}, which a checkpoint cannot hold: give "
-                     "numbers, text, tensors, arrays, and dicts or lists of them")
+    return _encode_dict(value, path, tensors)
+
+
+def _encode_object(value, path, tensors):
+    if type(value) is torch.nn.Parameter and not path.startswith(("/model/", "/optimizer/")):
+        return {"$parameter": [tensors.add(value, path), value.requires_grad]}
+    if isinstance(value, torch.Tensor):
+        return {"$tensor": tensors.add(value, path)}
+    if isinstance(value, numpy.ndarray) and not (
+            type(value) is not numpy.ndarray and numpy.ma.is_masked(value)):
+        return {"$array": tensors.add(value, path)}
+    described = classes.describe(value)
+    if described is None:
+        raise UsageError(f"{path} is a {type(value).__name__}, which a checkpoint cannot hold: "
+                         "give numbers, text, tensors, arrays, and dicts or lists of them")
+    plain = encode(described.pop("value"), path, tensors)
+    try:
+        return {"$typed": {**encode(described, f"{path}/%class", tensors), "value": plain}}
+    except (UsageError, RecursionError):  # not refused: the program may need only the items
+        warnings.warn(f"{path} is a {type(value).__name__} with attributes that a checkpoint "
+                      "cannot hold, so it will load without its class", stacklevel=2)
+        return plain
 
 
 def decode(value, tensor_at):
@@ -80,7 +96,7 @@ def decode(value, tensor_at):
 
 def _encode_dict(value, path, tensors):
     items = [(key, encode(item, f"{path}/{quoted(key)}", tensors)) for key, item in value.items()]
-    plain = all(isinstance(key, str) for key in value)
+    plain = all(type(key) is str for key in value)
     if isinstance(value, Counter):
         return {"$counter": [[_encode_key(key, path), item] for key, item in items]}
     if plain and not (len(value) == 1 and next(iter(value)).startswith("$")):
@@ -89,7 +105,7 @@ def _encode_dict(value, path, tensors):
 
 
 def _encode_key(key, path):
-    if key is None or isinstance(key, (bool, int, float, str, tuple)):
+    if key is None or isinstance(key, (int, float, str, tuple, Enum, numpy.generic)):
         return encode(key, path, Tensors())
     raise UsageError(f"{path} has the key {key!r}, a {type(key).__name__}; a checkpoint holds keys "
                      "that are text or numbers")
@@ -114,6 +130,8 @@ _DECODERS = {
     "$bytes": lambda text, _: base64.b64decode(text, validate=True),
     "$float": lambda text, _: float(text),
     "$dtype": _decode_dtype,
+    "$parameter": lambda pair, tensor_at: torch.nn.Parameter(tensor_at(pair[0]), pair[1]),
+    "$typed": lambda described, tensor_at: classes.rebuild(decode(described, tensor_at)),
 }
 
 
@@ -128,5 +146,4 @@ def _identity(tensor):
     if not isinstance(tensor, torch.Tensor) or tensor.layout != torch.strided \
             or tensor.numel() == 0:
         return None
-    return (tensor.data_ptr(), str(tensor.device), tensor.dtype, tuple(tensor.shape),
-            tuple(tensor.stride()))
+    return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()

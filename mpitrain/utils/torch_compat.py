@@ -64,6 +64,25 @@ def top_dispatch_mode() -> Any:
     return torch._C._get_dispatch_stack_at(depth - 1) if depth else None
 
 
+# State dicts
+EXTRA_STATE = torch.nn.modules.module._EXTRA_STATE_KEY_SUFFIX
+RECOMPUTED_PREFIX = "_checkpoint_wrapped_module."  # in the names of modules, not in a state dict
+
+
+def module_metadata(state_dict: Any) -> Any:
+    return getattr(state_dict, "_metadata", None)
+
+
+def set_module_metadata(state_dict: Any, metadata: Any) -> None:
+    state_dict._metadata = metadata
+
+
+def load_functions(module: torch.nn.Module) -> list[Any]:
+    """Return the method and the hooks that `load_state_dict` calls for this module."""
+    before = [getattr(hook, "hook", hook) for hook in module._load_state_dict_pre_hooks.values()]
+    return [*before, module._load_from_state_dict, *module._load_state_dict_post_hooks.values()]
+
+
 # torch.compile
 eval_frame_callback = torch._C._dynamo.eval_frame.get_eval_frame_callback
 disable_dynamo = torch._disable_dynamo  # torch.compiler.disable without importing dynamo
@@ -118,6 +137,12 @@ def not_compiling() -> Iterator[None]:
 ProcessGroup: Any = torch.distributed.ProcessGroup if torch.distributed.is_available() else object
 Work: Any = torch.distributed.Work if torch.distributed.is_available() else object
 profiler_enabled = torch.autograd._profiler_enabled
+
+
+def had_process_group() -> bool:
+    """Return whether `init_process_group` has succeeded, even if its group is destroyed."""
+    dist = torch.distributed
+    return dist.is_available() and getattr(dist.distributed_c10d, "_backend", None) is not None
 
 
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:

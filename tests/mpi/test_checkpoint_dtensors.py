@@ -19,7 +19,7 @@ from mpitrain import backend
 from mpitrain.checkpoint import dtensors, files, save
 from mpitrain.checkpoint.verify import verify_file
 from mpitrain.comm.alone import Alone
-from mpitrain.errors import Mismatch, SaveFailed, UsageError
+from mpitrain.errors import Disagreement, Mismatch, SaveFailed, UsageError
 
 pytestmark = pytest.mark.mpi
 
@@ -295,3 +295,12 @@ def test_what_cannot_be_stored_is_refused_on_all_ranks(comm, shared_path):
         checkpoints.save(2, state={"ema": good})
     with pytest.raises(UsageError, match="a comm with all ranks of its mesh"):
         mt.Checkpoints(f"{shared_path}/{comm.rank}", comm=Alone()).save(2, model=trained()[0])
+
+
+@pytest.mark.mpi(min_size=2)
+def test_stages_with_the_same_names_are_refused(comm, shared_path):
+    mesh = init_device_mesh("cpu", (comm.size, 1), mesh_dim_names=("stage", "shard"))["shard"]
+    checkpoints = mt.Checkpoints(shared_path)
+    checkpoints.save(1, model=fsdp(Net(), mesh))
+    with pytest.raises(Disagreement, match="give each stage"):
+        checkpoints.save(2, model=fsdp(Net(comm.rank), mesh))

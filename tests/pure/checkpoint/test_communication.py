@@ -51,8 +51,9 @@ Quiet.__name__ = "ErrorFeedback"
 
 
 def save(path, size, mode="shared", make=ErrorFeedback):
+    model = torch.nn.Linear(2, 2)
+
     def program(comm):
-        model = torch.nn.Linear(2, 2)
         return Checkpoints(path, mode=mode, comm=comm).save(
             1, model=model, optimizer=make(model, comm.rank)
         )

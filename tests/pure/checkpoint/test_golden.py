@@ -1,11 +1,12 @@
 """Files of every version of the format that was ever written must stay readable.
 
 golden/version-1 was saved by version 1 of the format from `run()` on one rank; version-2 has what
-the rank keeps back of its gradients, too. To add a version: run this file, which saves `run()` anew
-under golden/, and leave the old ones as they are.
+the rank keeps back of its gradients, too; version-3 has a typed value. To add a version: run this
+file, which saves `run()` anew under golden/, and leave the old ones as they are.
 """
 
 import shutil
+from collections import deque
 from pathlib import Path
 
 import pytest
@@ -89,6 +90,8 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
         torch.set_rng_state(state)
     for part in ("model", "optimizer", "scheduler", "data"):
         assert flat(found[part].state_dict()) == flat(expected[part].state_dict())
+    if golden.name >= "version-3":
+        assert repr(found["extra"].pop("recent")) == "deque([1], maxlen=2)"
     assert flat(found["extra"]) == flat(expected["extra"])
     taken = found["optimizer"].taken
     assert flat(taken) == (flat(KEPT) if golden.name != "version-1" else None)
@@ -98,6 +101,7 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
 
 if __name__ == "__main__":
     state = run()
+    state["extra"]["recent"] = deque([1], maxlen=2)
     torch.manual_seed(2024)
     folder = Path(__file__).parents[1] / "golden" / f"version-{layout.VERSION}"
     path = together(1, lambda comm: Checkpoints(folder, comm=comm).save(3, **state))[0]

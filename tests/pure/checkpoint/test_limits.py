@@ -57,7 +57,7 @@ def failing(number):
 
 
 @pytest.mark.parametrize(
-    "module, function", [(files, "read_at"), (verify, "sums_of_file"), (load, "_load_model")]
+    "module, function", [(files, "read_at"), (verify, "sums_of_file"), (load.modules, "load_model")]
 )
 @pytest.mark.parametrize(
     "number, remedy",

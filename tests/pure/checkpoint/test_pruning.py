@@ -59,12 +59,19 @@ def test_a_new_run_in_a_used_directory_loses_nothing_and_is_told(tmp_path, caplo
     for step in (100, 200, 300, 400):
         saved(tmp_path, Run(), step, keep=2)
     assert steps_in(tmp_path) == [300, 400, 1000, 2000, 3000]
-    assert (
-        "holds step 3000 of another run, which load() would choose instead of step 100"
-    ) in caplog.text
+    assert caplog.text.count("holds step 3000 of another run") == 1
+    assert Checkpoints(tmp_path).load() == 400
     caplog.clear()
-    saved(tmp_path, Run(), 3001, keep=2)
-    assert steps_in(tmp_path) == [3000, 3001] and "another run" not in caplog.text
+    saved(tmp_path, Run(), 3000, keep=2)
+    assert steps_in(tmp_path) == [400, 3000] and "another run" not in caplog.text
+    assert Checkpoints(tmp_path).load() == 3000 and not list(tmp_path.glob("*.abandoned"))
+
+
+def test_a_save_of_the_initial_state_abandons_nothing(tmp_path, caplog):
+    for step in (5, 0):
+        Checkpoints(tmp_path).save(step)
+    assert Checkpoints(tmp_path).load() == 5
+    assert "which load() would choose instead of step 0" in caplog.text
 
 
 def test_a_save_does_not_wait_for_the_room_of_what_it_prunes(tmp_path, monkeypatch):

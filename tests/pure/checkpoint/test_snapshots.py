@@ -393,3 +393,22 @@ def test_a_planted_link_is_not_followed(cluster):
     with pytest.raises(UsageError, match="not a private directory"):
         cluster.load("a")
     assert len(list(other.glob("step-*"))) == 1
+
+
+@pytest.mark.parametrize("saved", [(4, 20), (4, 20, 8), (20,)])
+def test_a_run_that_was_set_back_resumes_what_it_wrote_last(tmp_path, saved):
+    Cluster(tmp_path).write("ab", 4, 20, 25, 8, saved=saved)
+    assert Cluster(tmp_path).load("ab") == 8
+
+
+def test_parameters_of_each_rank_survive_the_loss_of_a_node(tmp_path):
+    def write(rank):
+        rank.model.weight.data.fill_(rank.comm.rank)
+        rank.checkpoints.snapshot(1, model=rank.model)
+
+    def load(rank):
+        rank.checkpoints.load(model=rank.model)
+        return rank.model.weight.unique().tolist()
+
+    Cluster(tmp_path).run("abc", write)
+    assert Cluster(tmp_path).run("cda", load) == [[0], [1], [2]]

@@ -1,0 +1,123 @@
+"""Finds the tensors that a save takes for replicated but that differ between ranks.
+
+A rank writes only its share of them, so reading all would cost more than the save on many ranks.
+The ranks compare a sample, and every byte only if the samples differ.
+"""
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.nn.parameter import is_lazy
+
+from mpitrain.checkpoint import bulk, dtensors, per_rank
+from mpitrain.checkpoint.agree import on_all
+from mpitrain.checkpoint.directory import LOG
+from mpitrain.checkpoint.layout import BLOCK, Entry
+from mpitrain.checkpoint.rawbytes import bytes_of
+from mpitrain.errors import Disagreement, SaveFailed
+
+WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
+RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
+
+
+def samples(state: Any, size: int) -> dict[Any, int]:
+    """Return a checksum for each group of tensors that other ranks should hold too. Local."""
+    if size == 1:
+        return {}
+    groups: dict[Any, list[Any]] = {"replicated": [], "buffers": list(state.buffers.values())}
+    first_paths: dict[Any, str] = {}
+    for entry, tensor in zip(state.entries, state.sources, strict=True):
+        if entry.held == "all":
+            groups["replicated"].append(tensor)
+        elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
+            place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
+            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
+    return {group: _sample(values) for group, values in groups.items()}
+
+
+def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
+    """Make `state` save per rank what differs, and return its paths. Collective.
+
+    sampled: The `samples` of all ranks.
+    """
+    first: dict[Any, int] = {}
+    groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
+    if meshes := groups - {"replicated", "buffers"}:
+        raise Disagreement(
+            f"the DTensors on the mesh of {min(meshes)[0]} differ from those of the same names on "
+            "another mesh; give each stage or group of experts its own directory and comm"
+        )
+    paths = []
+    if "replicated" in groups:
+        held = {k: state.sources[k] for k, entry in enumerate(state.entries) if entry.held == "all"}
+        for number in _compare(comm, held):
+            path, dtype, shape, itemsize, _ = state.entries[number]
+            rows = Entry(per_rank.TENSORS + path, dtype, (comm.size, *shape), itemsize, "rows")
+            state.entries[number] = state.entries[number]._replace(held="root")
+            state.entries.insert(state.shared, rows)
+            state.sources.insert(state.shared, held[number])
+            paths.append(path)
+    if "buffers" in groups and (names := _compare(comm, state.buffers)):
+        own = {name: state.buffers[name] for name in names if name in state.buffers}
+        row = per_rank.Row(own, "/model")
+        state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
+        paths += [f"/model/{name}" for name in names if not name.endswith(per_rank.STATISTICS)]
+    return paths
+
+
+def derived_weights(comm: Any, rows: list[per_rank.Row], parts: Mapping[str, Any]) -> list[str]:
+    """Return the differing tensors in `rows` that look like weights, unlike a meter. Collective."""
+    owners = parts["model"], *(parts.get("state") or {}).values()
+    modules = (owner for owner in owners if isinstance(owner, torch.nn.Module))
+    shapes = {x.shape for module in modules for x in module.parameters() if not is_lazy(x)}
+    shapes = {shape for shape in shapes if len(shape) > 1} or shapes
+    tensors = {path: x for row in rows for path, x in row.tensors.items() if x.shape in shapes}
+    return _compare(comm, tensors)
+
+
+def warn(paths: list[str]) -> None:
+    LOG.warning(
+        "the ranks differ in %s (tensors that differ: %d), so each rank's values are saved. If "
+        "they should be equal, average them before the save; with a synchronizer under DDP, pass "
+        "state={'method': method}",
+        paths[0],
+        len(paths),
+    )
+
+
+def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
+    """Return the keys whose values are not those of rank 0 on some rank. Collective."""
+    own: dict[Any, int] = {}
+    on_all(comm, lambda: own.update({key: _checksum(x) for key, x in values.items()}), SaveFailed)
+    first = comm.broadcast_object(own)
+    flags = comm.all_gather_object(bytes(own.get(key) != crc for key, crc in first.items()))
+    return [key for key, *differs in zip(first, *set(flags), strict=True) if any(differs)]
+
+
+def _checksum(value: Any) -> int:
+    if not isinstance(value, torch.Tensor):
+        return zlib.crc32(per_rank.Row(value, "/model").digest)
+    data = bytes_of(value, 0, value.nbytes) if value.nbytes else b""
+    return hash((*value.shape, *bulk.sums(data, BLOCK)))
+
+
+@torch.no_grad()
+def _sample(values: list[Any]) -> int:
+    """Return a checksum of a part of each tensor, with few copies from a device."""
+    tensors = [value for value in values if isinstance(value, torch.Tensor)]
+    others = [value for value in values if not isinstance(value, torch.Tensor)]
+    whole = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES
+    pieces: dict[Any, list[torch.Tensor]] = {}
+    for tensor in tensors:
+        count = tensor.numel()
+        if not tensor.is_contiguous():  # in memory order, channels_last needs no copy
+            dims = sorted(range(tensor.ndim), key=tensor.stride().__getitem__, reverse=True)
+            tensor = tensor.permute(dims).contiguous()
+        if count > RUNS * RUN_LENGTH and not whole:
+            tensor = tensor.as_strided((RUNS, RUN_LENGTH), ((count - RUN_LENGTH) // (RUNS - 1), 1))
+        elif tensor.ndim != 1:
+            tensor = tensor.view(count)
+        pieces.setdefault((tensor.device, tensor.dtype, tensor.ndim), []).append(tensor)
+    return hash(tuple(map(_checksum, [*others, *map(torch.cat, pieces.values())])))

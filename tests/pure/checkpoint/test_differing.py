@@ -1,0 +1,80 @@
+"""Tensors that differ between ranks come back to their ranks."""
+
+import h5py
+import pytest
+import torch
+from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
+from checkpoint_ranks import together
+from checkpoint_runs import bits, small_blocks  # noqa: F401
+
+from mpitrain.checkpoint import Checkpoints, convert, differing
+from mpitrain.checkpoint.verify import verify_file
+from mpitrain.errors import Mismatch
+
+
+def build(expert=0.0, mean=0.0):
+    layers = torch.nn.Linear(40, 40), torch.nn.Conv2d(12, 12, 3), torch.nn.BatchNorm1d(2)
+    model = torch.nn.Sequential(*layers).to(memory_format=torch.channels_last)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
+    for param in model.parameters():
+        param.data.copy_(torch.arange(param.numel()).view(param.shape))
+        param.grad = torch.full_like(param, expert if param is model[1].weight else 1)
+    optimizer.step()
+    model[2].running_mean.fill_(mean)
+    return {"model": model, "optimizer": optimizer}
+
+
+def contents(parts):
+    return bits({name: part.state_dict() for name, part in parts.items()})
+
+
+def save(path, ranks, blocking=True, **options):
+    def program(comm):
+        with Checkpoints(path, comm=comm, **options) as checkpoints:
+            checkpoints.save(1, blocking=blocking, **ranks[comm.rank])
+            return checkpoints.save(2, blocking=blocking, **ranks[comm.rank])
+
+    return together(len(ranks), program)[0]
+
+
+def load(path, size, names=("model", "optimizer")):
+    ranks = [{name: x for name, x in build(9, 9).items() if name in names} for _ in range(size)]
+    together(size, lambda comm: Checkpoints(path, comm=comm).load(**ranks[comm.rank]))
+    return list(map(contents, ranks))
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"mode": "sharded"}, {"coherent": False}, {"blocking": False}]
+)
+def test_each_rank_gets_its_expert_back(tmp_path, options, caplog, monkeypatch):
+    monkeypatch.setattr(differing, "WHOLE_BYTES", 0)
+    ranks = [build(0), build(0, mean=1), build(2)]
+    ranks[1]["model"][0].weight.data[0, 20] = -5  # outside the sample
+    save(tmp_path, ranks, **options)
+    assert load(tmp_path, 3) == list(map(contents, ranks))
+    assert caplog.text.count("the ranks differ in /model/0.weight") == 1
+
+
+def test_experts_do_not_train_on_another_number_of_ranks(tmp_path, caplog):
+    with h5py.File(save(tmp_path, [build(0), build(1)])) as file:
+        assert list(file["per_rank/tensors/model"]) == ["1.weight"]
+    with pytest.raises(Mismatch, match="1.weight differed between the 2 ranks.*resume on 2"):
+        load(tmp_path, 3)
+    assert load(tmp_path, 1, ["model"])[0]["model"] == contents(build(0))["model"]
+    assert "load rank 0's" in caplog.text
+
+
+def test_batch_norm_statistics_may_differ(tmp_path, caplog):
+    ranks = [build(mean=1), build(mean=2)]
+    path, first = save(tmp_path, ranks), contents(ranks[0])
+    convert.rewrite(verify_file(path), str(tmp_path / "three"), 3, "shared")
+    assert load(tmp_path, 2) == list(map(contents, ranks))
+    assert load(tmp_path, 2, ["model"]) == [{"model": first["model"]}] * 2
+    assert load(tmp_path, 3) == load(tmp_path / "three", 3) == [first] * 3
+    assert "ranks differ" not in caplog.text
+
+
+@pytest.mark.parametrize("shape, warnings", [((40, 40), 1), ((40,), 0)])
+def test_a_moving_average_is_reported_but_not_a_meter(tmp_path, caplog, shape, warnings):
+    save(tmp_path, [build() | {"state": {"x": {"y": torch.full(shape, k)}}} for k in (0.0, 1.0)])
+    assert caplog.text.count("the ranks differ in /state/x/y") == warnings

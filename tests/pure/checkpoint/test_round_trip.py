@@ -1,0 +1,169 @@
+"""`load` returns what `save` got: types, modules' load logic, and the classes of owners."""
+
+import enum
+import sys
+from collections import OrderedDict, defaultdict, deque, namedtuple
+
+import h5py
+import numpy
+import pytest
+import torch
+from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
+from checkpoint_runs import bits
+from torch.optim import lr_scheduler
+from torch.optim.swa_utils import AveragedModel
+
+import mpitrain as mt
+from mpitrain.checkpoint import Checkpoints, names
+from mpitrain.checkpoint.tree import decode
+from mpitrain.errors import Mismatch
+
+Best = namedtuple("Best", "score step")
+Phase = enum.Enum("Phase", "WARM COLD")
+Split = enum.Enum("Split", {"TRAIN": "train"}, type=str)
+
+
+class Config(dict):
+    def __init__(self, rate):
+        super().__init__(rate=rate)
+        self.__dict__ = self
+
+
+class History(list):
+    pass
+
+
+class Box:
+    def __init__(self, value=None):
+        self.value = value
+
+    def state_dict(self):
+        return {"value": self.value}
+
+    def load_state_dict(self, state):
+        self.value = state["value"]
+
+
+def round_trip(path, saved, fresh):
+    Checkpoints(path).save(1, state={"x": saved})
+    Checkpoints(path).load(state={"x": fresh})
+    return fresh
+
+
+def test_values_keep_their_types(tmp_path):
+    values = [Config(0.1), History([1]), Best(0.5, deque([1], 3)), Phase.COLD, {Split.TRAIN: 1}]
+    values += [defaultdict(list, a=[1]), OrderedDict(b=1, a=2), bytearray(b"x"), torch.Size([2])]
+    values += [numpy.float32(0.1), numpy.float64("inf"), {numpy.int8(1): numpy.True_}]
+    values += [torch.ones(2).max(0), torch.nn.Parameter(torch.ones(1)), torch.__version__]
+    values[1].unit = "s"
+    loaded = round_trip(tmp_path, Box(values), Box()).value
+    assert [(type(x), repr(x)) for x in loaded] == [(type(x), repr(x)) for x in values]
+    assert (loaded[0].rate, loaded[1].unit) == (0.1, "s")
+    with h5py.File(tmp_path / "step-00000001.h5") as file:
+        assert file.attrs["min_reader"] == 3
+
+
+def test_a_dict_keeps_its_aliases_and_gets_the_saved_types(tmp_path):
+    recent, scale = deque(), torch.nn.Parameter(torch.zeros(1))
+    saved = {"recent": deque([1], 2), "scale": torch.nn.Parameter(torch.ones(1)), "c": Config(1)}
+    loaded = round_trip(tmp_path, saved, {"recent": recent, "scale": scale, "c": {}})
+    assert (list(recent), scale.item(), loaded["c"].rate) == ([1], 1, 1)
+
+
+def test_a_factory_of_the_program_comes_from_the_value_that_is_replaced(tmp_path):
+    saved, fresh = (Box(defaultdict(lambda: defaultdict(lambda: 7))) for _ in range(2))
+    saved.value["a"]["b"] = 1
+    loaded = round_trip(tmp_path, saved, fresh).value
+    assert (loaded["a"]["b"], loaded["a"]["new"], loaded["new"]["new"]) == (1, 7, 7)
+    with pytest.raises(KeyError, match="cannot hold its factory"):
+        round_trip(tmp_path, saved, Box()).value["new"]
+
+
+def test_a_class_that_cannot_be_restored_is_reported(tmp_path, caplog):
+    document = {"$typed": {"base": "list", "class": "tabnanny.History", "value": [1]}}
+    assert decode(document, None) == [1] and "tabnanny" not in sys.modules
+    assert "tabnanny.History is not defined" in caplog.text
+    history = History([1])
+    history.format = repr
+    with pytest.warns(UserWarning, match="will load without its class"):
+        assert round_trip(tmp_path, Box(history), Box()).value == [1]
+
+
+class Old(torch.nn.Module):
+    _version = 3
+
+    def __init__(self, name="percent", count=4):
+        super().__init__()
+        self.register_buffer(name, torch.full((count,), 50.0))
+
+
+class New(Old):
+    _version = 4
+
+    def __init__(self):
+        super().__init__("share", 0)
+        self.register_load_state_dict_post_hook(lambda module, _: module.refresh())
+
+    def refresh(self):
+        self.total = self.share.sum().item()
+
+    def _load_from_state_dict(self, state, prefix, metadata, *rest):
+        if metadata["version"] == 3:
+            state[prefix + "share"] = state.pop(prefix + "percent") / 100
+        self.share.resize_(state[prefix + "share"].shape)
+        super()._load_from_state_dict(state, prefix, metadata, *rest)
+
+
+def compiled(module):
+    return torch.nn.ModuleDict({"_orig_mod": module})
+
+
+@pytest.mark.parametrize("parts", [lambda x: {"model": x}, lambda x: {"state": {"x": x}}])
+@pytest.mark.parametrize("before, after", [(compiled, lambda x: x), (lambda x: x, compiled)])
+def test_modules_migrate_and_resize_their_state(tmp_path, parts, before, after):
+    first, second, new = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2), New()
+    Checkpoints(tmp_path).save(1, **parts(torch.nn.Sequential(first, before(Old()))))
+    Checkpoints(tmp_path).load(**parts(torch.nn.Sequential(second, after(new))))
+    assert new.total == 2 and torch.equal(first.weight, second.weight)
+
+
+def test_an_averaged_model_keeps_its_count(tmp_path):
+    saved, fresh = (AveragedModel(torch.nn.Linear(2, 2)) for _ in range(2))
+    saved.update_parameters(fresh.module)
+    Checkpoints(tmp_path).save(1, model=saved)
+    Checkpoints(tmp_path).load(model=fresh)
+    assert bits(fresh.state_dict()) == bits(saved.state_dict())
+
+
+def test_a_misfit_says_what_was_modified(tmp_path):
+    checkpoints, model = Checkpoints(tmp_path), Old()
+    checkpoints.save(1, model=model, state={"x": Old()})
+    model.percent.zero_()
+    with pytest.raises(Mismatch, match=r"state\['x'\]: 'percent' is \(4,\).*nothing was modified"):
+        checkpoints.load(model=model, state={"x": Old(count=5)})
+    assert not model.percent.any()
+    with pytest.raises(Mismatch, match=r"KeyError.*modified: model, possibly state\['x'\]"):
+        checkpoints.load(model=model, state={"x": Box()})
+    model = Old("other")
+    model.register_load_state_dict_pre_hook(lambda *_: None)
+    with pytest.raises(Mismatch, match="the model has 'other'.*modified: possibly model"):
+        checkpoints.load(model=model)
+
+
+def test_optimizers_and_schedulers_take_only_the_state_of_their_class(tmp_path):
+    checkpoints, model = Checkpoints(tmp_path), torch.nn.Linear(2, 2)
+    lamb, lion = mt.LAMB(model.parameters(), lr=0.1), mt.Lion(model.parameters(), lr=0.1)
+    kinds = lr_scheduler.LinearLR, lr_scheduler.ConstantLR
+    linear, constant = (lr_scheduler.ChainedScheduler([kind(lamb)]) for kind in kinds)
+    checkpoints.save(1, model, lamb, linear, state={"a": lamb, "b": linear})
+    for parts in ({"optimizer": lion}, {"state": {"a": lion}}):
+        with pytest.raises(Mismatch, match="was LAMB and is Lion"):
+            checkpoints.load(model, **parts)
+    for parts in ({"scheduler": constant}, {"state": {"b": constant}}):
+        with pytest.raises(Mismatch, match="was .*LinearLR.* and is .*ConstantLR"):
+            checkpoints.load(**parts)
+    for owner, other in ((lion, lamb), (lamb, lion)):
+        released = names.optimizer_state(owner, model) | {"class": "Optimizer"}
+        names.check_optimizer(released, owner, model)
+        with pytest.raises(Mismatch, match="the optimizer was not L"):
+            names.check_optimizer(released, other, model)
