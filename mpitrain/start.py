@@ -69,7 +69,7 @@ def main(argv):
         filesystem.revalidate(run_dir)  # the launcher has made it on another node
         records.hold(run_dir, me.rank)
         records.started(run_dir, me.rank)
-        atexit.register(records.ended, run_dir, me.rank)
+        atexit.register(lambda: records.ended(run_dir, me.rank, _was_alone()))
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
     loader_workers.prepare(launch.launch_name())
@@ -121,6 +121,20 @@ def _execute(me, argv):
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
         signal.signal(number, signal.SIG_DFL)
     os.execvp(argv[0], argv)
+
+
+def _was_alone():
+    """Return whether this rank has initialized neither MPI nor a process group of torch."""
+    with contextlib.suppress(Exception):  # a diagnostic must not cost the record of the end
+        MPI = sys.modules.get("mpi4py.MPI")
+        if MPI is not None and MPI.Is_initialized():  # which stays true after MPI_Finalize
+            return False
+        if "torch" not in sys.modules:
+            return True
+        from mpitrain.utils import torch_compat
+
+        return not torch_compat.had_process_group()
+    return False
 
 
 def _finished(run_dir, me, forwarder):

@@ -84,9 +84,9 @@ def failed(run_dir, rank, kind, message, trace, code):
     return _write(run_dir, f"failed.{rank}", asdict(failure), json.dumps(asdict(brief)).encode())
 
 
-def ended(run_dir, rank):
-    """Leave ended.R."""
-    _write(run_dir, f"ended.{rank}", {"time": time.time(), "steps": steps.sample()})
+def ended(run_dir, rank, alone=False):
+    """Leave ended.R. alone: the rank is known to have joined no group."""
+    _write(run_dir, f"ended.{rank}", {"time": time.time(), "steps": steps.sample(), "alone": alone})
 
 
 def watch(run_dir, size):
@@ -201,8 +201,17 @@ def failures(run_dir):
 
 def steps_at_end(run_dir, rank):
     """Return `steps.sample` of a rank that has ended regularly, None of any other."""
+    return _at_end(run_dir, rank, "steps")
+
+
+def ended_alone(run_dir, size):
+    """Return whether there were several ranks, and all have ended without joining a group."""
+    return size > 1 and all(_at_end(run_dir, rank, "alone") for rank in range(size))
+
+
+def _at_end(run_dir, rank, key):
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
-        return json.loads(filesystem.read_file(Path(run_dir, f"ended.{rank}"), MAX_RECORD))["steps"]
+        return json.loads(filesystem.read_file(Path(run_dir, f"ended.{rank}"), MAX_RECORD))[key]
     return None
 
 

@@ -103,3 +103,18 @@ def test_the_folder_of_temporary_files_may_have_a_long_path(tmp_path):
     program = tmp_path / "program.py"
     program.write_text("import tempfile; print(tempfile.gettempdir())")
     assert started(program, TMPDIR=str(folder)) == f"{folder}\n"
+
+
+def test_a_group_counts_as_joined_after_its_end(tmp_path):
+    (tmp_path / "joins.py").write_text(
+        "import sys, types, torch.distributed as dist\n"
+        "from mpitrain.start import _was_alone\n"
+        "for used in (True, False):\n"
+        "    sys.modules['mpi4py.MPI'] = types.SimpleNamespace(Is_initialized=lambda: used)\n"
+        "    print(_was_alone())\n"
+        "del sys.modules['mpi4py.MPI']\n"
+        "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)\n"
+        "dist.destroy_process_group()\n"
+        "print(_was_alone())\n"
+    )
+    assert started("joins.py", folder=tmp_path).split() == ["False", "True", "False"]

@@ -57,6 +57,7 @@ def test_a_module_runs_like_a_script(run_launch):
         "[0] Explicit is better than implicit.",
         "[1] Explicit is better than implicit.",
     } <= set(ended.output)
+    assert "none of the 2 ranks joined a group" in str(ended)
 
 
 def test_after_two_dashes_any_program_runs(environ, tmp_path):
