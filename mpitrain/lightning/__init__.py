@@ -203,8 +203,6 @@ class MPITrainStrategy(DDPStrategy):
         if self._hooks:
             trainer: Any = self._trainer
             trainer.callbacks = [each for each in trainer.callbacks if each not in self._hooks]
-        if self._position is not None and self._position.finished:
-            self._restore_metrics()
         self._loaded, self._trained = {}, {}
         super().teardown()
 
@@ -419,6 +417,7 @@ class MPITrainStrategy(DDPStrategy):
         if self._position.finished:
             self._check_experiment(finished=True)
             self._restore_generators()
+            self._restore_metrics()
             rank_zero_info(
                 f"mpitrain: nothing to train: the run ended at step {trainer.global_step}; to "
                 "continue it, raise max_epochs, max_steps or the limit that stopped it"

@@ -80,6 +80,7 @@ class Position:
         self.finished = bool(loop.done)
         if self.finished:
             self._count_epochs(processed, processed)
+            loop.epoch_loop.val_loop.restarting = True  # no sanity check beyond the last epoch
 
     def batches_done(self) -> int:
         """Return how many batches the loaders are to skip."""

@@ -482,7 +482,7 @@ def finished():
     first, again = run(Monitored()), run(Monitored(batch_size=4), loader=DataLoader(DATA, 4))
     assert first.global_step == again.global_step == 4 * STEPS and not again.model.seen
     assert torch.equal(flat(first.model), flat(again.model))
-    assert again.callback_metrics["score"] == 2
+    assert again.callback_metrics["score"] == 2 and not again.model.validated
     with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*other samples"):
         run(Monitored(), method={}, loader=DataLoader(-DATA, 2))
     with warns("width was 1 and is 2"):
