@@ -57,7 +57,12 @@ def test_a_module_runs_like_a_script(run_launch):
         "[0] Explicit is better than implicit.",
         "[1] Explicit is better than implicit.",
     } <= set(ended.output)
-    assert "none of the 2 ranks joined a group" in str(ended)
+    assert "joined a group" not in str(ended)
+
+
+def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
+    ended = run_launch(2, ["-m", "torch.version"])
+    assert ended.code == 0 and "none of the 2 ranks joined a group" in ended.errors[-1], ended
 
 
 def test_after_two_dashes_any_program_runs(environ, tmp_path):

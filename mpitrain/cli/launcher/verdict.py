@@ -42,8 +42,9 @@ def settle(job, code, restarted=False):
         print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: to train "
               "further, raise the number of steps or epochs; for a new run, use a new checkpoint "
               "directory", file=sys.stderr, flush=True)
-    if code == 0 and not (request or asked) and records.ended_alone(job.run_dir, job.size):
-        say(f"none of the {job.size} ranks joined a group, so they ran as independent copies; to "
+    size = len(job.records.processes)
+    if code == 0 and not (request or asked) and records.ended_alone(job.run_dir, size):
+        say(f"none of the {size} ranks joined a group, so they ran as independent copies; to "
             "train together, call mpitrain.init() or torch.distributed.init_process_group(), or "
             "use Accelerator(cpu=True) on CPUs")
     first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
