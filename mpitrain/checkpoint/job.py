@@ -6,11 +6,14 @@ Standard library only: a writer process imports neither torch nor, unless it mak
 import os
 import zlib
 from array import array
+from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.checkpoint import fence, files
 from mpitrain.checkpoint.layout import ALIGN_FROM, ALIGNMENT, Entry, block_of, first_blocks, spans
 from mpitrain.checkpoint.output import write_runs
+
+_spans = lru_cache(maxsize=1)(spans)  # a save asks several times
 
 
 class Job(NamedTuple):
@@ -43,7 +46,7 @@ class Job(NamedTuple):
 
     def every(self):
         """Return the Spans of every rank."""
-        every = spans(self.entries, self.size, self.block)
+        every = [list(own) for own in _spans(tuple(self.entries), self.size, self.block)]
         if self.single_writer:
             return [sorted(span for own in every for span in own), *([] for _ in every[1:])]
         return every
