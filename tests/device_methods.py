@@ -59,6 +59,9 @@ def trained(comm, device, wrap, options):
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(module(x), y).as_subclass(torch.Tensor).backward()
         optimizer.step()
+        if device and step == 2:  # the run on the CPU does not evaluate
+            with state.averaged_model(), torch.no_grad():
+                net(x)
     state.synchronize()
     flat = torch.cat([param.detach().view(-1) for param in net.parameters()])
     return device.read(flat) if device else flat

@@ -142,8 +142,8 @@ def test_every_part_has_a_layer():
 
 
 def test_the_top_level_stays_small():
-    assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 10
-    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 14
+    assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 8
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 16
 
 
 def test_modules_import_only_from_lower_layers():

@@ -3,7 +3,6 @@
 import importlib
 import os
 import sys
-import warnings
 
 from mpitrain import __version__, config, errors
 from mpitrain.utils import textfile
@@ -40,7 +39,6 @@ def main(argv=None):
             return 0
         config.check_names(argv[:1], COMMANDS, what="command")
         module, _ = COMMANDS[argv[0]]
-        warnings.filterwarnings("ignore", ".*read the same batches")  # timings use constant inputs
         return importlib.import_module(f"{__name__}.{module}").main(argv[1:])
     except errors.UsageError as error:
         print(f"mpitrain: {textfile.shorten(str(error))}", file=sys.stderr)

@@ -7,6 +7,7 @@ includes what a compressor benchmark misses (hooks, residuals, cold caches), but
 import gc
 import time
 import timeit
+import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import inf
@@ -156,7 +157,8 @@ class DryRun:
             layer.number = gradient
         echo, samples = Echo(self._size, False, 1), []
         options |= {"schedule": "wait_free", "bucket_bytes": BUCKET_BYTES}
-        with thread_as_rank():
+        with thread_as_rank(), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*read the same batches")  # the ranks are an echo
             inner = NoOpOptimizer(model.parameters(), {})
             optimizer = DistributedOptimizer(inner, model, threaded.Comm(echo, 0), **options)
             for _ in range(WARMUP + ROUNDS):

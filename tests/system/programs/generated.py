@@ -1,0 +1,191 @@
+"""Draws training programs, and checks that evaluations, stops and further starts change nothing.
+
+    mpitrain launch -n 2 generated.py FOLDER FRAMEWORK[,FRAMEWORK] FIRST_SEED COUNT
+
+A framework is loop, ddp, trainer or lightning. Its module builds the program from new objects in
+`start(draw, directory, stop_at=None, save_at=())`, resumes from `directory`, and returns a Result.
+It requests a stop after step `stop_at`. After the steps in `save_at` it saves and continues.
+"""
+
+import gc
+import importlib
+import random
+import sys
+import warnings
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+
+import mpitrain as mt
+
+MODULES = {"loop": "loop", "ddp": "loop", "trainer": "trainer", "lightning": "lightning"}
+WIDTH, BATCH = 32, 4
+METHODS = [
+    {},
+    {"compressor": "int8"},
+    {"compressor": mt.TopK(0.1)},
+    {"compressor": mt.PowerSGD(warmup=1)},
+    {"synchronizer": mt.LocalSGD(every=4)},
+    {"synchronizer": mt.LocalSGD(every=3, start=2), "compressor": "int4"},
+    {"synchronizer": mt.DiLoCo(every=5)},
+    {"synchronizer": mt.DiLoCo(every=4), "compressor": mt.TopK(0.1)},
+    {"synchronizer": mt.DiLoCo(every=4, shard_state=True)},
+    {"synchronizer": mt.DiLoCo(every=6, fragments=2, delay=2), "compressor": "int8"},
+    {"synchronizer": mt.SparseLoCo(every=4)},
+    {"synchronizer": mt.CoCoD(every=3)},
+    {"synchronizer": mt.EASGD(every=3)},
+    {"synchronizer": mt.Gossip()},
+]
+LOOP_METHODS = [
+    {"schedule": "dear"},
+    {"schedule": "priority"},
+    {"synchronizer": mt.Stale()},
+    {"synchronizer": mt.LASG()},
+]
+
+
+class Draw(NamedTuple):
+    """A program. Intervals are optimizer steps, "epoch" or None."""
+
+    framework: str
+    seed: int  # also for a framework's further choices
+    method: dict  # keyword arguments
+    epochs: int
+    batches: int  # per rank and epoch
+    accumulate: int
+    evaluate_every: int | str | None
+    save_every: int | str | None
+    scheduler: str | None  # "step", "epoch" or "plateau"
+    keep_best: bool
+    patience: int | None  # of early stopping
+    moving_average: bool
+    dropout: float
+    batch_norm: bool
+    stops: list
+
+
+class Result(NamedTuple):
+    """How one start has ended on this rank."""
+
+    step: int  # the final one, or the one saved at a stop
+    trained: int  # optimizer steps of this start
+    stopped: bool = False
+    weights: torch.Tensor | None = None  # final and flat
+    best: torch.Tensor | None = None  # the flat weights of the best model, as saved
+    evaluated: tuple = ()  # the flat weights that each evaluation of this start saw
+
+
+def draw_program(framework, seed):
+    generator = random.Random(f"{framework} {seed}")
+    choice = generator.choice
+    method = choice(METHODS + LOOP_METHODS * (framework == "loop"))
+    epochs, batches, accumulate = choice([2, 3, 4]), choice([6, 7, 8]), choice([1, 1, 2, 3])
+    return Draw(
+        *(framework, seed, method, epochs, batches, accumulate),
+        evaluate_every=choice([1, 2, 3, "epoch"]),
+        save_every=choice([None, 2, 3, 6, "epoch"]),
+        scheduler=choice([None, "step", "epoch", "plateau"]),
+        keep_best=choice([False, True]),
+        patience=choice([None, None, 1, 2]),
+        moving_average=choice([False, False, True]),
+        dropout=choice([0.0, 0.2]),
+        batch_norm=choice([False, True]),
+        stops=sorted(generator.sample(range(1, epochs * batches // accumulate), choice([1, 2]))),
+    )
+
+
+def make_network(draw):
+    torch.manual_seed(draw.seed)
+    return torch.nn.Sequential(
+        torch.nn.Linear(WIDTH, 2 * WIDTH),
+        torch.nn.BatchNorm1d(2 * WIDTH) if draw.batch_norm else torch.nn.Identity(),
+        torch.nn.Tanh(),
+        torch.nn.Dropout(draw.dropout),
+        torch.nn.Linear(2 * WIDTH, WIDTH),
+    )
+
+
+def make_data(draw):
+    """Return training and held-out (input, target) pairs. Noise makes the held-out loss turn."""
+    count, generator = BATCH * dist.get_world_size(), torch.Generator().manual_seed(draw.seed)
+    pairs = torch.randn((draw.batches + 1) * count, 2, WIDTH, generator=generator)
+    pairs[:, 1] += 0.5 * pairs[:, 0]
+    return pairs[count:], pairs[:count]
+
+
+def flat(module):
+    return torch.cat([param.detach().flatten() for param in module.parameters()])
+
+
+def check(claim, holds):
+    """Raise on all ranks if the claim fails on one, so that the next draw can run."""
+    votes = [None] * dist.get_world_size()
+    dist.all_gather_object(votes, bool(holds))
+    assert all(votes), claim
+
+
+def check_same(claim, result, expected):
+    check(f"{claim}: step {result.step} for {expected.step}", result.step == expected.step)
+    check(f"{claim}: weights", torch.equal(result.weights, expected.weights))
+    if result.best is not None or expected.best is not None:
+        check(f"{claim}: best model", torch.equal(result.best, expected.best))
+
+
+def check_evaluation(start, draw, folder):
+    """Compare programs in which no decision depends on an evaluation."""
+    scheduler = None if draw.scheduler == "plateau" else draw.scheduler
+    draw = draw._replace(keep_best=False, patience=None, scheduler=scheduler)
+    if not draw.method and draw.framework != "loop":  # the framework's own evaluation draws a seed
+        draw = draw._replace(dropout=0.0)
+    observed = start(draw, folder / "observed")
+    unobserved = start(draw._replace(evaluate_every=None), folder / "unobserved")
+    check("only one run evaluates", observed.evaluated and not unobserved.evaluated)
+    check_same("evaluation changes no bit", observed, unobserved)
+
+
+def check_resume(start, draw, folder):
+    saved = []
+    for stop in [*draw.stops, None]:
+        if stop is not None and saved and stop <= saved[-1]:  # a stop may come later than asked
+            continue
+        result = start(draw, folder / "stopped", stop_at=stop)
+        if not result.stopped:
+            break
+        saved.append(result.step)
+    whole = start(draw, folder / "whole", save_at=saved)
+    check_same(f"a run stopped at {saved} equals one that saved there", result, whole)
+    if draw.keep_best:
+        seen = any(torch.equal(whole.best, weights) for weights in whole.evaluated)
+        check("the best model is one that was evaluated", seen)
+    own = torch.cat([result.weights, *whole.evaluated])
+    dist.broadcast(first := own.clone(), 0)
+    check("all ranks evaluate one model and end equal", torch.equal(first, own))
+    again = start(draw, folder / "stopped")
+    check("a further start trains nothing", again.trained == 0)
+    check_same("a further start gives the same result", again, result)
+
+
+def main(folder, frameworks, first, count):
+    warnings.simplefilter("ignore")
+    dist.init_process_group()
+    failed = False
+    for framework in frameworks.split(","):
+        start = importlib.import_module(f"generated_{MODULES[framework]}").start
+        gc.freeze()  # the frameworks collect garbage in every start
+        for seed in range(int(first), int(first) + int(count)):
+            draw, verdict = draw_program(framework, seed), "passed"
+            try:
+                for test in (check_evaluation, check_resume):
+                    test(start, draw, Path(folder, f"{framework}-{seed}"))
+            except AssertionError as error:
+                verdict, failed = f"FAILED: {error}; {draw}", True
+            if dist.get_rank() == 0:
+                print(f"{framework} {seed} {verdict}", flush=True)
+    dist.barrier()
+    sys.exit(failed)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
