@@ -98,15 +98,12 @@ def _describe_dataset(dataset: Any) -> dict[str, Any] | None:
 
 def _digest_samples(dataset: Any) -> str:
     """Read samples with fixed seeds, so that random augmentation repeats itself."""
-    generators = rng.capture()
-    try:
+    with rng.preserved():
         torch.default_generator.manual_seed(0)
         numpy.random.seed(0)
         random.seed(0)
         copy, last = _scratch_copy(dataset, depth=6), len(dataset) - 1
         samples = [plain(copy[last * part // (SAMPLES - 1)]) for part in range(SAMPLES)]
-    finally:
-        rng.restore(generators)
     return plain(repr(samples).encode())
 
 

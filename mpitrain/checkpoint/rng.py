@@ -13,6 +13,7 @@ import math
 import random
 import struct
 import threading
+from contextlib import contextmanager
 
 import numpy
 import torch
@@ -63,6 +64,16 @@ def restore(streams):
     if "torch_cuda" in streams and torch.cuda.is_available():
         state = torch.frombuffer(bytearray(streams["torch_cuda"]), dtype=torch.uint8)
         torch.cuda.set_rng_state(state)
+
+
+@contextmanager
+def preserved():
+    """Leave the global random generators as they are at entry."""
+    streams = capture()
+    try:
+        yield
+    finally:
+        restore(streams)
 
 
 def path_of(name):

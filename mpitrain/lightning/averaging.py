@@ -13,7 +13,6 @@ from torch import Tensor
 
 from mpitrain.checkpoint import rng
 from mpitrain.comm.replicas import average_differing, differing
-from mpitrain.lightning.loaders import keep_generators
 from mpitrain.optim.ddp import DDPState
 from mpitrain.utils.digests import digest
 
@@ -41,7 +40,7 @@ class Averaging:
         """Continue the round. With an error, this is local."""
         block, self._block, self.generators = self._block, None, None
         if block is not None:
-            with keep_generators():
+            with rng.preserved():
                 block.__exit__(None if error is None else type(error), error, None)
 
     def begin_validation(self) -> None:
@@ -60,7 +59,7 @@ class Averaging:
         """Return the method's state for a save, which averages the derived weights for good."""
         self._own = {}
         self._average(self._derived())
-        with keep_generators():
+        with rng.preserved():
             return self._method.full_state_dict()
 
     def synchronize(self) -> None:

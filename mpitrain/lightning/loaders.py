@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
@@ -12,14 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from mpitrain.checkpoint import rng
 from mpitrain.data import Sampler
-
-
-@contextmanager
-def keep_generators() -> Iterator[None]:
-    """Leave the global random generators as they are at entry."""
-    streams = rng.capture()
-    yield
-    rng.restore(streams)
 
 
 class PositionedLoader:
@@ -50,7 +41,7 @@ class PositionedLoader:
             self._loader.batch_sampler.set_epoch(self._epoch())
         batches, count = self._loader, self._batches_done() - self._skipped
         if count > 0:
-            with keep_generators():  # starting an iterator draws a seed, and skipping may draw more
+            with rng.preserved():  # starting an iterator draws a seed, and skipping may draw more
                 batches, skipped = _skip(self._loader, count)
             # The shorter of several loaders ends here. If Lightning cycles it, the rest is skipped.
             vars(self)["_skipped"] += count - count % max(skipped, 1)

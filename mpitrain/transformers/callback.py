@@ -252,10 +252,10 @@ class Callback(TrainerCallback):
     def end_evaluation(self, keep_weights: bool = False) -> None:
         """Give each rank its replica back, if the model holds their mean. Collective."""
         if self._generators is not None:
-            generators, self._generators = rng.capture(), None  # the next batch has been drawn
-            with _keep_weights(self._trainer.model) if keep_weights else nullcontext():
+            self._generators = None
+            weights = _keep_weights(self._trainer.model) if keep_weights else nullcontext()
+            with weights, rng.preserved():  # the next batch has been drawn
                 self._evaluation.close()
-            rng.restore(generators)
 
     def _begin_save(self, args: Any, state: TrainerState) -> None:
         if args.should_save:
