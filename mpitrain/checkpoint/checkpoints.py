@@ -24,7 +24,7 @@ from mpitrain.checkpoint.background import Background
 from mpitrain.checkpoint.claims import Claims
 from mpitrain.checkpoint.directory import LOG, Directory
 from mpitrain.checkpoint.gather import Gather
-from mpitrain.checkpoint.layout import file_name
+from mpitrain.checkpoint.layout import file_name, step_of
 from mpitrain.checkpoint.load import load_parts, newest_sound
 from mpitrain.checkpoint.opening import Lister
 from mpitrain.checkpoint.prune import Pruner
@@ -103,7 +103,8 @@ class Checkpoints:
         self.skipped = []
         self.waited = 0.0
         self._beyond = set()  # steps above what was saved, of which a warning has told
-        self._step = None     # of the last save or snapshot since the last load
+        self._step = 0        # of the last load, save or snapshot
+        self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
@@ -156,7 +157,6 @@ class Checkpoints:
         self._finish(step)
         if self._directory.read_only:
             self._choose_writers(required=True)
-        self._continue_at(step)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state, "streams": self._streams,
                  "differing": self._differing}
@@ -167,6 +167,7 @@ class Checkpoints:
             return self._hand_over(step, parts)
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
                         lambda path: self._pruner.before_commit(path, file_name(step)))
+        self._continue_at(step)
         self._comm.note_step(step, saved=True)
         if self._comm.rank == 0:
             with self._comm.announce("removing old checkpoints"):
@@ -190,7 +191,7 @@ class Checkpoints:
 
         Raises:
             UsageError: If there is no `local`, or a value cannot be stored.
-            Disagreement: If the ranks hold different state.
+            Disagreement: If the ranks differ in the step, or in names or shapes.
             SaveFailed: If the launcher has replaced these ranks by those of a new attempt.
         """
         if self._snapshots is None:
@@ -200,14 +201,16 @@ class Checkpoints:
         steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
-        if not self._step or step < self._step:  # otherwise spare the shared file system
-            self._finish()
-            self._continue_at(step)
-        self._step = step
         path = self._snapshots.take(step, {
             "model": model, "optimizer": names.unwrapped_optimizer(optimizer),
             "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
             "streams": self._streams, "differing": self._differing})
+        if self._snapshots.newest_step == step:  # it was not dropped
+            if step < self._step:
+                self._finish()
+            if step < self._step or not self._has_written:  # otherwise spare the file system
+                self._continue_at(step)
+            self._step = step or self._step
         self._comm.note_step(step, saved=True)  # for the status page only
         return path
 
@@ -246,13 +249,14 @@ class Checkpoints:
         per_rank.check_objects(state)
         self._prepare(model, state)
         self._finish()
-        self.skipped, self._step = [], None
+        self.skipped = []
         training = TrainingState(parts, self._streams)
         if hasattr(data, "follow_state"):
             data.follow_state(training)
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
         index, details = self._find(parts, verify)
+        self._step, self._has_written = index.step if index else 0, False
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
         if index is None:
@@ -354,38 +358,38 @@ class Checkpoints:
         self._single_writer = not coherent and self.mode != "sharded"
 
     def _continue_at(self, step):
-        """Make later loads pass over what lies beyond `step`, unless that is 0.
-
-        A program may save its initial state at every start, before it loads.
-        """
-        self._step = step
-        if self._comm.rank == 0:
-            self._look_beyond(step)
-        if self._snapshots and step:
+        """Abandon later checkpoints and snapshots, once `step` is written. Collective."""
+        if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
+            self._finish()  # a background save may still fail
+        if not step:  # a program may save its initial state at every start, before it loads
+            return
+        if beyond and self._comm.rank == 0 and not fence.is_superseded():
+            result = "load() now passes over it; to undo that, remove the files *.abandoned"
+            try:
+                for name in reversed(beyond):  # the highest last, so a kill changes no load
+                    self._directory.abandon(name)
+            except OSError as error:
+                result = f"load() would choose it, as it cannot be marked as abandoned: {error}"
+            LOG.warning("%s holds step %d of another run, or from before this one was set back to "
+                        "step %d. %s", self._directory.path, step_of(beyond[0]), step, result)
+        if self._snapshots and (beyond or step < self._step):
             self._snapshots.set_back(step)
+        self._step, self._has_written = step, True
 
     def _look_beyond(self, step):
-        """Abandon the checkpoints above `step`, and warn of those that a load would prefer."""
-        beyond = {name: other for other, name in self._directory.checkpoints() if other > step}
+        """Return the checkpoints above `step` to abandon; warn of others that a load prefers."""
+        beyond = [name for other, name in self._directory.checkpoints() if other > step]
         if not beyond:
-            return
-        preferred = beyond.keys() - self._directory.abandoned() - {name for name, _ in self.skipped}
-        if step and not fence.is_superseded() and (own := preferred - self._claims.protected()):
-            with contextlib.suppress(OSError):  # the warning below then applies
-                for name in sorted(own):
-                    self._directory.abandon(name)
-                preferred -= own
-                LOG.warning("%s holds step %d of another run, or from before this one was set back "
-                            "to step %d. It is marked as abandoned, so load() passes over it; to "
-                            "undo that, remove the files *.abandoned", self._directory.path,
-                            max(map(beyond.get, own)), step)
-        found = set(map(beyond.get, preferred))
+            return []
+        preferred = {*beyond} - self._directory.abandoned() - {name for name, _ in self.skipped}
+        own = preferred - self._claims.protected() if step else set()
+        found = set(map(step_of, preferred - own))
         if found - self._beyond:
             self._beyond |= found
             LOG.warning("%s holds step %d of another run, which load() would choose instead of "
-                        "step %d: give each run its own "
-                        "directory", self._directory.path, max(found),
-                        step)
+                        "step %d: give each run its own directory", self._directory.path,
+                        max(found), step)
+        return [name for name in beyond if name in own]
 
     def _can_hand_over(self, model):
         """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
@@ -411,6 +415,7 @@ class Checkpoints:
 
         on_all(comm, stage, SaveFailed)
         background.submit(task, {**self._options, "claims": [self._claims.me, self._claims.start]})
+        self._continue_at(step)
         return task.final
 
     def _finish(self, step=None):

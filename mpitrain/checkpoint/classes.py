@@ -1,10 +1,11 @@
 """Describes the class of a saved value as plain data, and restores it.
 
-A load imports nothing and calls no constructor of the program. A name in a file only selects among
-the existing subclasses of the built-in types in BASES, which the built-in type then instantiates.
+A load imports nothing and calls no constructor of the program. A name in a file only selects a
+subclass of one of the BASES in an imported module, which the built-in type then instantiates.
 """
 
 import functools
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from enum import Enum
 from typing import Any, NoReturn
@@ -88,16 +89,26 @@ def rebuild(saved: dict[str, Any]) -> Any:
 
 @functools.cache  # cleared by each load
 def find(base: type, name: str, fields: tuple[str, ...]) -> Any:
-    """Return the last defined subclass of `base` with this name, or a substitute with a warning."""
-    pending = [base]
-    while pending:
-        cls = pending.pop()
-        fits = _name(cls) == name and (not fields or getattr(cls, "_fields", ()) == fields)
-        if fits and not hasattr(cls, "__del__"):  # which would run on the file's data
-            return cls
-        pending += type.__subclasses__(cls)
+    """Return the subclass of `base` with this name, or a substitute with a warning."""
+    cls = _look_up(name)
+    fits = isinstance(cls, type) and issubclass(cls, base)
+    if fits and (not fields or getattr(cls, "_fields", ()) == fields):
+        return cls
     LOG.warning("the saved class %s is not defined or has changed; loading plain values", name)
     return namedtuple("Saved", fields, rename=True) if fields else base
+
+
+def can_find(cls: type) -> bool:
+    """Return whether `find` will reach `cls`, unlike a class that is defined in a function."""
+    return _look_up(_name(cls)) is not None
+
+
+def _look_up(name: str) -> Any:
+    if name in sys.modules or "." not in name:
+        return sys.modules.get(name)
+    owner, _, attribute = name.rpartition(".")
+    found = getattr(_look_up(owner), "__dict__", {}).get(attribute)  # getattr could import
+    return None if hasattr(found, "__del__") else found  # which would run on the file's data
 
 
 def lacks_factory(value: Any) -> bool:

@@ -26,15 +26,20 @@ def samples(state: Any, size: int) -> dict[Any, int]:
     """Return a checksum for each group of tensors that other ranks should hold too. Local."""
     if size == 1:
         return {}
-    groups: dict[Any, list[Any]] = {"replicated": [], "buffers": list(state.buffers.values())}
+    groups: dict[Any, list[Any]] = {"replicated": [], "buffers": []}
+    for name, value in state.buffers.items():
+        groups.setdefault(_group_of(name), []).append(value)
+    weights = set(map(id, state.buffers.values()))
     first_paths: dict[Any, str] = {}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
+        if entry.path.startswith("/model/"):
+            weights.add(id(tensor))
         if entry.held == "all":
             groups["replicated"].append(tensor)
         elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
             place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
-    return {group: _sample(values) for group, values in groups.items()}
+    return {group: _sample(values, weights) for group, values in groups.items()}
 
 
 def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
@@ -44,7 +49,7 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     """
     first: dict[Any, int] = {}
     groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
-    if meshes := groups - {"replicated", "buffers"}:
+    if meshes := groups - {"replicated", "buffers", *per_rank.STATISTICS}:
         raise Disagreement(
             f"the DTensors on the mesh of {min(meshes)[0]} differ from those of the same names on "
             "another mesh; give each stage or group of experts its own directory and comm"
@@ -59,11 +64,14 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
             state.entries.insert(state.shared, rows)
             state.sources.insert(state.shared, held[number])
             paths.append(path)
-    if "buffers" in groups and (names := _compare(comm, state.buffers)):
-        own = {name: state.buffers[name] for name in names if name in state.buffers}
+    names = set(_compare(comm, state.buffers) if "buffers" in groups else ())
+    if statistics := groups.intersection(per_rank.STATISTICS):  # cheaper to save than to compare
+        names |= {name for name in state.buffers if _group_of(name) in statistics}
+    if names or statistics:
+        own = {name: value for name, value in state.buffers.items() if name in names}
         row = per_rank.Row(own, "/model")
         state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
-        paths += [f"/model/{name}" for name in names if not name.endswith(per_rank.STATISTICS)]
+        paths += sorted(f"/model/{x}" for x in names if not x.endswith(per_rank.STATISTICS))
     return paths
 
 
@@ -80,11 +88,16 @@ def derived_weights(comm: Any, rows: list[per_rank.Row], parts: Mapping[str, Any
 def warn(paths: list[str]) -> None:
     LOG.warning(
         "the ranks differ in %s (tensors that differ: %d), so each rank's values are saved. If "
-        "they should be equal, average them before the save; with a synchronizer under DDP, pass "
-        "state={'method': method}",
+        "they should be equal, average them before the save; with a synchronizer, pass its "
+        "optimizer=, or under DDP state={'method': method}",
         paths[0],
         len(paths),
     )
+
+
+def _group_of(buffer_name: str) -> str:
+    kind = buffer_name.rpartition(".")[2]
+    return kind if kind in per_rank.STATISTICS else "buffers"
 
 
 def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
@@ -104,14 +117,19 @@ def _checksum(value: Any) -> int:
 
 
 @torch.no_grad()
-def _sample(values: list[Any]) -> int:
-    """Return a checksum of a part of each tensor, with few copies from a device."""
+def _sample(values: list[Any], weights: set[int]) -> int:
+    """Return a checksum of a part of each tensor, with few copies from a device.
+
+    weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
+    """
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     others = [value for value in values if not isinstance(value, torch.Tensor)]
     whole = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES
     pieces: dict[Any, list[torch.Tensor]] = {}
     for tensor in tensors:
         count = tensor.numel()
+        if tensor.ndim == 2 and count and id(tensor) in weights:
+            pieces.setdefault((tensor.device, tensor.dtype, "column"), []).append(tensor[:, 0])
         if not tensor.is_contiguous():  # in memory order, channels_last needs no copy
             dims = sorted(range(tensor.ndim), key=tensor.stride().__getitem__, reverse=True)
             tensor = tensor.permute(dims).contiguous()

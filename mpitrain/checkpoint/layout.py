@@ -57,8 +57,8 @@ lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict":
 Two keys may name one path: they are one tensor (tied weights). Typed values are {"$parameter":
 [path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`.
 
-The document `owners` has "classes" of optimizers and schedulers, "modules", the metadata of the
-model's state dict, and "wrapper", the buffers of a wrapper around the model.
+The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
+metadata of the model's state dict, and "wrapper", the buffers of a wrapper around the model.
 
 The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of a
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they

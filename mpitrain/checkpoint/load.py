@@ -99,10 +99,7 @@ def check(reader, parts, own=(), comm=None):
         for part, value in parts.items():
             if value is not None and (part != "state" or value):
                 _check_part(reader, part, parts, comm)
-        saved = (reader.document("owners") or {}).get("classes", {})
-        for label, kind in names.owner_classes(parts).items():
-            if saved.get(label, kind) != kind:
-                raise Mismatch(f"{label} was {saved[label]} and is {kind}")
+        names.check_owners(reader.document("owners") or {}, parts, warn=not (comm and comm.rank))
         _check_generators(reader)
         streams.check(reader, dict(own), comm.rank if comm else 0)
     except Mismatch as error:
@@ -120,7 +117,7 @@ def _check_part(reader, part, parts, comm):
         raise Mismatch(f"it was saved without {part}=")
     if part == "model":
         check_model(reader, document, value, _own_buffers(comm, reader, parts))
-        _check_rank_count(comm, reader.index, parts)
+        _check_rank_count(comm, reader, parts)
         return
     if part == "state":
         for name, item in value.items():
@@ -172,17 +169,17 @@ def _check_generators(reader):
                           f"({size}, {len(state)})")
 
 
-def _check_rank_count(comm, index, parts):
+def _check_rank_count(comm, reader, parts):
     """Refuse to train on with rank 0's parameters in the place of other ranks' own."""
-    if not comm or comm.size == index.world_size:
+    saved = reader.index.world_size
+    if not comm or comm.rank or comm.size == saved:
         return
-    for path in per_rank.differing_tensors(index)[:1]:  # the model's come first
-        text = f"{path} differed between the {index.world_size} ranks that saved it"
-        if path.startswith("/model/") and parts["optimizer"] is not None:
-            raise Mismatch(f"{text}, and there are {comm.size}: resume on {index.world_size}, or "
-                           "leave out optimizer= to load rank 0's")
-        if comm.rank == 0:
-            LOG.warning("%s; all %d ranks load rank 0's", text, comm.size)
+    for path in per_rank.differing_tensors(reader.index)[:1]:  # the model's come first
+        text = f"{path} differed between the {saved} ranks that saved it"
+        if parts["optimizer"] is not None and not per_rank.differ_by_rounding(reader):
+            raise Mismatch(f"{text}, and there are {comm.size}: resume on {saved}, or leave out "
+                           "optimizer= to load rank 0's")
+        LOG.warning("%s; all %d ranks load rank 0's", text, comm.size)
 
 
 def _own_buffers(comm, reader, parts):

@@ -172,22 +172,40 @@ def load_optimizer(saved, optimizer, model):
                 held[slot] = value.to(held[slot].device)
 
 
-def owner_classes(parts):
-    """Return the classes of the scheduler, and of the optimizers and schedulers in `state`."""
+def owner_classes(parts, by_layout=False):
+    """Return the classes of the scheduler, and of the optimizers and schedulers in `state`.
+
+    by_layout: Describe a scheduler by its base class in torch and its attributes, not by its name.
+    """
     items = {f"state[{name!r}]": item for name, item in (parts.get("state") or {}).items()}
     items["the scheduler"] = parts.get("scheduler")
-    return {label: kind for label, item in items.items() if (kind := _owner_class(item))}
+    return {label: kind for label, item in items.items() if (kind := _owner_class(item, by_layout))}
 
 
-def _owner_class(item):
+def check_owners(saved, parts, warn):
+    """Raise Mismatch if a class is not that in the document `owners`, unless it looks renamed."""
+    for label, kind in owner_classes(parts).items():
+        if (was := saved.get("classes", {}).get(label, kind)) == kind:
+            continue
+        if saved.get("layouts", {}).get(label) != owner_classes(parts, by_layout=True)[label]:
+            raise Mismatch(f"{label} was {was} and is {kind}")
+        if warn:
+            LOG.warning("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
+
+
+def _owner_class(item, by_layout):
     if isinstance(item, torch.optim.Optimizer):
         return _class_of(unwrapped_optimizer(item))
     if type(item).__name__ == "AcceleratedScheduler":
         item = item.scheduler
     if not isinstance(item, torch.optim.lr_scheduler.LRScheduler):
         return ""
-    chained = ", ".join(map(_owner_class, getattr(item, "_schedulers", ())))
-    return type(item).__name__ + (chained and f"({chained})")
+    name = type(item).__name__
+    if by_layout:
+        base = next(cls for cls in type(item).__mro__ if cls.__module__.startswith("torch."))
+        name = f"{base.__name__}{sorted(key for key in vars(item) if not key.startswith('_'))}"
+    chained = ", ".join(_owner_class(one, by_layout) for one in getattr(item, "_schedulers", ()))
+    return name + (chained and f"({chained})")
 
 
 def _class_of(optimizer):

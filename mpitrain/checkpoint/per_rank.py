@@ -29,6 +29,7 @@ TENSORS = FOLDER + "tensors"
 BUFFERS = FOLDER + "buffers"
 # BatchNorm's buffers differ between the ranks of any DDP program.
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+ROUNDING = 1e-5  # relative to the norm of the parameters that differ
 LENGTH_BYTES = 8
 
 
@@ -143,6 +144,21 @@ def read(reader: Reader, path: str, rank: int) -> Any:
 def differing_tensors(index: Index) -> list[str]:
     """Return the paths of the parameters and optimizer state that are saved per rank."""
     return [path for path in index.datasets if TENSORS + path in index.datasets]
+
+
+def differ_by_rounding(reader: Reader) -> bool:
+    """Return whether every rank's parameters are within ROUNDING of rank 0's."""
+    paths = [path for path in differing_tensors(reader.index) if path.startswith("/model/")]
+    rows = [reader.stored(TENSORS + path) for path in paths]
+    if any(sum(hi - lo for lo, hi, *_ in one.pieces) < one.nbytes for one in rows):
+        return False  # a snapshot, with some ranks' values on other nodes
+    limit = ROUNDING * math.hypot(*(reader.tensor(path).abs().double().norm() for path in paths))
+    for rank in range(1, reader.index.world_size):
+        with Reader(own_view(reader.index, rank)) as other:
+            gaps = (other.tensor(path) - reader.tensor(path) for path in paths)
+            if not math.hypot(*(gap.abs().double().norm() for gap in gaps)) <= limit:
+                return False
+    return True
 
 
 def own_view(index: Index, rank: int) -> Index:

@@ -127,15 +127,17 @@ class Snapshots:
             with contextlib.suppress(OSError):  # the record before it still holds
                 self._record(step)
 
+    @property
+    def newest_step(self) -> int:
+        return self._newest.step if self._newest else -1
+
     def set_back(self, step: int) -> None:
-        """Disown the snapshots if the run has gone back behind them, to `step`. Collective."""
-        if step < max(self._saved, self._newest.step if self._newest else -1):
-            self._token, self._saved = self._new_token(), -1
-            self._loaded = self._newest = None
-            self._is_recorded = False
-            if self._comm.rank == 0 and not fence.is_superseded():
-                with contextlib.suppress(OSError):  # the next snapshot or save records it
-                    self._record(self._newest_shared())
+        """Disown all snapshots but a new one of `step`, to which the run went back. Collective."""
+        self._token, self._saved, self._is_recorded = self._new_token(), -1, False
+        self._loaded = self._newest = self._newest if self.newest_step == step else None
+        if self._comm.rank == 0 and not fence.is_superseded():
+            with contextlib.suppress(OSError):  # the next snapshot or save records it
+                self._record(self._newest_shared())
 
     def exist(self) -> bool:
         """Return whether this node has any."""
@@ -288,7 +290,7 @@ class Snapshots:
         return self._awaits_shutdown or isinstance(self._comm, Alone)
 
     def _is_unsaved(self) -> bool:
-        return self._newest is not None and self._newest.step > self._saved
+        return self.newest_step > self._saved
 
     def _needs_other_nodes(self) -> bool:
         return self._is_open and self._is_unsaved() and self._comm.node_count > 1

@@ -108,7 +108,8 @@ def _encode_model(model, weights, shared, own):
 
 
 def _encode_owners(parts, weights, tensors):
-    document = {"classes": names.owner_classes(parts)}
+    document = {"classes": names.owner_classes(parts),
+                "layouts": names.owner_classes(parts, by_layout=True)}
     if weights is not None:
         document["wrapper"] = encode(names.wrapper_buffers(parts["model"]), "/owners", tensors)
     if metadata := torch_compat.module_metadata(weights):

@@ -71,6 +71,12 @@ def _encode_object(value, path, tensors):
     if described is None:
         raise UsageError(f"{path} is a {type(value).__name__}, which a checkpoint cannot hold: "
                          "give numbers, text, tensors, arrays, and dicts or lists of them")
+    if not classes.can_find(type(value)):
+        text = (f"a load cannot restore the class {type(value).__qualname__}: define it at the top "
+                "level of a module, under its own name and without __del__")
+        if isinstance(value, Enum) and value != value.value:
+            raise UsageError(f"{path}: {text}")
+        warnings.warn(text, stacklevel=2)
     plain = encode(described.pop("value"), path, tensors)
     try:
         return {"$typed": {**encode(described, f"{path}/%class", tensors), "value": plain}}

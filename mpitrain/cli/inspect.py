@@ -44,17 +44,18 @@ def ls(argv):
     arguments = _parser("ls", ls, "directory").parse_args(argv)
     directory = Directory(existing(arguments.directory))
     print(f"{'step':>10} {'size':>10} {'ranks':>5} {'mode':<8} {'created':<20} state")
+    abandoned = directory.abandoned()
     for step, name in directory.checkpoints():
-        pinned = ", pinned" if directory.pinned(step) else ""
+        marks = ", pinned" * directory.pinned(step) + ", abandoned" * (name in abandoned)
         try:
             index = open_index(directory.file(name))
             with Reader(index) as reader:
                 made = (reader.document("provenance") or {}).get("created", "")
             mode = "sharded" if os.path.isdir(index.path) else "shared"
             print(f"{step:>10} {readable(_size(index)):>10} {index.world_size:>5} {mode:<8} "
-                  f"{made:<20} sealed{pinned}")
+                  f"{made:<20} sealed{marks}")
         except CheckpointError as error:
-            print(f"{step:>10} {'':>10} {'':>5} {'':<8} {'':<20} {_state(error)}{pinned}: {error}")
+            print(f"{step:>10} {'':>10} {'':>5} {'':<8} {'':<20} {_state(error)}{marks}: {error}")
     return 0
 
 
@@ -139,7 +140,8 @@ def prune(argv):
     parser.add_argument("--dry-run", action="store_true", help="only list what would be removed")
     arguments = parser.parse_args(argv)
     pruner = Pruner(Directory(existing(arguments.directory)), arguments.keep, arguments.keep_every)
-    gone = pruner.victims() if arguments.dry_run else pruner.prune()
+    newest = next((step for step, _ in pruner.directory.checkpoints()), 0)
+    gone = pruner.victims(newest) if arguments.dry_run else pruner.prune(newest)
     for name in gone:
         print(f"{'would remove' if arguments.dry_run else 'removed'} {name}")
     if not gone:

@@ -78,3 +78,18 @@ def test_batch_norm_statistics_may_differ(tmp_path, caplog):
 def test_a_moving_average_is_reported_but_not_a_meter(tmp_path, caplog, shape, warnings):
     save(tmp_path, [build() | {"state": {"x": {"y": torch.full(shape, k)}}} for k in (0.0, 1.0)])
     assert caplog.text.count("the ranks differ in /state/x/y") == warnings
+
+
+def test_replicas_that_differ_by_rounding_train_on_another_number_of_ranks(tmp_path, caplog):
+    ranks = [build(), build()]
+    ranks[1]["model"][0].weight.data *= 1 + 2e-7
+    save(tmp_path, ranks)
+    assert load(tmp_path, 3) == [contents(ranks[0])] * 3 and "load rank 0's" in caplog.text
+
+
+def test_one_row_of_an_embedding_table_is_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(differing, "WHOLE_BYTES", 0)
+    ranks = [{"model": torch.nn.Embedding.from_pretrained(torch.ones(999, 8))} for _ in range(2)]
+    ranks[1]["model"].weight[7] = 2
+    with h5py.File(save(tmp_path, ranks)) as file:
+        assert list(file["per_rank/tensors/model/weight"][:, 7, 3]) == [1, 2]

@@ -4,6 +4,7 @@ import copy
 import os
 import threading
 
+import pytest
 from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 from checkpoint_runs import (
@@ -18,6 +19,8 @@ from checkpoint_runs import (
 
 from mpitrain.checkpoint import Checkpoints, files, layout, prune
 from mpitrain.checkpoint.verify import verify_file
+from mpitrain.cli import inspect
+from mpitrain.errors import UsageError
 
 
 def test_the_newest_are_kept_and_every_so_many_and_the_pinned(tmp_path):
@@ -65,6 +68,27 @@ def test_a_new_run_in_a_used_directory_loses_nothing_and_is_told(tmp_path, caplo
     saved(tmp_path, Run(), 3000, keep=2)
     assert steps_in(tmp_path) == [400, 3000] and "another run" not in caplog.text
     assert Checkpoints(tmp_path).load() == 3000 and not list(tmp_path.glob("*.abandoned"))
+
+
+@pytest.mark.parametrize("method", ["save", "snapshot"])
+def test_a_refused_save_abandons_nothing(tmp_path, method):
+    with Checkpoints(tmp_path / "run", local=tmp_path) as checkpoints:
+        checkpoints.save(1)
+        checkpoints.save(5)
+        checkpoints.snapshot(6)
+        with pytest.raises(UsageError):
+            getattr(checkpoints, method)(2, extra={"x": object()})
+        assert checkpoints.load() == 6 and not list(tmp_path.glob("run/*.abandoned"))
+
+
+def test_the_command_labels_an_abandoned_checkpoint_and_keeps_it(tmp_path, capsys):
+    with Checkpoints(tmp_path) as checkpoints:
+        for step in (9, 1, 2, 3):
+            checkpoints.save(step, blocking=step != 1)
+    inspect.main(["prune", str(tmp_path), "--keep", "2"])
+    inspect.main(["ls", str(tmp_path)])
+    assert steps_in(tmp_path) == [2, 3, 9]
+    assert capsys.readouterr().out.endswith("sealed, abandoned\n")
 
 
 def test_a_save_of_the_initial_state_abandons_nothing(tmp_path, caplog):

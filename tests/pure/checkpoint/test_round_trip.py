@@ -16,7 +16,7 @@ from torch.optim.swa_utils import AveragedModel
 import mpitrain as mt
 from mpitrain.checkpoint import Checkpoints, names
 from mpitrain.checkpoint.tree import decode
-from mpitrain.errors import Mismatch
+from mpitrain.errors import Mismatch, UsageError
 
 Best = namedtuple("Best", "score step")
 Phase = enum.Enum("Phase", "WARM COLD")
@@ -167,3 +167,19 @@ def test_optimizers_and_schedulers_take_only_the_state_of_their_class(tmp_path):
         names.check_optimizer(released, owner, model)
         with pytest.raises(Mismatch, match="the optimizer was not L"):
             names.check_optimizer(released, other, model)
+
+
+def test_a_renamed_scheduler_loads_with_a_warning(tmp_path, caplog):
+    optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters())
+    renamed = type("Decay", (lr_scheduler.StepLR,), {})(optimizer, 1)
+    assert round_trip(tmp_path, lr_scheduler.StepLR(optimizer, 7), renamed).step_size == 7
+    assert "was StepLR and is Decay" in caplog.text
+
+
+def test_a_class_is_found_only_through_its_module(tmp_path):
+    namesake = enum.Enum("Phase", "WARM COLD")
+    assert round_trip(tmp_path, Box(Phase.COLD), Box()).value is Phase.COLD is not namesake.COLD
+    with pytest.raises(UsageError, match="class Local: define it at the top level"):
+        round_trip(tmp_path, Box(enum.Enum("Local", "A").A), Box())
+    with pytest.warns(UserWarning, match="cannot restore the class Local"):
+        assert round_trip(tmp_path, Box(namedtuple("Local", "a")(1)), Box()).value.a == 1
