@@ -7,7 +7,8 @@ import enum
 import hashlib
 import math
 import random
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy
@@ -16,6 +17,17 @@ import torch
 from mpitrain.checkpoint import rng
 
 SAMPLES = 8  # read from a dataset, evenly spaced
+# Names of arguments that each job of one experiment may set anew. They only cause a warning.
+PER_JOB = re.compile(
+    r"""(^|[._])(
+        (job|run|exp|experiment|wandb)_?(id|name)
+        | (out|output|log|logging|save|ckpt|checkpoint|cache|tmp|temp|scratch|work|run|root)
+          s?_?(dir|path|folder|root)
+        | job | out | tmp | scratch | host(name)? | port
+        | timestamp | (start|end|max)_time | started(_at)? | deadline | time_(limit|budget)
+    )$""",
+    re.VERBOSE,
+)
 SEEDED: dict[type, Any] = {
     random.Random: random.Random,
     numpy.random.Generator: numpy.random.default_rng,
@@ -116,6 +128,8 @@ def _scratch_copy(value: Any, depth: int) -> Any:
     kind = type(value)
     if kind in SEEDED:
         return SEEDED[kind](0)
+    if isinstance(value, Iterator) and not hasattr(kind, "seek"):
+        return None  # reading it would take samples away from training
     if depth == 0 or hasattr(kind, "__del__"):  # a copy would close the original's files
         return value
     if kind in (list, tuple, dict) and len(value) > 32:

@@ -31,6 +31,7 @@ try:
     from lightning.pytorch.plugins.environments import SLURMEnvironment
     from lightning.pytorch.strategies import DDPStrategy
     from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+    from lightning.pytorch.utilities.model_helpers import is_overridden
 
     from mpitrain.lightning import restart
     from mpitrain.lightning.averaging import Averaging
@@ -116,6 +117,7 @@ class MPITrainStrategy(DDPStrategy):
         self._save_began = 0.0
         self._step = 0  # after which `should_stop` was last called
         self._postponed = False
+        self._stop_is_final = False  # or `trainer.should_stop` is a pause, as at a time budget
 
     @property
     def _trainer(self) -> Trainer:
@@ -154,6 +156,7 @@ class MPITrainStrategy(DDPStrategy):
         first, last = self._hooks = [_BeforeCallbacks(), _AfterCallbacks()]
         trainer.callbacks = [first, *trainer.callbacks, last]
         self._resumes, self._postponed = trainer.ckpt_path is not None, False
+        self._stop_is_final = False
         self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
@@ -211,6 +214,9 @@ class MPITrainStrategy(DDPStrategy):
     def on_train_start(self) -> None:
         self._watch()
         self._check_experiment()
+        if not self._trainer.should_stop:  # the run continues beyond any earlier stop
+            for stopper in self._trainer.early_stopping_callbacks:
+                stopper.stopped_epoch, stopper.stopping_reason_message = 0, None
         if self._records_end:
             restart.warn_if_only_best_is_saved(self._trainer)
         if self._position is not None:
@@ -241,6 +247,7 @@ class MPITrainStrategy(DDPStrategy):
             self._averaging.open()
 
     def on_validation_end(self) -> None:
+        self._classify_next_stop(final=False)
         if self._averaging is not None:
             self._averaging.end_validation()  # the mean stays, for a save at the end of the epoch
         if self._trainer.sanity_checking:
@@ -248,17 +255,19 @@ class MPITrainStrategy(DDPStrategy):
 
     def on_train_end(self) -> None:
         """Record the end, unless the last checkpoint shows it."""
-        trainer, weights = self._trainer, self._weights()
+        trainer: Any = self._trainer
+        weights = self._weights()
         if not self._trained:  # a Tuner's trial
             self._synchronize()
             return
+        loadable = weights.keys() == self._trained.keys()  # a hook may have merged adapters
         for name in list(self._trained):
             if name not in weights or digest(weights[name]) == digest(self._trained[name]):
                 del self._trained[name]
         if self._averaging is not None:
             self._averaging.finish({name: weights[name] for name in self._trained})
         due = self._records_end and bool(self._trained or self._saved_at != self._progress())
-        if self.broadcast(due) and not trainer.fast_dev_run:  # type: ignore[attr-defined]
+        if self.broadcast(due and loadable) and not trainer.fast_dev_run:
             self._save(FINISHED)
 
     def _before_train_end(self) -> None:
@@ -275,6 +284,10 @@ class MPITrainStrategy(DDPStrategy):
         trainer = self._trainer
         epochs: Any = trainer.fit_loop.epoch_progress.current
         return trainer.global_step, epochs.processed, trainer.should_stop
+
+    def _classify_next_stop(self, final: bool) -> None:
+        if not self._trainer.should_stop:
+            self._stop_is_final = final
 
     def _continue_round(self) -> None:
         if self._averaging is not None:
@@ -373,7 +386,7 @@ class MPITrainStrategy(DDPStrategy):
             "generators": generators,
             "accumulation": accumulation if accumulation != self._accumulation else None,
             "experiment": self._experiment,
-            "stopped_by": restart.limits_of_stop(trainer, self._limits),
+            "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
             "trained": self._trained,
         }
 
@@ -410,7 +423,7 @@ class MPITrainStrategy(DDPStrategy):
     def _resume(self, entry: dict[str, Any]) -> None:
         trainer, stopped_by = self._trainer, entry.get("stopped_by")
         if stopped_by and stopped_by.items() <= self._limits.items():
-            trainer.should_stop = True
+            trainer.should_stop = self._stop_is_final = True
         self._resumes, self._loaded, self._position = False, entry, Position(trainer, entry)
         if trainer.train_dataloader is not None or self._position.finished:
             reload_train_loader(trainer)
@@ -462,6 +475,7 @@ class _BeforeCallbacks(Callback):
     """Runs before the other callbacks and the module. A strategy's own hooks run after them."""
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._classify_next_stop(final=True)
         if trainer.strategy._averaging is not None:
             trainer.strategy._averaging.begin_validation()
 
@@ -470,6 +484,7 @@ class _BeforeCallbacks(Callback):
             trainer.strategy._averaging.open()  # hooks see the same with and without a validation
 
     def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._classify_next_stop(final=False)
         trainer.strategy._continue_round()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
@@ -480,7 +495,12 @@ class _BeforeCallbacks(Callback):
 
 
 class _AfterCallbacks(Callback):
-    """Supplies the one hook that a strategy lacks."""
+    """Supplies the hooks that a strategy lacks."""
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        # The module's hook follows, and then `EarlyStopping`, whose subclasses may leave no trace.
+        if trainer.early_stopping_callbacks and not is_overridden("on_train_epoch_end", module):
+            trainer.strategy._classify_next_stop(final=True)
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         trainer.strategy._after_batch()

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from argparse import Namespace
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
 from pathlib import PurePath
 from typing import Any
 
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, Timer
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
 
 from mpitrain.checkpoint import experiment
@@ -17,7 +20,10 @@ from mpitrain.optim.options import resolve_method
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
 # Hyperparameters that change with the job, or for a longer run.
-MAY_DIFFER = re.compile(r"batch_size|workers|devices|world_size|resume|^(max_|num_)?(epoch|step)s$")
+MAY_DIFFER = re.compile(
+    r"batch_size|workers|devices|^num_nodes$|world_size|resume|^(max_|num_|n_)?(epoch|step)s$"
+)
+DATA_PATH = re.compile(r"[._](data(set)?_?(dir|path|folder)|root)$")  # may be a job's own copy
 
 
 def savers(trainer: Any) -> list[ModelCheckpoint]:
@@ -36,10 +42,22 @@ def describe_arguments(trainer: Any) -> dict[str, Any]:
     for name in ("weight_decay", "momentum", "betas"):
         arguments[name] = [group.get(name) for group in groups]
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
-        for name, value in getattr(owner, "hparams", {}).items():
-            if not MAY_DIFFER.search(str(name)):
-                arguments[f"{label}.hparams.{name}"] = value
+        arguments.update(_flatten(getattr(owner, "hparams", {}), f"{label}.hparams"))
     return dict(experiment.describe(arguments, {}, trainer.world_size))
+
+
+def _flatten(value: Any, name: str) -> dict[str, Any]:
+    """Return the settings of a nested configuration by dotted name."""
+    if isinstance(value, Namespace) or is_dataclass(type(value)):
+        value = getattr(value, "__dict__", value)
+    if not isinstance(value, Mapping):
+        return {name: experiment.plain(value)}
+    found = {}
+    for key in value:
+        if not MAY_DIFFER.search(str(key)):
+            with suppress(Exception):  # OmegaConf raises for a missing value
+                found.update(_flatten(value[key], f"{name}.{key}"))
+    return found
 
 
 def describe_datasets(trainer: Any) -> Any:
@@ -53,9 +71,13 @@ def describe_datasets(trainer: Any) -> Any:
 
 def compare(trainer: Any, saved: Any, current: Any, finished: bool) -> None:
     """Warn of differences, or raise Mismatch if `fit` would return the old model. Collective."""
-    found = trainer.strategy.broadcast("; ".join(experiment.differences(saved, current).values()))
-    text = f"{found}. For a new experiment, use another default_root_dir"
-    if found and finished:
+    found = experiment.differences(saved, current)
+    refused = [name for name in found if not experiment.PER_JOB.search(name)]
+    if (datasets := current["datasets"].values()) and all(x and x["digest"] for x in datasets):
+        refused = [name for name in refused if not DATA_PATH.search(name)]  # the samples decide
+    found, refused = trainer.strategy.broadcast((found, refused))
+    text = f"{'; '.join(found.values())}. For a new experiment, use another default_root_dir"
+    if finished and refused:
         raise Mismatch(
             f"the module has loaded {trainer.ckpt_path}, a finished run with other settings: {text}"
         )
@@ -67,24 +89,22 @@ def compare(trainer: Any, saved: Any, current: Any, finished: bool) -> None:
 
 
 def describe_limits(trainer: Any) -> dict[str, Any]:
-    """Return the settings that can end a run."""
+    """Return the settings that can end a run. A `Timer` restores its own stop."""
     limits = {name: getattr(trainer, name) for name in LENGTHS}
     for each in trainer.callbacks:
         if isinstance(each, EarlyStopping):
             thresholds = each.stopping_threshold, each.divergence_threshold
             limits[each.state_key] = repr((each.patience, each.min_delta, *thresholds))
-        elif isinstance(each, Timer) and (remaining := each.time_remaining()) is not None:
-            limits[each.state_key] = round(remaining + each.time_elapsed())
         elif not is_builtin(each):
             limits[each.state_key] = None
     return limits
 
 
-def limits_of_stop(trainer: Any, limits: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `limits` that may have set `should_stop`. The stop holds while they do."""
-    stoppers = [each for each in trainer.callbacks if isinstance(each, EarlyStopping)]
-    causes = [each.state_key for each in stoppers if each.wait_count >= max(each.patience, 1)]
-    names = [*LENGTHS, *(causes or limits)] if trainer.should_stop else []
+def limits_of_stop(trainer: Any, limits: Mapping[str, Any], final: bool) -> dict[str, Any]:
+    """Return the `limits` under which `should_stop` holds in later starts; none for a pause."""
+    stoppers = trainer.early_stopping_callbacks
+    causes = [x.state_key for x in stoppers if x.stopped_epoch or x.stopping_reason_message]
+    names = [*LENGTHS, *(causes or limits)] if trainer.should_stop and (final or causes) else []
     return {name: value for name, value in limits.items() if name in names}
 
 

@@ -48,7 +48,7 @@ class Callback(TrainerCallback):
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
         self._stopping = self._exits_on_save = False
-        self._stopped_by_loop = False  # should_training_stop was set after a step or an epoch
+        self.stopped_by_loop = False  # should_training_stop was set after a step or an epoch
         self._log_due = False  # other calls of on_log may come on one rank only
         self._metrics_due = 0  # calls of on_evaluate that may still bring the best model's metric
         self._averaged_at = self._saved_at = -1  # steps
@@ -97,7 +97,7 @@ class Callback(TrainerCallback):
         start = self._start
         if state.global_step and start.saved is None:
             raise UsageError("resume with train(trainer, ...): trainer.train() omits method state")
-        self._stopping = self._exits_on_save = self._stopped_by_loop = False
+        self._stopping = self._exits_on_save = self.stopped_by_loop = False
         self._averaged_at = self._saved_at = -1
         self._monitor = self._monitor or StopMonitor()  # auto_find_batch_size begins again
         steps.note_loaded(state.global_step)
@@ -219,7 +219,7 @@ class Callback(TrainerCallback):
         """Get ready for what follows a step or an epoch."""
         self._overrides.close()
         self._save_began, self._log_due, self._unsaved = time.monotonic(), control.should_log, None
-        self._stopped_by_loop, self._exits_on_save = control.should_training_stop, exits
+        self.stopped_by_loop, self._exits_on_save = control.should_training_stop, exits
         if exits:
             control.should_save = True
             if args.save_strategy == "best":  # a worse metric would cancel the save
@@ -238,7 +238,7 @@ class Callback(TrainerCallback):
 
     def _notice_end(self, state: TrainerState, control: TrainerControl) -> None:
         """Record a stop that a metric has caused, and end the last round."""
-        if control.should_training_stop and not self._stopped_by_loop and self._start.record:
+        if control.should_training_stop and not self.stopped_by_loop and self._start.record:
             self._start.record["ended"] = True
         ends = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
         if ends and self.hook is not None:
@@ -297,6 +297,10 @@ class _FirstCallback(TrainerCallback):
         self._last.end_evaluation()
 
     on_epoch_begin = on_epoch_end = on_step_begin
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        # A callback may stop and then call `evaluate` itself. No metric has caused that stop.
+        self._last.stopped_by_loop = control.should_training_stop
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         self._last.end_evaluation(keep_weights=_loads_best(self._trainer))

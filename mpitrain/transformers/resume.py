@@ -131,6 +131,7 @@ def _compare(saved: Saved, record: dict[str, Any], finished: bool, automatic: bo
     text = f"{str(saved.folder)!r} differs from this run: {'; '.join(changes.values())}"
     ignored = changes.keys() & {*RESTORED, GROUPS}
     tolerated = {"weights"}  # an unseeded program has new ones in every start
+    tolerated.update(filter(experiment.PER_JOB.search, changes))
     if saved.record and saved.record["experiment"]["ranks"] != record["experiment"]["ranks"]:
         tolerated |= {BATCH, GROUPS, "learning_rate", "warmup_steps"}  # often scaled by the ranks
     if finished:

@@ -66,6 +66,15 @@ def test_describing_changes_neither_generators_nor_the_dataset():
     assert (rng.capture(), data.generator.bit_generator.state, data.file) == before
 
 
+def test_describing_does_not_advance_an_iterator_of_the_dataset():
+    class Wrapper(Augmented):
+        def __getitem__(self, index):
+            return next(self.label)
+
+    describe(data := Wrapper(iter(range(20))))
+    assert data[0] == 0
+
+
 def test_only_the_length_counts_of_unrepeatable_or_unreadable_samples():
     for noise in (lambda: os.urandom(1)[0]), None:
         saved = describe(Augmented(1, noise))

@@ -25,8 +25,10 @@ from lightning.pytorch.callbacks import (
     EarlyStopping,
     EMAWeightAveraging,
     GradientAccumulationScheduler,
+    LambdaCallback,
     ModelCheckpoint,
     StochasticWeightAveraging,
+    Timer,
 )
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
@@ -154,7 +156,7 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     trainer.code = None
     try:
         path = ckpt_path or last_checkpoint(trainer)
-        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=True)
+        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=name != "swa")
     except SystemExit as stop:
         trainer.code = stop.code
     return trainer
@@ -487,6 +489,52 @@ def finished():
         run(Monitored(), method={}, loader=DataLoader(-DATA, 2))
     with warns("width was 1 and is 2"):
         assert run(Monitored(width=2), patience=4).global_step == 6 * STEPS
+
+
+def pauses():
+    """A stop in a training hook is a pause. One by a validation or `EarlyStopping` is final."""
+
+    def stop(trainer, *_):
+        trainer.should_stop |= trainer.global_step > 0
+
+    class Budget(Monitored):
+        def on_train_epoch_end(self):
+            stop(self.trainer)
+
+    class Custom(EarlyStopping):
+        on_train_epoch_end = staticmethod(stop)
+
+    def run(name, hook, kind=Monitored):
+        options = {"accumulate_grad_batches": 1, "limit_train_batches": 2, "max_epochs": 4}
+        return fit(name, kind(), DILOCO, validate=True, callbacks=[hook], **options).global_step
+
+    for name, expected in ("on_train_batch_end", [1, 2]), ("on_validation_end", [2, 2]):
+        assert [run(name, LambdaCallback(**{name: stop})) for _ in range(2)] == expected
+    assert [run("custom", Custom("score")) for _ in range(2)] == [2, 2]
+    assert [run("timer", Timer({"seconds": limit})) for limit in (1e-6, 1e-6, 999)] == [1, 1, 8]
+    for threshold, expected in (9, 2), (9, 2), (None, 4), (None, 6):
+        hook = EarlyStopping("score", stopping_threshold=threshold, check_on_train_epoch_end=True)
+        assert run("budget", hook, Budget) == expected
+
+
+def requeued():
+    """A finished run loads in another job, and after a hook has changed the module's structure."""
+
+    class Merging(Module):
+        def on_train_end(self):
+            self.net[0].weight.data += 1
+            del self.net[2]
+
+    def run(**config):
+        module = Merging()
+        module.hparams["config"] = config
+        return fit("requeued", module, {}, max_steps=1, enable_checkpointing=True).model
+
+    run(job_id=1, data_dir="a", depth=1)
+    with warns("config.job_id was 1 and is 2"):
+        assert not run(job_id=2, data_dir="b", depth=1).seen
+    with pytest.raises(mt.errors.Mismatch, match="config.depth was 1 and is 2"):
+        run(job_id=2, data_dir="b", depth=2)
 
 
 def whole_epochs():

@@ -293,6 +293,18 @@ def a_callback_that_saves_and_stops_only_pauses_the_run():
     for name, saves, expected in ("paused", [2], [2, 1]), ("halted", [], [2, 0]):
         starts = [make(name, halt, save_at(*saves), max_steps=3) for _ in range(2)]
         assert [count_steps(trainer) for trainer in starts] == expected
+    evaluate = At([2], lambda _: first.evaluate())
+    first = make("paused-evaluated", halt, save_at(2), evaluate, max_steps=3)
+    assert count_steps(first, **DILOCO) == 2
+    assert count_steps(make("paused-evaluated", halt, max_steps=3), **DILOCO) == 1
+
+
+@case
+def an_argument_of_the_job_only_warns():
+    first, again = (make("requeued", max_steps=1, save_strategy="steps") for _ in range(2))
+    first.args.deadline, again.args.deadline = 1.0, 2.0
+    train(first)
+    assert count_steps(again, "deadline was 1.0 and is 2.0") == 0
 
 
 @case
