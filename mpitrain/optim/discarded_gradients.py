@@ -2,7 +2,8 @@
 
 Residuals are then committed after each backward. In a GAN, the generator's backward also reaches
 the critic, whose gradients are cleared without a step. Those parameters get their earlier residuals
-back. torch's global step hook says which parameters an optimizer has updated.
+back. torch's global step hook says which parameters an optimizer has updated. Until one has,
+their values show whether the program updates them by hand, as from master weights.
 """
 
 import weakref
@@ -13,6 +14,7 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
+from mpitrain.utils.digests import digest
 from mpitrain.utils.torch_compat import disable_dynamo
 
 
@@ -26,23 +28,34 @@ class DiscardedGradients:
 
     def __init__(self, params: Sequence[Tensor], residuals: ResidualBuffer) -> None:
         self._params, self._residuals = params, residuals
-        self._versions: dict[int, int] = {}  # by index, of parameters that await an update
+        self._versions: dict[int, tuple[int, int]] = {}  # of parameters that await an update
         self._earlier: dict[int, ParamState] = {}  # their state before the first backward
-        self._has_optimizer = False  # otherwise the program may update through `.data`, unseen
+        self._has_optimizer = False
+        self._optimized: set[int] = set()  # the ids of parameters that an optimizer has stepped
+        self._manual: set[int] = set()  # the indices of the others, once they have changed
         _trackers().add(self)
 
     def after_commit(self) -> None:
-        self._versions = {index: param._version for index, param in enumerate(self._params)}
+        self._manual = {i for i in self._manual if id(self._params[i]) not in self._optimized}
+        indices = set(range(len(self._params))) - self._manual
+        self._versions = {index: self._version(self._params[index]) for index in indices}
+
+    def _version(self, param: Tensor) -> tuple[int, int]:
+        """A write through `.data` does not advance torch's version counter."""
+        return param._version, 0 if id(param) in self._optimized else digest(param)
 
     def before_step(self, optimizer: Optimizer) -> None:
         groups, self._has_optimizer = optimizer.param_groups, True
         stepped = {id(p) for group in groups for p in group["params"] if p.grad is not None}
+        self._optimized |= stepped.intersection(map(id, self._params))
         self.forget(index for index in self._versions if id(self._params[index]) in stepped)
 
     def roll_back(self, for_save: bool = False) -> None:
         """Call it before each backward. A checkpoint holds no gradients, so it discards all."""
         params = self._params
-        self.forget(i for i, version in self._versions.items() if params[i]._version != version)
+        changed = {i for i, old in self._versions.items() if self._version(params[i]) != old}
+        self._manual |= changed
+        self.forget(changed)
         if not self._has_optimizer:
             self.forget(self._versions)
         self._earlier |= self._residuals.before_commit(self._versions.keys() - self._earlier.keys())

@@ -60,7 +60,7 @@ class ModelAverage:
         if self._restore_generators is not None:
             yield
             return
-        restore_generators = self._restore_generators = _snapshot_generators()
+        self._restore_generators = _snapshot_generators()
         averages = self._rounds.local and not self._rounds.uneven
         try:
             if averages:
@@ -71,8 +71,8 @@ class ModelAverage:
                 self.synchronize()  # or the program's change would count as a local update
         finally:
             _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
+            self.rewind_generators()
             self._tensors, self._replica, self._restore_generators = {}, {}, None
-            restore_generators()
 
     def rewind_generators(self) -> None:
         """Let a save within `temporarily` store the generators from which training continues."""
@@ -99,7 +99,8 @@ class ModelAverage:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
-        self._tensors = {}
+        if self._restore_generators is not None:  # keep what a load inside the block restores
+            self._tensors, self._restore_generators = {}, lambda: None
         for name, tensor in {**self._params, **self._named_buffers()}.items():
             if name in state and digest(memory_of(tensor)) == state[name]["replaces"]:
                 memory_of(tensor.data).copy_(state[name]["values"])

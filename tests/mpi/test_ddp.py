@@ -482,6 +482,7 @@ def test_mistakes_are_named(gloo):
         mt.register_compression(model, "int8")
     with pytest.raises(UsageError, match="is not the state dict"):
         state.load_state_dict(optimizer.state_dict())
+    train(model, optimizer, range(3))  # the first steps communicate, also within a round
     with pytest.raises(UsageError, match="join" if dist.get_rank() == 0 else "left"), model.join():
         train(model, optimizer, range(1 + (dist.get_rank() > 0)))
         if dist.get_rank() > 0:

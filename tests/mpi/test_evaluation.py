@@ -257,3 +257,18 @@ def test_one_cancelled_gradient_leaves_no_residual(start):
     state = run.method.state_dict()
     residuals = state.get("mpitrain", {}).get("method", state)["kept"]["gradients"]
     assert residuals["0.weight"].any() and not residuals["2.weight"].any()
+
+
+@pytest.mark.parametrize("start", ["hook"], indirect=True)
+def test_master_weights_keep_their_error_feedback(start):
+    run, expected = start(compressor=mt.TopK(0.1)), start(compressor=mt.TopK(0.1))
+    masters = {param: param.detach().clone() for param in run.model.parameters()}
+    optimizer = torch.optim.SGD(masters.values(), lr=0.1, momentum=0.5)
+    for step in range(4):
+        run.backward(step)
+        for param, master in masters.items():
+            master.grad, param.grad = param.grad, None
+        optimizer.step()
+        for param, master in masters.items():
+            param.data.copy_(master)
+    assert run.weights().equal(expected.train(range(4)))

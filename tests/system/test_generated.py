@@ -4,10 +4,7 @@ import pytest
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("ranks", "frameworks"), [(3, "loop,ddp"), (2, "trainer,lightning")])
-def test_evaluations_stops_and_further_starts_change_nothing(
-    run_launch, tmp_path, ranks, frameworks
-):
-    ended = run_launch(ranks, "generated.py", tmp_path / "out", frameworks, 0, 3)
+def test_evaluations_stops_and_further_starts_change_nothing(run_launch, tmp_path):
+    ended = run_launch(2, "generated.py", tmp_path / "out", "loop,ddp,trainer,lightning", 0, 3)
     assert ended.code == 0, ended
-    assert sum(line.endswith(" passed") for line in ended.output) == 6, ended
+    assert sum(line.endswith(" passed") for line in ended.output) == 12, ended
