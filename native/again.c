@@ -165,24 +165,40 @@ static PyObject *again_start(PyObject *self, PyObject *none)
     return begun_on((Again *)self, ((Again *)self)->address, Py_None, Py_None);
 }
 
+/* Return the Again that `like` has for a call, a borrowed reference, or NULL. like[None] holds the
+ * last hit, because building and hashing the key takes a tenth of a short call. */
+static PyObject *find_again(PyObject *like, PyObject *lane, PyObject *dtype, int64_t nbytes,
+                            PyObject *op, PyObject *algorithm)
+{
+    PyObject *found = PyDict_GetItemWithError(like, Py_None);
+    PyObject *key = found ? PyTuple_GetItem(found, 0) : NULL;
+    if (key && PyTuple_GetItem(key, 0) == lane && PyTuple_GetItem(key, 1) == dtype
+        && PyLong_AsLongLong(PyTuple_GetItem(key, 2)) == nbytes && PyTuple_GetItem(key, 3) == op
+        && PyTuple_GetItem(key, 4) == algorithm)
+        return PyTuple_GetItem(found, 1);
+    key = Py_BuildValue("OOLOO", lane, dtype, (long long)nbytes, op, algorithm);
+    found = key ? PyDict_GetItemWithError(like, key) : NULL;
+    PyObject *again = found ? PyTuple_GetItem(found, PyTuple_Size(found) - 1) : NULL;
+    PyObject *hit = again ? PyTuple_Pack(2, key, again) : NULL;
+    if (!hit || PyDict_SetItem(like, Py_None, hit)) again = NULL;
+    Py_XDECREF(hit);
+    Py_XDECREF(key);
+    return again;
+}
+
 /* repeat(like, otherwise, lane, x, op, algorithm, asynchronous, what=None): Caller.repeat, which is
  * `otherwise`. like: {(lane, dtype, bytes, op, algorithm): (..., an Again or None)} */
 static PyObject *again_repeat(PyObject *module, PyObject *const *args, Py_ssize_t n)
 {
-    PyObject *x = args[3], *dtype = NULL, *length = NULL, *key = NULL, *found = NULL;
+    PyObject *x = args[3], *dtype = NULL;
     PyObject *again = NULL, *what = n > 7 ? args[7] : Py_None, *done = Py_None;
     int asynchronous = PyObject_IsTrue(args[6]); /* -1: it cannot say, and Python's way raises */
     void *address;
     int64_t nbytes = asynchronous < 0 ? -1 : mt_operand(x, &address);
     (void)module;
     if (nbytes >= 0) dtype = get(x, s_dtype);
-    if (dtype) length = PyLong_FromLongLong(nbytes);
-    if (length) key = PyTuple_Pack(5, args[2], dtype, length, args[4], args[5]);
-    if (key) found = PyDict_GetItemWithError(args[0], key);
-    if (found) again = PyTuple_GetItem(found, PyTuple_Size(found) - 1);
+    if (dtype) again = find_again(args[0], args[2], dtype, nbytes, args[4], args[5]);
     Py_XDECREF(dtype);
-    Py_XDECREF(length);
-    Py_XDECREF(key);
     if (again && Py_TYPE(again) == again_type) {
         Py_INCREF(again);
         done = asynchronous ? begun_on((Again *)again, address, x, what)
