@@ -11,8 +11,8 @@ optimum for communication that slows nothing down (`fusion`), the same where eve
 more, and the cut of the arena; where the schedule is to be found too, everything at the end of
 backward. Which of them is fastest where ranks fill the cores is measured, not guessed.
 
-Moving bounds changes no sum of two ranks, nor one through a node's slots, nor any in a Communicator
-made with reproducible=True; elsewhere the last bits of a sum over 3 ranks or more may depend on it.
+Moving bounds changes no sum of two ranks, nor any in a Communicator made with reproducible=True;
+elsewhere the last bits of a sum over 3 ranks or more may depend on it.
 """
 
 import os
@@ -68,7 +68,7 @@ class Trials:
         self.over = not cut and schedule != "auto"
         self._auto = schedule == "auto"
         self._first = ("at_end" if crowded else "wait_free") if self._auto else schedule
-        self._cut = cut
+        self._cut, self._crowded = cut, crowded
         self._rank, self._nodes = comm.rank, comm.node_count
         self._control = comm.control
         self._quiet = quiet
@@ -198,6 +198,9 @@ class Trials:
             ready = self.gradients.learning.ready(arena.order)
             cuts = [planned(schedule, ready, arena.sizes, curves, extra) for extra in (0, EXTRA)]
             cuts.append(usual)
+            on_cpu = arena.kinds[0][1].type == "cpu"
+            if schedule == "dear" and self._crowded and self._nodes == 1 and on_cpu:
+                cuts.insert(0, (count,))  # no core is free for overlap, which only costs time
         found = [Layout(schedule, ends) for ends in cuts]
         at_end = Layout("at_end", (count,) if self._cut else usual)
         if self._auto or self._first == "at_end":
