@@ -59,6 +59,7 @@ class Environment:
     trace: str         # folder of the trace, '' for none
     config_home: str   # the folder of the user's settings
     finalize_timeout: float = 30.0  # seconds that MPI_Finalize may take
+    mapped_buffers: bool = True     # whether the ranks of a node map each other's gradient buffers
 
 
 def environment(variables=os.environ):
@@ -68,6 +69,7 @@ def environment(variables=os.environ):
     return Environment(executor=executor, timeout=timeout_or(TIMEOUT, variables),
                        warn_after=_seconds(variables, "MPITRAIN_WARN_AFTER", "60"),
                        finalize_timeout=_seconds(variables, "MPITRAIN_FINALIZE_TIMEOUT", "30"),
+                       mapped_buffers=_switch(variables, "MPITRAIN_MAPPED_BUFFERS"),
                        run_dir=variables.get("MPITRAIN_RUN_DIR", ""),
                        native=variables.get("MPITRAIN_NATIVE", ""),
                        table=variables.get("MPITRAIN_TABLE", ""),
@@ -99,8 +101,7 @@ def trace_directory(variables=os.environ):
 
 def backend_wanted(variables=os.environ):
     """Say whether torch.distributed is to be offered our backend: MPITRAIN_BACKEND. Local."""
-    return check_choice("MPITRAIN_BACKEND", variables.get("MPITRAIN_BACKEND") or "1",
-                        ("0", "1")) == "1"
+    return _switch(variables, "MPITRAIN_BACKEND")
 
 
 def device_backend(argument=None, variables=os.environ):
@@ -113,7 +114,10 @@ def device_backend(argument=None, variables=os.environ):
 
 def transport_defaults_wanted(variables=os.environ):
     """Say whether MPI is given our TCP settings: MPITRAIN_TRANSPORT_DEFAULTS. Local."""
-    name = "MPITRAIN_TRANSPORT_DEFAULTS"
+    return _switch(variables, "MPITRAIN_TRANSPORT_DEFAULTS")
+
+
+def _switch(variables, name):
     return check_choice(name, variables.get(name) or "1", ("0", "1")) == "1"
 
 

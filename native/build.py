@@ -62,7 +62,7 @@ def build(output=OUTPUT, sanitize=False):
     x86 = platform.machine().lower() in ("x86_64", "amd64")
     jobs = [("runner.c", "runner", []), ("runs.c", "runs", []), ("slots.c", "slots", []),
             ("exchanges.c", "exchanges", []), ("distance.c", "distance", []),
-            ("ops.c", "ops", []),
+            ("in_place.c", "in_place", []), ("regions.c", "regions", []), ("ops.c", "ops", []),
             ("bulk.c", "bulk", []), ("casts.c", "casts", []), ("blocks.c", "blocks", []),
             ("select.c", "select", []), ("sparse.c", "sparse", []), ("gate.c", "gate", []),
             ("choose.c", "choose", ["-DMT_X86"] if x86 else []),

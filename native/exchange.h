@@ -3,6 +3,7 @@
 #define MT_EXCHANGE_H
 
 #include "distance.h"
+#include "regions.h"
 #include "run.h"
 #include "slots.h"
 
@@ -11,32 +12,61 @@
 #define SHORT (16 << 10)  /* bytes: messages up to here take one step, */
 #define BRIEFS (1 << 20)  /* if all ranks' together are no more: each rank folds them all */
 #define FEW 64            /* ranks: see part_at */
-#define STRIP (16 << 10)  /* bytes folded before they are copied on, still in the first cache */
+#define STRIP (4 << 10)   /* bytes folded before they are copied on, still in the first cache */
 #define LARGE (16 << 20)  /* bytes: what is gathered does not stay in a cache */
 #define CHECK 2.0         /* seconds without progress before a look whether the peer lives */
 
 struct counter {
     _Atomic uint64_t value;
     uint64_t call[2]; /* what was given: of an even and an odd count, for both may be awaited */
-    char unused[PADDED - 3 * sizeof(uint64_t)];
 };
 
-/* The head of the mapping: what each rank has given, done, and given of short messages. */
+/* A short message. Its first bytes arrive in one cache line with the counter. */
+struct brief {
+    _Alignas(PADDED) struct counter counter;
+    _Alignas(32) char data[SHORT];
+};
+
+enum stage { STARTED, OFFERED, MAPPED, FINISHED, STAGES }; /* see in_place.c */
+
+enum access { CLOSED, OPEN, ABANDONED }; /* whether other ranks may touch this rank's buffer */
+
+/* A rank's buffer for the current exchange. */
+struct offer {
+    _Alignas(PADDED) _Atomic uint64_t stage; /* plus STAGES times the number of the offer */
+    uint64_t call;
+    struct mt_location location;
+    int error; /* why the rank could not map the others' buffers, or 0 */
+};
+
+/* The head of the mapping: what each rank has given, done and offered. */
 struct rank_head {
-    struct counter given, done, brief;
-    struct counter process; /* its process id, for the others to see whether it lives */
-    struct counter line;    /* changed after each chunk, for the others to time; see distance.h */
+    _Alignas(PADDED) struct counter given, done;
+    _Alignas(PADDED) struct counter process; /* its id, for the others to see whether it lives */
+    _Alignas(PADDED) struct counter line;    /* for the others to time; see distance.h */
+    struct offer offer;
+};
+
+struct peer {
+    struct mt_distance distance;
+    char *buffer; /* where its values lie in this process: its slot, or its mapped buffer */
 };
 
 struct mt_slots {
     struct rank_head *heads;
-    char *gives, *results, *briefs;
+    struct brief *briefs;
+    char *gives;
     int64_t rank, size, chunk;       /* chunk: bytes exchanged at a time */
     uint64_t seen, brief;            /* chunks and short messages exchanged so far */
     int64_t tickets, serving;        /* exchanges start in order, one at a time */
     uint32_t memory;                 /* ticks that a line takes from there */
     int64_t next, n_far;             /* who is measured next; how many are far */
-    struct mt_distance distances[];  /* of the ranks */
+    uint64_t offers, in_place;       /* offers made, and exchanges done in place so far */
+    int map_error;                   /* why a rank could not map a buffer, or 0 */
+    atomic_int access;               /* enum access, of the buffer at `exposed` */
+    char *exposed;
+    int64_t exposed_nbytes;
+    struct peer peers[];             /* by rank */
 };
 
 /* Where an exchange stands. */
@@ -45,10 +75,13 @@ struct exchange {
     struct mt_slots *slots;
     const struct mt_exchange *what;
     int (*step)(struct exchange *);
+    int (*slots_step)(struct exchange *); /* replaces `step` if it cannot be done in place */
+    enum stage stage;          /* in place: the last that this rank has entered, */
+    int64_t piece;             /* and how many pieces of its share are done */
     int64_t ticket, k, chunks; /* the chunk under way, of how many */
     int64_t phase, peer;       /* within the chunk: see the step functions */
     uint64_t call;             /* a digest of `what`, the same on all ranks if they agree */
-    double moved;              /* when it last did */
+    double checked;            /* when it began to wait, or last looked whether peers live */
 };
 
 enum phase { GIVE, TAKE, FOLD };
@@ -62,15 +95,9 @@ static inline char *give(const struct mt_slots *s, int64_t rank, uint64_t k)
     return s->gives + (rank * 2 + (int64_t)(k & 1)) * s->chunk;
 }
 
-/* The reduced chunk, of which each rank writes its own part. */
-static inline char *result(const struct mt_slots *s, uint64_t k)
+static inline struct brief *brief(const struct mt_slots *s, int64_t rank, uint64_t k)
 {
-    return s->results + (int64_t)(k & 1) * s->chunk;
-}
-
-static inline char *brief(const struct mt_slots *s, int64_t rank, uint64_t k)
-{
-    return s->briefs + (rank * 2 + (int64_t)(k & 1)) * SHORT;
+    return s->briefs + rank * 2 + (k & 1);
 }
 
 static inline int reached(const struct counter *counter, uint64_t value)
@@ -117,6 +144,15 @@ int mt_all_reduce_step(struct exchange *x);
 int mt_brief_all_reduce_step(struct exchange *x);
 int mt_reduce_scatter_step(struct exchange *x);
 int mt_gather_step(struct exchange *x); /* also a broadcast: there the root's chunk is all */
+int mt_in_place_step(struct exchange *x);
+
+/* Reduce the bytes from `at` to `end` of all peers' `buffer` into that of rank `first`, with which
+ * the sum begins unless it follows the tree. An all-reduce writes the result to all of them;
+ * otherwise the others become undefined. */
+void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end);
+
+/* Copy part of another rank's chunk to offset `at` of this rank's buffer. */
+void mt_gather_copy(const struct exchange *x, int64_t at, const char *source, int64_t nbytes);
 
 /* Bytes of `rank`'s chunk of the buffer, from *at on. */
 int64_t mt_chunk_of(const struct exchange *x, int64_t rank, int64_t *at);

@@ -1,35 +1,20 @@
 /* The steps of the exchanges through shared slots: how chunks move. slots.c says when, and why. */
 #include "exchange.h"
 
-#include <string.h>
-#if defined(__x86_64__)
-#include <immintrin.h>
-#endif
-
 /* ---- copies and folds ---------------------------------------------------------------------- */
 
 void mt_copy(void *target, const void *source, int64_t nbytes); /* bulk.c: past the cache */
 
-/* Copy, by no string instruction: on an AMD Zen 3 that, and the memcpy that takes it, is ten times
- * as slow where the target begins 1 to 31 bytes after the source, modulo 4096. Slots begin with a
- * page, large arrays of numpy's 16 bytes after one. */
-static void copy(void *target, const void *source, int64_t nbytes)
+static void copy(const struct exchange *x, void *target, const void *source, int64_t nbytes)
 {
-    char *to = target;
-    const char *from = source;
-#if defined(__x86_64__)
-    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64)
-        for (int k = 0; k < 4; k++)
-            _mm_storeu_si128((__m128i *)(void *)to + k,
-                             _mm_loadu_si128((const __m128i *)(const void *)from + k));
-#endif
-    memcpy(to, from, (size_t)nbytes);
+    x->run.engine->folds->copy(target, source, nbytes);
 }
 
 /* Copy into lines that another processor reads. far: whether it is, see distance.h. */
-static void copy_lines(int64_t far, void *to, const void *from, int64_t nbytes)
+static void copy_lines(const struct exchange *x, int64_t far, void *to, const void *from,
+                       int64_t nbytes)
 {
-    (far ? mt_copy : copy)(to, from, nbytes);
+    (far ? mt_copy : x->run.engine->folds->copy)(to, from, nbytes);
 }
 
 /* Divide a 16-bit mean's contribution by the number of ranks, where the exchange asks for it. */
@@ -40,9 +25,9 @@ static void scale(const struct exchange *x, char *at, int64_t nbytes)
                                                       (double)x->what->prescale);
 }
 
-/* Fold what the ranks' pointers in run.sources say, nbytes of each, into `target`, which is this
- * rank's own and where its own source lies: in the order of ranks, or over the tree. */
-static void fold(struct exchange *x, char *target, int64_t nbytes)
+/* Fold `nbytes` at each of run.sources into `target`, which is the source of rank `first`: in the
+ * order of the other ranks, or over the tree. */
+static void fold(struct exchange *x, int64_t first, char *target, int64_t nbytes)
 {
     struct mt_slots *s = x->slots;
     const void **sources = x->run.sources;
@@ -50,7 +35,7 @@ static void fold(struct exchange *x, char *target, int64_t nbytes)
     int64_t count = nbytes / x->what->itemsize, dtype = x->what->dtype, op = x->what->op;
     const int64_t *pair = x->what->tree;
     if (!pair) {
-        for (int64_t j = s->rank; j + 1 < s->size; j++) sources[j] = sources[j + 1];
+        for (int64_t j = first; j + 1 < s->size; j++) sources[j] = sources[j + 1];
         folds->kernels[op][dtype](target, sources, s->size - 1, count, (double)s->size);
         return;
     }
@@ -61,7 +46,30 @@ static void fold(struct exchange *x, char *target, int64_t nbytes)
         folds->kernels[last || op != MT_MEAN ? op : MT_SUM][dtype](
             (void *)(uintptr_t)sources[pair[0]], &from, 1, count, (double)s->size);
     }
-    if (sources[0] != target) copy(target, sources[0], nbytes);
+    if (sources[0] != target) copy(x, target, sources[0], nbytes);
+}
+
+void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end)
+{
+    const struct mt_exchange *what = x->what;
+    const struct peer *peers = x->slots->peers;
+    int64_t size = x->slots->size, to_all = what->collective == MT_ALL_REDUCE;
+    if (to_all && size == 2 && what->dtype == MT_FLOAT32
+        && (what->op == MT_SUM || what->op == MT_MEAN)) {
+        x->run.engine->folds->add_pair(peers[first].buffer + at, peers[1 - first].buffer + at,
+                                       (end - at) / 4, what->op == MT_MEAN ? 0.5f : 1.0f);
+        return;
+    }
+    for (; at < end; at += STRIP) {
+        int64_t strip = least(STRIP, end - at);
+        for (int64_t j = 0; j < size; j++) {
+            scale(x, peers[j].buffer + at, strip);
+            x->run.sources[j] = peers[j].buffer + at;
+        }
+        fold(x, first, peers[first].buffer + at, strip);
+        for (int64_t j = 0; to_all && j < size; j++)
+            if (j != first) copy(x, peers[j].buffer + at, peers[first].buffer + at, strip);
+    }
 }
 
 /* ---- all-reduce ---------------------------------------------------------------------------- */
@@ -75,11 +83,9 @@ int mt_all_reduce_step(struct exchange *x)
     int64_t length = x->k < x->chunks ? least(s->chunk, nbytes - x->k * s->chunk) : 0;
     if (x->phase == GIVE) {
         if (x->k < x->chunks) {
-            scale(x, buffer, length);
             for (int64_t j = 0; j < s->size; j++) {
                 int64_t lo = part_at(s, length, j), hi = part_at(s, length, j + 1);
-                if (j != s->rank)
-                    copy_lines(s->distances[j].far, give(s, s->rank, k) + lo, buffer + lo, hi - lo);
+                if (j != s->rank) copy(x, give(s, s->rank, k) + lo, buffer + lo, hi - lo);
             }
             publish(x, &s->heads[s->rank].given, k + 1);
         }
@@ -92,7 +98,7 @@ int mt_all_reduce_step(struct exchange *x)
             int64_t j = (s->rank + x->peer) % s->size;
             if (!reached(&s->heads[j].done, k)) return 0;
             int64_t lo = part_at(s, before, j), hi = part_at(s, before, j + 1);
-            copy(buffer - s->chunk + lo, result(s, k - 1) + lo, hi - lo);
+            copy(x, buffer - s->chunk + lo, give(s, s->rank, k - 1) + lo, hi - lo);
         }
         x->phase = FOLD;
         x->peer = 0;
@@ -100,14 +106,9 @@ int mt_all_reduce_step(struct exchange *x)
     if (x->k < x->chunks) {
         for (; x->peer < s->size; x->peer++)
             if (!given(x, &s->heads[x->peer].given, k + 1)) return 0;
-        int64_t lo = part_at(s, length, s->rank), hi = part_at(s, length, s->rank + 1);
-        for (int64_t at = lo; at < hi; at += STRIP) {
-            int64_t strip = least(STRIP, hi - at);
-            for (int64_t j = 0; j < s->size; j++)
-                x->run.sources[j] = (j == s->rank ? buffer : give(s, j, k)) + at;
-            fold(x, buffer + at, strip);
-            copy_lines(s->n_far, result(s, k) + at, buffer + at, strip);
-        }
+        for (int64_t j = 0; j < s->size; j++)
+            s->peers[j].buffer = j == s->rank ? buffer : give(s, j, k);
+        mt_reduce(x, s->rank, part_at(s, length, s->rank), part_at(s, length, s->rank + 1));
         reach(&s->heads[s->rank].done, k + 1);
     }
     x->phase = GIVE;
@@ -123,25 +124,25 @@ int mt_brief_all_reduce_step(struct exchange *x)
     char *buffer = x->run.buffer;
     if (x->phase == GIVE) {
         scale(x, buffer, nbytes);
-        copy(brief(s, s->rank, s->brief), buffer, nbytes);
-        publish(x, &s->heads[s->rank].brief, s->brief + 1);
+        copy(x, brief(s, s->rank, s->brief)->data, buffer, nbytes);
+        publish(x, &brief(s, s->rank, s->brief)->counter, s->brief + 1);
         x->phase = FOLD;
     }
     for (; x->peer < s->size; x->peer++)
-        if (!given(x, &s->heads[x->peer].brief, s->brief + 1)) return 0;
+        if (!given(x, &brief(s, x->peer, s->brief)->counter, s->brief + 1)) return 0;
     const struct mt_folds *folds = x->run.engine->folds;
     int64_t op = x->what->op, dtype = x->what->dtype, count = x->what->count;
-    for (int64_t j = 0; j < s->size; j++) x->run.sources[j] = brief(s, j, s->brief);
+    for (int64_t j = 0; j < s->size; j++) x->run.sources[j] = brief(s, j, s->brief)->data;
     if (x->what->tree) {
         /* Partial sums may not lie in slots that others read: each rank takes its own copy. */
         for (int64_t j = 0; j < s->size; j++) {
             char *own = x->run.scratch + j * SHORT;
-            copy(own, x->run.sources[j], nbytes);
+            copy(x, own, x->run.sources[j], nbytes);
             x->run.sources[j] = own;
         }
-        fold(x, buffer, nbytes);
+        fold(x, s->rank, buffer, nbytes);
     } else {
-        copy(buffer, x->run.sources[0], nbytes);
+        copy(x, buffer, x->run.sources[0], nbytes);
         folds->kernels[op][dtype](buffer, x->run.sources + 1, s->size - 1, count, (double)s->size);
     }
     s->brief++;
@@ -180,7 +181,7 @@ int mt_reduce_scatter_step(struct exchange *x)
             int64_t length = strip_of(x, j, width, &at);
             scale(x, x->run.buffer + at, length);
             if (j != s->rank)
-                copy_lines(s->distances[j].far, give(s, s->rank, k) + j * width,
+                copy_lines(x, s->peers[j].distance.far, give(s, s->rank, k) + j * width,
                            x->run.buffer + at, length);
         }
         publish(x, &s->heads[s->rank].given, k + 1);
@@ -192,11 +193,16 @@ int mt_reduce_scatter_step(struct exchange *x)
     int64_t length = strip_of(x, s->rank, width, &at);
     for (int64_t j = 0; j < s->size; j++)
         x->run.sources[j] = j == s->rank ? x->run.buffer + at : give(s, j, k) + s->rank * width;
-    if (length) fold(x, x->run.buffer + at, length);
+    if (length) fold(x, s->rank, x->run.buffer + at, length);
     x->phase = GIVE;
     x->peer = 0;
     x->k++;
     return 1;
+}
+
+void mt_gather_copy(const struct exchange *x, int64_t at, const char *source, int64_t nbytes)
+{
+    copy_lines(x, x->what->count * x->what->itemsize >= LARGE, x->run.buffer + at, source, nbytes);
 }
 
 /* Everybody gives its chunk, and takes the others'; in a broadcast the root's chunk is all. */
@@ -211,7 +217,7 @@ int mt_gather_step(struct exchange *x)
     }
     if (x->phase == GIVE) {
         int64_t length = strip_of(x, s->rank, s->chunk, &at);
-        copy_lines(s->n_far, give(s, s->rank, k), x->run.buffer + at, length);
+        copy_lines(x, s->n_far, give(s, s->rank, k), x->run.buffer + at, length);
         publish(x, &s->heads[s->rank].given, k + 1);
         x->phase = TAKE;
         x->peer = 1;
@@ -220,8 +226,7 @@ int mt_gather_step(struct exchange *x)
         int64_t j = (s->rank + x->peer) % s->size;
         int64_t length = strip_of(x, j, s->chunk, &at);
         if (!given(x, &s->heads[j].given, k + 1)) return 0;
-        int large = x->what->count * x->what->itemsize >= LARGE;
-        (large ? mt_copy : copy)(x->run.buffer + at, give(s, j, k), length);
+        mt_gather_copy(x, at, give(s, j, k), length);
     }
     x->phase = GIVE;
     x->peer = 0;

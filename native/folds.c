@@ -86,8 +86,12 @@ SMALLEST(double, uint64_t, smallest_f64)
         }                                                                                          \
     }
 #define NOTHING (void)0
+/* The reciprocal of a power of two is exact, so the faster product has the same bits. */
 #define DIVIDE(plain)                                                                              \
-    for (int64_t i = 0; i < length; i++) into[i] = into[i] / (plain)divisor
+    if (((int64_t)divisor & ((int64_t)divisor - 1)) == 0)                                          \
+        for (int64_t i = 0; i < length; i++) into[i] = into[i] * (plain)(1 / divisor);             \
+    else                                                                                           \
+        for (int64_t i = 0; i < length; i++) into[i] = into[i] / (plain)divisor
 
 KERNEL(sum_f64, f64, 1, a + b, NOTHING)
 KERNEL(sum_f32, f32, 1, a + b, NOTHING)
@@ -242,6 +246,30 @@ HALF_KERNEL(max_bf16, widen_bf16, narrow_bf16, largest_f32(a, b))
 HALF_KERNEL(min_bf16, widen_bf16, narrow_bf16, smallest_f32(a, b))
 HALF_SCALER(scale_bf16, widen_bf16, narrow_bf16)
 
+/* Copy, by no string instruction: on an AMD Zen 3 that, and the memcpy that takes it, is ten times
+ * as slow where the target begins 1 to 31 bytes after the source, modulo 4096. Slots begin with a
+ * page, large arrays of numpy's 16 bytes after one. */
+static void copy(void *target, const void *source, int64_t nbytes)
+{
+    char *to = target;
+    const char *from = source;
+#if defined(__AVX512F__)
+    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64)
+        _mm512_storeu_si512(to, _mm512_loadu_si512(from));
+#elif defined(__AVX2__)
+    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64)
+        for (int k = 0; k < 64; k += 32)
+            _mm256_storeu_si256((void *)(to + k), _mm256_loadu_si256((const void *)(from + k)));
+#endif
+    memcpy(to, from, (size_t)nbytes);
+}
+
+static void add_pair(void *restrict first, void *restrict second, int64_t count, float factor)
+{
+    f32 *a = first, *b = second;
+    for (int64_t i = 0; i < count; i++) a[i] = b[i] = (a[i] + b[i]) * factor;
+}
+
 /* The rows are ops, the columns the dtypes in the order of enum mt_dtype. */
 const struct mt_folds JOIN(mt_folds_, MT_VARIANT) = {
     .name = TEXT(MT_VARIANT),
@@ -259,4 +287,6 @@ const struct mt_folds JOIN(mt_folds_, MT_VARIANT) = {
                      NULL, NULL, NULL},
     },
     .scalers = {[MT_FLOAT16] = scale_f16, [MT_BFLOAT16] = scale_bf16},
+    .copy = copy,
+    .add_pair = add_pair,
 };

@@ -29,6 +29,9 @@ struct mt_folds {
     const char *name;                             /* avx512, avx2, plain */
     mt_kernel *kernels[MT_OPS][MT_DTYPES];        /* NULL where the dtype has no such op */
     mt_scaler *scalers[MT_DTYPES];                /* NULL for all but the 16-bit floats */
+    void (*copy)(void *target, const void *source, int64_t nbytes); /* by vector stores */
+    /* Set two arrays of float32 to their sum times `factor`, in one pass. */
+    void (*add_pair)(void *first, void *second, int64_t count, float factor);
 };
 
 /* The fastest build that this processor can run. Never NULL. */

@@ -24,6 +24,7 @@ struct mt_engine {
     struct mt_run **ended;      /* Python's, with room for most_ended */
     int64_t most_ended;
     double copying;             /* see mt_open */
+    double now;                 /* when the last poll began; 0: a run has started since */
 };
 
 struct run {
@@ -34,6 +35,7 @@ struct run {
     char *buffer, *scratch;
     union handle comm;
     int tag;
+    int brief;                  /* whether it ends in one step once all ranks are there */
     int64_t n, left, first;     /* messages of the round; not ended; the first that has not */
     int64_t folded;             /* folds of the round that have run */
     char *requests;             /* most_messages of them, and as many of each of the next three */

@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define UNTIMED_POLLS 50 /* a microsecond or two */
 #define MOMENT 20e-6 /* seconds: more than a short exchange takes where its peer is there */
 #define PREEMPTED 50 /* times the shortest poll that copies: in a longer one others had the core */
 
@@ -219,9 +220,10 @@ int64_t mt_advance(struct mt_engine *engine, double seconds, double spin)
 {
     double begun = mt_clock(), now = begun, progress = begun;
     int warm = 0; /* after a sleep a poll takes long in any case: then the next one tells */
+    if (!engine->now) engine->sleep.moved = begun;
     mt_sleep_begin(&engine->sleep);
     for (;;) {
-        double polled = mt_clock();
+        double polled = engine->now = mt_clock();
         int moved = 0, over = 0;
         for (int64_t i = 0; i < engine->n_active; i++) {
             struct run *run = engine->active[i];
@@ -246,13 +248,26 @@ int64_t mt_advance(struct mt_engine *engine, double seconds, double spin)
     return collect(engine);
 }
 
+/* Poll a short exchange without reading the clock, which takes as long as the exchange itself.
+ * Return non-zero if it has ended. */
+static int poll_untimed(struct run *run)
+{
+    for (int i = 0; i < UNTIMED_POLLS; i++) {
+        if (run->advance(run)) return 1;
+        mt_pause(&run->engine->sleep, 0);
+    }
+    return 0;
+}
+
 /* Advance `run`, the only one there is, and free it if it has ended well. Return NULL if it has,
  * else the run: it goes on, or it failed and is no longer advanced. */
 static struct mt_run *finish(struct mt_engine *engine, struct mt_run *run, double seconds,
                              double spin)
 {
     if (!run) return MT_NO_MEMORY;
-    int64_t ended = mt_advance(engine, seconds, spin);
+    int untimed = ((struct run *)run)->brief && seconds > 0 && engine->sleep.polite > 0;
+    int64_t ended = untimed && poll_untimed((struct run *)run) ? collect(engine)
+                                                               : mt_advance(engine, seconds, spin);
     engine->ended[0] = NULL; /* it is returned, not listed */
     if (!ended || run->state != MT_DONE) return run;
     mt_free(run);

@@ -34,7 +34,7 @@ struct run *mt_new_run(struct mt_engine *engine, int64_t nbytes, int64_t message
     run->ended = carve(&next, messages);
     run->engine = engine;
     run->seen.peer = -1;
-    engine->sleep.moved = mt_clock();
+    engine->now = 0;
     run->seen.indices = run->indices;
     run->seen.statuses = run->statuses;
     return run;

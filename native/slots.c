@@ -2,14 +2,15 @@
  *
  * Memory traffic is the bound of a long message: every byte of the private buffer is read once and
  * written once, everything between stays in cache. The buffer is cut into chunks; each rank has two
- * slots, used in turn, for what it gives, and all share two for what they have reduced:
+ * slots, used in turn:
  *
- *     chunk k     my part of slot k%2 <- each rank's part of my buffer          `given` = k + 1
- *                 fold my part of everybody's slot into my buffer, and result   `done` = k + 1
- *     chunk k+1   the others' results of chunk k -> my buffer
+ *     chunk k     my slot k%2 <- the other ranks' parts of my buffer            `given` = k + 1
+ *                 fold my part of all slots into my buffer, and into all slots  `done` = k + 1
+ *     chunk k+1   the others' results of chunk k, from my slot -> my buffer
  *
+ * A result goes back into the cache lines that were just read, so a line changes cores only twice.
  * Two slots are enough, for no chunk ends before all have given theirs: who gives chunk k+2, into
- * the slot of chunk k, has seen everybody give k+1, and so be through with reading k. The other
+ * the slot of chunk k, has seen everybody give k+1, and so be through with k. The other
  * exchanges do without results. Counters only grow; nothing is agreed between exchanges.
  * Short messages take one step: everybody gives, then everybody folds everything.
  */
@@ -22,7 +23,7 @@
 
 int64_t mt_slots_nbytes(int64_t size, int64_t chunk)
 {
-    return size * ((int64_t)sizeof(struct rank_head) + 2 * chunk + 2 * SHORT) + 2 * chunk;
+    return size * ((int64_t)(sizeof(struct rank_head) + 2 * sizeof(struct brief)) + 2 * chunk);
 }
 
 /* ---- the run --------------------------------------------------------------------------------- */
@@ -31,9 +32,10 @@ int64_t mt_slots_nbytes(int64_t size, int64_t chunk)
 static void check_peer(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
-    double now = mt_clock();
-    if (now - x->moved < CHECK) return;
-    x->moved = now;
+    double now = x->run.engine->now;
+    if (!x->checked) x->checked = now;
+    if (now - x->checked < CHECK) return;
+    x->checked = now;
     for (int64_t j = 0; j < s->size; j++) {
         int64_t process = (int64_t)atomic_load(&s->heads[j].process.value);
         if (process && kill((pid_t)process, 0) && errno == ESRCH) {
@@ -53,7 +55,7 @@ static void measure(struct mt_slots *s)
                           memory_order_relaxed);
     s->next = (s->next + 1) % s->size;
     if (s->next == s->rank) s->next = (s->next + 1) % s->size;
-    struct mt_distance *distance = &s->distances[s->next];
+    struct mt_distance *distance = &s->peers[s->next].distance;
     s->n_far -= distance->far;
     s->n_far += mt_measure(distance, &s->heads[s->next].line.value, s->memory);
 }
@@ -69,13 +71,11 @@ static int advance(struct run *run)
         if (run->seen.state == MT_ACTIVE) check_peer(x);
         return run->seen.state != MT_ACTIVE;
     }
-    if (x->step != mt_brief_all_reduce_step) {
-        x->moved = mt_clock();
-        measure(s);
-    }
+    x->checked = 0;
+    if (x->step == mt_reduce_scatter_step || x->step == mt_gather_step) measure(s);
     atomic_store_explicit(&run->seen.round, x->k, memory_order_relaxed);
     if (x->k > x->chunks) {
-        if (x->step != mt_brief_all_reduce_step) s->seen += (uint64_t)x->chunks;
+        s->seen += (uint64_t)x->chunks;
         s->serving++;
         atomic_store_explicit(&run->seen.peer, -1, memory_order_relaxed);
         mt_end(run, MT_DONE);
@@ -129,12 +129,16 @@ struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
     x->slots = slots;
     x->what = exchange;
     x->ticket = slots->tickets++;
-    x->moved = engine->sleep.moved; /* now: mt_new_run has set it */
     x->call = digest(exchange, slots->size);
     choose(x);
+    if (x->chunks) {
+        x->slots_step = x->step;
+        x->step = mt_in_place_step;
+    }
     run->buffer = buffer;
+    run->brief = x->step == mt_brief_all_reduce_step;
     run->advance = advance;
-    if (exchange->tree && x->step == mt_brief_all_reduce_step) {
+    if (exchange->tree && run->brief) {
         run->scratch = mt_scratch_take(&engine->scratch, slots->size * SHORT);
         if (!run->scratch) {
             free(run);
@@ -147,18 +151,22 @@ struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
 
 struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t chunk)
 {
-    struct mt_slots *slots = calloc(1, sizeof *slots + (size_t)size * sizeof *slots->distances);
+    struct mt_slots *slots = calloc(1, sizeof *slots + (size_t)size * sizeof *slots->peers);
     if (!slots) return NULL;
     slots->heads = memory;
-    slots->gives = (char *)(slots->heads + size);
-    slots->results = slots->gives + size * 2 * chunk;
-    slots->briefs = slots->results + 2 * chunk;
+    slots->briefs = (struct brief *)(slots->heads + size);
+    slots->gives = (char *)(slots->briefs + 2 * size);
     slots->rank = rank;
     slots->size = size;
     slots->chunk = chunk;
     slots->memory = mt_ticks_of_memory(&slots->heads[rank].line.value);
     atomic_store(&slots->heads[rank].process.value, (uint64_t)getpid());
     return slots;
+}
+
+int64_t mt_slots_in_place(const struct mt_slots *slots)
+{
+    return (int64_t)slots->in_place;
 }
 
 void mt_slots_close(struct mt_slots *slots)

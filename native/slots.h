@@ -3,7 +3,8 @@
  * Contract: the same results as a Plan of the algorithm `direct`, from and to ordinary private
  * buffers. The mapping is made by Python (mpitrain/executors/runners/node.py), zero-filled,
  * shared by all ranks of the node. The ranks start the same exchanges in the same order; one at a
- * time is under way on a mapping. It calls no MPI. */
+ * time is under way on a mapping. It calls no MPI. Buffers that all ranks map skip the slots: see
+ * in_place.c. */
 #ifndef MT_SLOTS_H
 #define MT_SLOTS_H
 
@@ -26,6 +27,9 @@ struct mt_slots;
 
 int64_t mt_slots_nbytes(int64_t size, int64_t chunk); /* of the mapping */
 struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t chunk);
+int64_t mt_slots_in_place(const struct mt_slots *slots); /* exchanges done without copies */
+/* After a failure: make sure that no other rank touches this one's buffer. From any thread. */
+void mt_slots_abandon(struct mt_slots *slots);
 void mt_slots_close(struct mt_slots *slots);
 struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
                               const struct mt_exchange *exchange, void *buffer);

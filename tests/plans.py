@@ -40,7 +40,7 @@ class Suite(NamedTuple):
 ROUNDS = (
     "test_verbs or test_runners or test_slots or test_stages or test_reproducible or "
     "test_checkpoint or test_dear_state or test_joining or test_swap or twenty_steps or "
-    "test_hierarchical_compression"
+    "test_hierarchical_compression or test_in_place"
 )
 THREE = f"{ROUNDS} or clipping_equals_the_reference or local_steps_equal_the_reference"
 # of ROUNDS, what an odd number of ranks changes

@@ -21,8 +21,9 @@ from mpitrain.executors.devices import device
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import Control
 from mpitrain.executors.engine.lane import Lane
-from mpitrain.executors.runners import node
+from mpitrain.executors.runners import node, regions
 from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
+from mpitrain.executors.runners.storage import retained
 
 
 class Communicator:
@@ -89,6 +90,29 @@ class Communicator:
     def device_backend(self):
         """The library that carries GPU tensors: "mpi" or "nccl"."""
         return "nccl" if self._engine.nccl else "mpi"
+
+    def empty(self, shape, dtype=None):
+        """Return an uninitialized CPU tensor that the other ranks of the node can map. Local.
+
+        If all of them pass such a tensor, or a contiguous view of one, a collective skips the
+        copies through shared memory. Allocate it once, because its first use is slow. It cannot
+        be resized. Where mapping is impossible, or below 64 KiB, it is an ordinary tensor.
+
+        Args:
+            shape: An integer or a sequence of integers.
+            dtype: A torch dtype. Default: torch's default dtype.
+        """
+        import torch
+
+        try:
+            like = torch.empty(shape, dtype=dtype, device="meta")
+        except (TypeError, RuntimeError) as error:
+            raise UsageError(f"empty(shape={shape!r}, dtype={dtype!r}): give a tuple of "
+                             "non-negative integers and a torch dtype") from error
+        flat = regions.zeros(like.numel(), like.dtype)
+        if flat is None:
+            return torch.empty_like(like, device="cpu")
+        return retained(flat).view(like.shape).detach()
 
     # -- verbs ---------------------------------------------------------------------------------
 

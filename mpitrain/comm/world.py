@@ -71,6 +71,7 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None, d
     _world = Communicator(mine, engine, nodes, timeout=timeout, reproducible=reproducible,
                           debug=debug, run_dir=environment.run_dir, placement=placement,
                           measured=measured)
+    _configure_regions(_world, environment)
     _trace(_world, environment.trace if trace is None else trace)
     _watch(MPI, _world, environment)
     if "torch" in sys.modules:
@@ -313,6 +314,14 @@ def _engine(MPI, comm, nodes, timeout, environment):
                          background=MPI.Query_thread() >= MPI.THREAD_SERIALIZED,
                          spin=0.0002, idle_spin=0.0 if crowded > 0.5 else 0.00005, slots=slots,
                          chunk=node.CHUNK if crowded <= 1 else node.CROWDED)
+
+
+def _configure_regions(world, environment):
+    """Let the ranks of this node map each other's buffers, if they share slots."""
+    from mpitrain.executors.runners import regions
+
+    mapped = environment.mapped_buffers and world.local_size > 1 and world._verbs.slots
+    regions.configure(world._engine.slots if mapped else None, may_note=world.local_rank == 0)
 
 
 def _watch(MPI, world, environment):

@@ -25,6 +25,7 @@ from operator import attrgetter
 
 import torch
 
+from mpitrain.executors.runners import regions
 from mpitrain.executors.runners.storage import retained
 
 ALIGN = 64  # bytes: a cache line, and the widest vector register
@@ -176,11 +177,12 @@ class Arena:
     bucket; part: bytes of a part. groups: the positions in `order` of each bucket, if they are
     known. flags: elements to add behind the last bucket, or `apart`, as a bucket of their own.
     codes: {index: the compressor of a parameter}; what has another one lies elsewhere.
+    mapped: whether the node's other ranks may map it, which pays only if it is used many times.
     Memory: that of the gradients.
     """
 
     def __init__(self, params, order, limit=BUCKET_BYTES, *, groups=None, part=inf, flags=0,
-                 apart=False, codes=None):
+                 apart=False, codes=None, mapped=True):
         self.order = order = list(order)
         self.kinds = kinds = kinds_of(params, order, codes)
         self._counts = counts = [_aligned(params[i], kind[2])
@@ -194,7 +196,7 @@ class Arena:
             totals[kind] += count
         totals[self._last] += flags
         self.flats = {kind: torch.zeros(total, device="cpu") if kind == "flags" else
-                      retained(_zeros(total, *kind[:2]))
+                      retained(_zeros(total, *kind[:2], mapped))
                       for kind, total in totals.items()}
         self.slots = [Slot(i, params[i], view_like(self.flats[kind], offset, params[i]))
                       for i, kind, offset in zip(order, kinds, self._offsets, strict=True)]
@@ -244,10 +246,10 @@ class Arena:
             bucket.parts.append(part)
             self.parts.append(part)
 
-    def move(self, kind):
+    def move(self, kind, mapped=True):
         """Go on in new memory for what is of one kind, and forget what lay in the old."""
         old = place_of(self.flats[kind])
-        new = self.flats[kind] = retained(_zeros(self.flats[kind].numel(), *kind[:2]))
+        new = self.flats[kind] = retained(_zeros(self.flats[kind].numel(), *kind[:2], mapped))
 
         def moved(view):
             return (torch.as_strided(new, view.size(), view.stride(), view.storage_offset())
@@ -263,6 +265,11 @@ class Arena:
             part.bound.clear()
         self.flags = moved(self.flags)
 
+    def new_flats(self):
+        """Return zeros that are laid out like `flats`, for a second buffer to be reduced."""
+        return {kind: _zeros(flat.numel(), flat.dtype, flat.device, mapped=True)
+                for kind, flat in self.flats.items()}
+
     def owners(self):
         """Return the bucket of each part."""
         return [part.bucket.index for part in self.parts]
@@ -273,12 +280,14 @@ class Arena:
         return sum(flat.numel() * flat.element_size() for flat in self.flats.values())
 
 
-def _zeros(count, dtype, device):
+def _zeros(count, dtype, device, mapped):
     """Return zeros. Many in host memory take it only as they are written.
 
     So the first gradients move in without a second copy, which counts after a resume: then the
     optimizer's state exists already. Huge pages shorten every pass over them.
     """
+    if mapped and device.type == "cpu" and (flat := regions.zeros(count, dtype)) is not None:
+        return flat
     if device.type != "cpu" or count * dtype.itemsize < BUCKET_BYTES:
         return torch.zeros(count, dtype=dtype, device=device)
     pages = mmap.mmap(-1, count * dtype.itemsize, flags=mmap.MAP_PRIVATE)

@@ -42,6 +42,7 @@ Groups = Sequence[tuple[int, ...]]  # for each bucket, its positions in the buff
 Put = Callable[[Slot, torch.Tensor], None]  # copies a gradient into a slot
 Start = Callable[[Part], "Work"]  # launches the reduction of a part
 
+REMAP_PASSES = 16  # a mapped buffer must last about so many passes to repay its page faults
 CREATE_GRAPH_WARNING = (
     "backward(create_graph=True): p.grad is the mean over the ranks and has no graph, so nothing "
     "computed from it is differentiable; for a gradient penalty use "
@@ -155,9 +156,12 @@ class AliasTracker:
         self._baseline = self._own_counts()  # the use count of each kind's storage without aliases
         self._aliased = False  # the program holds views, and may keep them
         self._accumulating: set[Hashable] = set()  # kinds whose p.grad this pass adds to
+        self._passes = 0
+        self._moved: dict[Hashable, int] = {}  # the pass in which each kind was last reallocated
 
     def record_baseline(self) -> None:
         """Record the use counts while no p.grad is a view of the buffer."""
+        self._passes += 1
         if not self._aliased:
             # The program may still hold a p.grad that this pass accumulated into.
             previous = {kind: self._baseline[kind] for kind in self._accumulating}
@@ -187,7 +191,8 @@ class AliasTracker:
             if kind in pending or views[kind] == arena.kinds.count(kind):
                 self._aliased = True
             else:
-                arena.move(kind)
+                arena.move(kind, mapped=self._passes - self._moved.get(kind, -inf) >= REMAP_PASSES)
+                self._moved[kind] = self._passes
                 del views[kind]
         self._accumulating = set(views)
         return bool(views or pending)
@@ -388,7 +393,7 @@ class LateGrads:
 
 def late_means(params: Params, indices: Sequence[int], put: Put, start: Start) -> list[Slot]:
     """Return temporary slots that hold the means of the gradients `indices`. Collective."""
-    arena = Arena(params, indices, limit=inf)
+    arena = Arena(params, indices, limit=inf, mapped=False)
     for slot in arena.slots:
         if slot.param.grad is not None:
             put(slot, slot.param.grad)

@@ -128,7 +128,7 @@ class ReduceQueue:
         """Return a buffer with arbitrary contents."""
         if self._free:
             return self._free.pop()
-        return ReduceBuffer(self.replica, self.replica.zeros(), len(self._tools.params))
+        return ReduceBuffer(self.replica, self.replica.arena.new_flats(), len(self._tools.params))
 
     def release(self, buffer: ReduceBuffer) -> None:
         if buffer.replica is self.replica:

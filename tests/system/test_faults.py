@@ -61,6 +61,8 @@ ENDS = {
                 ("busy-stop", 1000),
                 ("kill", LONG),
                 ("stop", LONG),
+                ("kill-mapped", LONG),
+                ("stop-mapped", LONG),
             )
         ),
     ],
@@ -68,7 +70,7 @@ ENDS = {
 def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
     code, output, seconds = launch(fault, count)
     assert code != 0
-    assert re.search(ENDS[fault], last_line(output)), output[-3000:]
+    assert re.search(ENDS[fault.removesuffix("-mapped")], last_line(output)), output[-3000:]
     assert "is through" not in output
     assert seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
 

@@ -58,3 +58,9 @@ def test_a_crash_for_lack_of_shared_memory_comes_with_the_numbers(environ, who):
     assert ended.returncode and re.search(WARNING, first) and "may crash" in first, ended
     assert first.startswith("mpitrain launch: ") == (who == "launcher")
     assert who == "rank" or re.search(f"the likely cause: {WARNING}", last), ended
+
+
+def test_mapped_buffers_need_no_room_and_are_safe_after_an_interrupt_or_a_timeout(environ):
+    environ = {**environ, "MPITRAIN_THREAD_LEVEL": "single"}
+    ended = launch_with("64m", PROGRAMS / "mapped.py", environ=environ)
+    assert "untouched: True" in ended.stdout and "copy their data" not in ended.stderr, ended

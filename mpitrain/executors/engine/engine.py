@@ -273,6 +273,8 @@ class Engine:
             fast_path.activate(self, self.resting)
         self.broken = self.broken or cause
         for lane in self.lanes:
+            for slots in lane.slots or ():
+                slots.abandon()
             for operation in (*lane.active, *lane.queue):
                 self._graveyard.append(operation)
                 operation.work.fail(self.broken)

@@ -24,7 +24,7 @@ from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
 from mpitrain.utils.native import BUILT, load_library
 
-ABI = 13      # MT_ABI of native/runner.h
+ABI = 14      # MT_ABI of native/runner.h
 SHORT = -3    # MT_SHORT of native/runner.h
 MOST = 64     # runs that one advance can report as ended
 POLITE = 20e-6
@@ -298,6 +298,10 @@ def _signatures():
             ("mt_slots_nbytes", c_int64, [c_int64, c_int64]),
             ("mt_slots_open", pointer, [pointer, c_int64, c_int64, c_int64]),
             ("mt_slots_close", None, [pointer]),
+            ("mt_slots_in_place", c_int64, [pointer]),
+            ("mt_region_allocate", c_int, [c_int64, c_int, pointer]),
+            ("mt_region_free", None, [pointer]),
+            ("mt_slots_abandon", None, [pointer]),
             ("mt_ticks_of_memory", c_uint32, [pointer]),
             ("mt_measure", c_int, [pointer, pointer, c_uint32]),
             ("mt_again", pointer, None),  # a byref: to declare it takes longer at each call

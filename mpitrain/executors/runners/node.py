@@ -3,6 +3,7 @@
 Ranks exchange through small slots that stay in cache, from and to their ordinary private buffers,
 so that the memory traffic is one read and one write of the message per rank. It does what the
 algorithm `direct` does; native/slots.c is the code. For ranks on several nodes: `hierarchical`.
+Buffers from `regions` need no copies: the ranks reduce them in place.
 
 The slots are a mapping of our own: a file in /dev/shm, allocated at once so that lack of space is
 an error with a remedy and not a SIGBUS, unlinked once mapped, with a token that shows whether the
@@ -115,6 +116,16 @@ class Slots:
         self.size = size
         place = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         self.address = library.mt_slots_open(place, rank, size, chunk)
+
+    @property
+    def in_place(self):
+        """How many collectives skipped the slots, because all ranks' buffers were mapped."""
+        return self._library.mt_slots_in_place(self.address)
+
+    def abandon(self):
+        """Keep the other ranks from touching the buffer of a failed collective. From any thread."""
+        if self.address:
+            self._library.mt_slots_abandon(self.address)
 
     def close(self):
         """Free the slots; the mapping goes with the last reference. Nothing may be under way."""

@@ -5,11 +5,12 @@ import random
 
 import numpy as np
 import pytest
+import torch
 
 from mpitrain.collectives.recursive import fixed_tree
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.executors.runners import native
-from mpitrain.executors.runners.dtypes import DTYPES
+from mpitrain.executors.runners import native, regions
+from mpitrain.executors.runners.dtypes import DTYPES, dtype_of
 from mpitrain.executors.runners.node import Exchange, Slots
 from mpitrain.utils import shared_memory
 
@@ -33,16 +34,92 @@ class Node:
 
     def run(self, collective, rows, op=None, **options):
         """Do the collective on a copy of `rows`, one for each rank, and return that."""
-        rows, dtype, runs = rows.copy(), DTYPES[rows.dtype.name], []
-        for rank, row in enumerate(rows):
-            plan = Exchange(collective, rank, self.size, len(row), dtype, op, **options)
-            runs.append(self.runners[rank].start(plan, row.ctypes.data, self.slots[rank], 0))
+        rows = rows.copy()
+        addresses = [row.ctypes.data for row in rows]
+        self.finish(self.start(collective, addresses, rows[0], op, **options))
+        return rows
+
+    def start(self, collective, addresses, like, op, **options):
+        runs = []
+        for rank, address in enumerate(addresses):
+            plan = Exchange(collective, rank, self.size, len(like), dtype_of(like), op, **options)
+            runs.append(self.runners[rank].start(plan, address, self.slots[rank], 0))
+        return runs
+
+    def finish(self, runs):
         for _ in range(100):
             for rank in self.random.sample(range(self.size), self.size):
                 self.runners[rank].advance(0, 0)
             if all(run.state == "done" for run in runs):
-                return rows
-        raise AssertionError(f"{collective} has not ended: {[run.error for run in runs]}")
+                return
+        raise AssertionError(f"not ended: {[run.error for run in runs]}")
+
+
+def run_tensors(ranks, collective, rows, mapped, op=None, **options):
+    """Do the collective on copies of `rows`, which are mapped on the ranks in `mapped`."""
+    memory = regions.zeros(rows.numel() + regions.MIN_BYTES, rows.dtype)
+    shared = memory[1 : 1 + rows.numel()].view_as(rows).copy_(rows)
+    buffers = [shared[r] if r in mapped else rows[r].clone() for r in range(ranks.size)]
+    runs = ranks.start(collective, [x.data_ptr() for x in buffers], rows[0], op, **options)
+    ranks.finish(runs)
+    return torch.stack(buffers)
+
+
+@pytest.fixture
+def mapping(library, monkeypatch):
+    monkeypatch.setattr(regions._allocator, "library", library)
+
+
+@pytest.mark.parametrize("size, count", [(2, 300_007), (3, 300_007), (8, 70_001), (65, 20_011)])
+@pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16", "float16", "complex64"])
+@pytest.mark.parametrize("reproducible", [False, True])
+def test_mapped_buffers_get_the_slots_bits(library, mapping, size, count, dtype, reproducible):
+    ranks, everyone = Node(library, size), range(size)
+    torch.manual_seed(0)
+    rows = torch.randn(size, count, dtype=getattr(torch, dtype))
+    bounds = (0, 0, *chunk_bounds(count, size)[2:])  # rank 0's chunk is empty
+    owned = torch.arange(size).repeat_interleave(torch.tensor(bounds).diff()), torch.arange(count)
+    exact = rows.to(torch.complex128).mean(0)
+    for collective, where in ("all_reduce", ...), ("reduce_scatter", owned):
+        options = {"op": "mean", "bounds": bounds, "reproducible": reproducible}
+        in_place, mixed = (
+            run_tensors(ranks, collective, rows, mapped, **options)[where]
+            for mapped in (everyone, everyone[1:])
+        )
+        assert torch.equal(in_place, mixed)
+        assert (in_place - exact).abs().max() < 8 * torch.finfo(rows.dtype).eps
+    assert (run_tensors(ranks, "all_gather", rows, everyone, bounds=bounds) == rows[owned]).all()
+    assert (run_tensors(ranks, "broadcast", rows, everyone, root=1) == rows[1]).all()
+    assert {slots.in_place for slots in ranks.slots} == {4}
+
+
+def test_mapped_buffers_of_different_lengths_fail_on_all_ranks(library, mapping):
+    ranks, runs = Node(library, 2), []
+    buffers = [regions.zeros(count, torch.float32) for count in (20_000, 90_000)]
+    for rank, x in enumerate(buffers):
+        plan = Exchange("all_reduce", rank, 2, len(x), DTYPES["float32"], "sum")
+        runs.append(ranks.runners[rank].start(plan, x.data_ptr(), ranks.slots[rank], 0))
+    for runner in ranks.runners * 3:
+        runner.advance(0, 0)
+    assert all("is in another call" in run.error for run in runs)
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3])
+def test_a_stopped_peer_that_continues_leaves_an_abandoned_buffer_alone(library, mapping, turns):
+    ranks = Node(library, 2)
+    own, other = (regions.zeros(1 << 20, torch.float32).fill_(value) for value in (1, 2))
+    runs = ranks.start("all_reduce", [own.data_ptr(), other.data_ptr()], own, "sum")
+    for runner in ranks.runners[::-1] * turns + ranks.runners[:1] * 10:
+        runner.advance(0, 0)
+    assert runs[0].state == "active" and runs[0].peer == 1
+    before = own.clone()
+    ranks.slots[0].abandon()
+    assert torch.equal(own, before)
+    own[: 7 << 17] = before[: 7 << 17] = -5
+    for _ in range(10):
+        ranks.runners[1].advance(0, 0)
+    assert torch.equal(own, before)
+    assert (runs[1].state == "done") == bool((other == 3).all()) == (turns > 1)
 
 
 def numbers(size, count):

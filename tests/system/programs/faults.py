@@ -17,8 +17,12 @@ from mpitrain.executors.watchdog.status import read_page
 
 DEADLINE = 10  # seconds: a busy machine may not run a sound rank for some
 fault, count = sys.argv[1], int(sys.argv[2])
+if fault.endswith("-mapped"):
+    import torch  # noqa: F401, before the deadline counts
 comm = mt.init(timeout=DEADLINE, debug=fault.endswith("-debug"))
 fault = fault.removesuffix("-debug")
+mapped = comm.empty(count).numpy() if fault.endswith("-mapped") else None
+fault = fault.removesuffix("-mapped")
 algorithm = sys.argv[3] if len(sys.argv) > 3 else "auto"
 ones = np.ones(count, np.float32)
 page = comm._engine.witness._page.path
@@ -62,7 +66,7 @@ for step in range(10**9 if fault == "none" else 300):  # none: until somebody ki
     elif step == 20 and fault == "swap":
         comm.broadcast(ones.copy())
         comm.all_reduce(ones.copy(), algorithm=algorithm)
-    x = ones.copy()
+    x = np.positive(ones, out=mapped)
     comm.all_reduce(x, algorithm=algorithm)
     assert (x == comm.size).all(), f"a wrong sum at step {step}: {x[:4]}"
 print(f"rank {comm.rank} is through", flush=True)
