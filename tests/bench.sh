@@ -10,18 +10,33 @@ run() {
     timeout 900 "$@"
 }
 
-SIZES=(--sizes 8,1K,64K,1M,16M,64M --algorithms auto --pairs 16)
-run .venv/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi,gloo
-# Open MPI at its fastest. Whether single-copy transfers (CMA) help depends on the size and host.
+# With `mapped`, each call is timed by itself, which is too coarse for the shortest messages.
+all_reduce() {
+    run "$@" --peers mpi --sizes 8,1K --algorithms auto
+    run "$@" --peers mpi --sizes 64K,1M,16M,64M --algorithms auto,mapped
+}
+
+# The MPI libraries at their fastest: malloc keeps their temporary buffers.
+MALLOC=GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240
+all_reduce env $MALLOC .venv/bin/mpitrain bench all_reduce -n 2
+# Whether Open MPI's single-copy transfers (CMA) help depends on the size and host.
 for copies in "" OMPI_MCA_smsc=^cma; do
-    run env $copies \
-        GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240 \
-        .venv-openmpi/bin/mpitrain bench all_reduce -n 2 "${SIZES[@]}" --peers mpi
+    all_reduce env $MALLOC $copies .venv-openmpi/bin/mpitrain bench all_reduce -n 2
 done
+if [ "$(uname -m)" = x86_64 ]; then
+    INTEL=$PWD/build/intel-mpi
+    [ -x "$INTEL/bin/mpiexec" ] ||
+        .venv/bin/python -m pip install --quiet --no-deps -c constraints.txt --prefix "$INTEL" impi-rt
+    all_reduce env $MALLOC I_MPI_ROOT="$INTEL" I_MPI_FABRICS=shm PATH="$INTEL/bin:$PATH" \
+        MPI4PY_LIBMPI="$INTEL/lib/libmpi.so.12" OMP_NUM_THREADS=1 \
+        mpiexec -n 2 .venv/bin/mpitrain bench all_reduce
+else
+    echo "not x86-64: Intel MPI is left out"
+fi
 run .venv/bin/mpitrain bench all_gather -n 2 --sizes 16M --algorithms auto --pairs 16 --peers mpi
 for model in mlp resnet50; do
-    run .venv/bin/mpitrain bench step -n 2 --model $model --schedule auto,dear \
-        --peers ddp,ddp_mpitrain --rounds 10 --steps 2
+    run .venv/bin/mpitrain bench step -n 2 --model $model --optimizer adamw --schedule auto,dear \
+        --peers ddp,ddp_mpitrain --rounds 20 --steps 2
 done
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
 run .venv/bin/mpitrain bench recovery -n 2

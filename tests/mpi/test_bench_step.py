@@ -1,5 +1,6 @@
 """`mpitrain bench step` in ranks: every way trains the model that one process would."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -54,6 +55,15 @@ def test_every_way_holds_the_mean_of_the_ranks_gradients(comm, chosen):
         assert torch.allclose(param, torch.tensor(-1e-3 * steps * (comm.rank + 1)))
     assert list(samples) == [way.name for way in made]
     assert all(all(seconds > 0.005 for seconds in times) for times in samples.values())
+
+
+def test_a_method_is_timed_after_its_warm_up_and_adamw_starts_afresh(comm, chosen):
+    chosen.methods, chosen.schedules, chosen.peers = ["power_sgd"], ["dear"], []
+    chosen.optimizer = "adamw"
+    *_, dear, method = made = ways.made(chosen, comm)
+    step.measured(comm, made, rounds=1, steps=2)
+    assert float(re.search(r"([\d.]+) % of dense", method.told())[1]) < 30
+    assert {int(state["step"]) for state in dear.optimizer.state.values() if state} == {2}
 
 
 def test_the_clock_gives_every_schedule_at_least_what_it_computes(comm, chosen):

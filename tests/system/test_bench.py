@@ -20,7 +20,7 @@ def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
         "--pairs",
         "6",
         "--algorithms",
-        "auto,ring",
+        "auto,mapped,ring",
         "--peers",
         "library",
         "--format",
@@ -29,7 +29,7 @@ def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
         code=0,
     )
     printed = json.loads(ended.stdout)
-    assert [row["name"] for row in printed["rows"]] == ["auto", "ring", "library", "mpi"]
+    assert [row["name"] for row in printed["rows"]] == ["auto", "mapped", "ring", "library", "mpi"]
     assert all(row["low"] <= row["seconds"] <= row["high"] for row in printed["rows"])
     assert all(row["ratio_low"] <= row["ratio"] <= row["ratio_high"] for row in printed["rows"])
     assert "2 ranks on 1 node" in printed["measured"]["where"]

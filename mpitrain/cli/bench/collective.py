@@ -58,6 +58,7 @@ def one_size(comm, chosen, nbytes, gauges, sheet):
     else:
         task = contenders.Task(comm, chosen.benchmark, nbytes, chosen.dtype,
                                chosen.device == "gpu")
+        task.rewrite = contenders.MAPPED in chosen.algorithms
         ours, peer = contenders.ours, peers.peer
     rivals = list(chosen.peers)
     if "library" in rivals and "mpi" not in rivals:

@@ -3,6 +3,7 @@
 A Task is a collective, a flat buffer x, and what must come out of it. A Contender does it.
 """
 
+import copy
 import time
 from functools import cache
 
@@ -15,6 +16,7 @@ from mpitrain.collectives.step import chunk_bounds
 from mpitrain.errors import UsageError
 
 BOUND = "bound"                # auto, bound to its buffer beforehand
+MAPPED = "mapped"              # auto, on a tensor of comm.empty: as a gradient bucket
 REPRODUCIBLE = "reproducible"  # auto, in fixed order: what mt.init(reproducible=True) does
 
 
@@ -34,8 +36,13 @@ class Contender:
         One call goes before, for who is timed next must not find the caches as others left them;
         and the buffer is written, as a program does that has something to reduce.
         """
+        self.run()
+        if self.task.rewrite:
+            return sum(self._in_a_row(1) for _ in range(calls)) / calls
+        return self._in_a_row(calls)
+
+    def _in_a_row(self, calls):
         run = self.run
-        run()
         self.task.x[:] = 0
         self.task.finish()
         self.task.comm.mpi.Barrier()
@@ -62,6 +69,10 @@ class Task:
 
     on_device: whether x is in the memory of this rank's GPU.
     """
+
+    # Whether x is written before each call. Otherwise a rank would find the values of its peers'
+    # mapped buffers in its own cache, where the last call left them.
+    rewrite = False
 
     def __init__(self, comm, collective, nbytes, dtype, on_device=False):
         self.comm = comm
@@ -118,6 +129,8 @@ def ours(task, name):
     any algorithm: in place, as the optimizer has it, where the verb would allocate its result.
     """
     comm, x, collective = task.comm, task.x, task.collective
+    if name == MAPPED:
+        return _mapped(task)
     if name == REPRODUCIBLE:
         comm, name = in_fixed_order(comm), "auto"
     if collective == "all_to_all":
@@ -145,6 +158,21 @@ def ours(task, name):
         lane = comm.lane("gathered")
         return Contender(task, shown, lambda: lane.all_gather(x, algorithm=name).wait())
     return Contender(task, shown, lambda: verb(x, algorithm=name))
+
+
+def _mapped(task):
+    """Return the Contender auto on a buffer of its own, which the node's ranks map."""
+    import torch
+
+    if task.on_device or task.collective == "all_to_all":
+        raise UsageError("all_to_all and device memory do not use mapped buffers")
+    task = copy.copy(task)
+    task.x = task.comm.empty(task.count, getattr(torch, task.dtype))
+    if task.dtype != "bfloat16":
+        task.x = task.x.numpy()  # as the other contenders have it
+    contender = ours(task, "auto")
+    contender.name = MAPPED
+    return contender
 
 
 @cache

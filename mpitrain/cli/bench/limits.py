@@ -30,7 +30,7 @@ def bound(collective, nbytes, size, node_count, rates):
     others, nodes = (size - 1) / size, (node_count - 1) / node_count
     own = (1 + 1 / size) / 2  # M on one side, M/P on the other
     copied, crossing, leaving = {
-        "all_reduce": (1, 2 * others, 2 * nodes),
+        "all_reduce": (1, others, 2 * nodes),  # in place, results need not be read back
         "reduce_scatter": (own, others, nodes),
         "all_gather": (0.5, others, nodes),
         "broadcast": (0.5, 1, 1 if node_count > 1 else 0),
@@ -130,7 +130,7 @@ class Cross:
                     far = self._library.mt_measure(self._distance, self._next.ctypes.data,
                                                    self._memory)
                 begun = time.perf_counter()
-                numpy.invert(self._next, out=self._target)  # a copy can be far slower: exchanges.c
+                numpy.invert(self._next, out=self._target)  # a copy can be far slower: folds.c
                 spent[way] += time.perf_counter() - begun
                 self._node.Barrier()
         if self._library:

@@ -21,6 +21,7 @@ from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import Parser, add_options
 from mpitrain.errors import UsageError
+from mpitrain.executors.runners import regions
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
 from mpitrain.optim.updates import heap
 
@@ -71,6 +72,7 @@ def main(argv: list[str]) -> int:
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
     if hasattr(libc := ctypes.CDLL(None), "mallopt"):  # or gaps would depend on the earlier runs
         libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
+    regions.configure(None)  # RSS would count the other ranks' gradient buffers too
     if DDP in args.methods:
         peers.gloo_group(comm)
     small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.bench.contenders import BOUND, REPRODUCIBLE
+from mpitrain.cli.bench.contenders import BOUND, MAPPED, REPRODUCIBLE
 from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
 from mpitrain.collectives import TABLE
 from mpitrain.errors import UsageError
@@ -23,7 +23,8 @@ def parse(argv):
         "for steps of 2 instead of 4; or a list: 1K,64K,4M")
     add("--dtype", default="float32", help=", ".join(DTYPES))
     add("--algorithms", default="auto", help="all, or names: auto,ring; bound is auto through "
-        "comm.bind, reproducible is auto with a fixed reduction order")
+        "comm.bind, mapped is auto on a tensor of comm.empty, reproducible is auto with a fixed "
+        "reduction order")
     add("--device", default="cpu", help="cpu or gpu: where the buffers are")
     add("--executor", default="", help="auto, native (messages only), python")
     add("--peers", default="", help="mpi (the MPI library), library (that, also through mpitrain), "
@@ -50,7 +51,7 @@ def _checked(options):
     if options.algorithms == "all":
         options.algorithms = ["auto", BOUND, REPRODUCIBLE, *rows[1:]]
     options.algorithms = parse_names("algorithm", options.algorithms,
-                                     ["auto", BOUND, REPRODUCIBLE, *rows])
+                                     ["auto", BOUND, MAPPED, REPRODUCIBLE, *rows])
     if options.executor:
         config.check_choice("--executor", options.executor, ("auto", "native", "python"))
     if options.baseline and not Path(options.baseline).is_file():

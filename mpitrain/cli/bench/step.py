@@ -41,6 +41,7 @@ def check(argv):
         f"for the times in a file or of {', '.join(profiles.names())} (%(default)s)")
     add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
         f"auto,{','.join(SCHEDULES)} (%(default)s)")
+    add("--optimizer", default="sgd", help="sgd, or adamw, which is fused (%(default)s)")
     add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
         "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, all over gloo; "
@@ -48,7 +49,8 @@ def check(argv):
         "mpitrain.horovod; mpi (one all-reduce of "
         "the library after backward); more between commas (%(default)s)")
     add("--methods", default="", help="compressors and synchronizers to add: "
-        "'int8,local_sgd(every=8)'; make --steps a multiple of their period")
+        "'int8,local_sgd(every=8)'; make --steps a multiple of their period; their warm-up "
+        "is shortened and not timed")
     add("--rounds", type=int, default=30, help="repetitions (%(default)s)")
     add("--steps", type=int, default=4, help="steps per repetition; with 1, dear has no next "
         "forward to overlap with (%(default)s)")
@@ -65,8 +67,11 @@ def check(argv):
 def _checked(chosen):
     kind, _, profile = chosen.model.partition(":")
     config.check_choice("--device", chosen.device, ("cpu", "gpu"))
+    config.check_choice("--optimizer", chosen.optimizer, ("sgd", "adamw"))
     if chosen.device == "gpu" and (kind == "replay" or chosen.overhead):
         raise UsageError("--device=gpu: replays and --overhead are of the CPU; leave one out")
+    if chosen.overhead and chosen.optimizer != "sgd":
+        raise UsageError("--overhead is measured with SGD; leave out --optimizer")
     if not 1 <= chosen.slow < 1000 or chosen.slow > 1 and kind != "replay":
         raise UsageError(f"--slow={chosen.slow}: give a number from 1 on, with --model replay:...")
     if kind == "replay":

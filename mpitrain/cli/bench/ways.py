@@ -6,6 +6,7 @@ And the Gauges that go with them: all gradients in one collective, with nothing 
 import copy
 import importlib
 import time
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -20,6 +21,8 @@ from mpitrain.cli.common.statistics import median
 from mpitrain.errors import UsageError
 
 SIZES = ("1M", "4M", "25M", "100M")   # of DDP's buckets, of which ddp:best takes the best
+OPTIMIZERS = {"sgd": torch.optim.SGD, "adamw": partial(torch.optim.AdamW, fused=True)}
+WARM_UP = 3  # untimed steps at least: the first learns the order of gradients, in DDP too
 
 
 class Way:
@@ -31,34 +34,43 @@ class Way:
     """
 
     def __init__(self, name, model, loss, schedule=None, begin=None, comm=None,
-                 longer=1.0):
+                 longer=1.0, optimizer=torch.optim.SGD):
         self.name = name
         self.model = model
         self.schedule = schedule    # of ours; None for others
-        self.optimizer = methods.optimizer_class(name, torch.optim.SGD)(model.parameters(), lr=1e-3)
+        self.optimizer = methods.optimizer_class(name, optimizer)(model.parameters(), lr=1e-3)
         self._comm, self._longer = comm, longer
         self._loss = loss
         self._called = model        # what the loss is taken of
         self._after = lambda: None  # between backward and update
         self._begin = copy.deepcopy(model.state_dict()) if begin is None else begin
+        self._untimed = None        # the traffic of the warm-up
         self.remark = ""
 
     def warm_up(self):
         """Step until it is as fast as it will be, then go back to where it began. Collective."""
-        for _ in range(3):   # the first step learns the order of gradients, in DDP too
+        for _ in range(WARM_UP):
             self.step()
         while not getattr(self.optimizer, "layout", {}).get("settled", True):
             self.step()
         self.settle()
         with torch.no_grad():
             self.model.load_state_dict(self._begin)
+        if self.optimizer.defaults.get("fused"):  # AdamW's moments depend on the warm-up's length
+            for state in self.optimizer.state.values():
+                for value in state.values():
+                    value.zero_()
+        self._untimed = getattr(self.optimizer, "traffic", None)
         if hasattr(self.optimizer, "layout"):
             self.remark = "{schedule}, buckets: {buckets}".format(**self.optimizer.layout)
 
     def told(self):
         """Return what the table says of it: of a method, what it has sent."""
         if self.schedule is None and hasattr(self.optimizer, "traffic"):
-            return f"{self.optimizer.traffic}"
+            total = self.optimizer.traffic
+            return str(total._replace(**{
+                field: getattr(total, field) - getattr(self._untimed, field)
+                for field in ("sent", "dense", "within_node", "encoding", "late", "skipped")}))
         return self.remark
 
     def step(self):
@@ -112,7 +124,7 @@ class Gauge:
     def __init__(self, name, collective, count, comm, device):
         self.name = name
         lane = comm.lane(name)
-        flat = torch.zeros(count, device=device)
+        flat = comm.empty(count).to(device).zero_()
         verb = getattr(lane, collective)
         self.step = lambda: verb(flat, what=name).wait(block=True)
 
@@ -159,27 +171,26 @@ def made(chosen, comm):
                                chosen.slow if last else 1.0)
     begin = model.state_dict()  # one for all ways: of a large model copies would fill the memory
 
-    def loss():
-        return with_pauses(plain, chosen.pauses, comm.rank)
-    ways = [Way(name, copy.deepcopy(model), loss(), begin=begin)
-            for name in ("alone", "no_exchange")]
+    def new_way(name, **options):
+        return Way(name, copy.deepcopy(model), with_pauses(plain, chosen.pauses, comm.rank),
+                   begin=begin, optimizer=OPTIMIZERS[chosen.optimizer], **options)
+    ways = [new_way("alone"), new_way("no_exchange")]
     for schedule in chosen.schedules:
-        way = Way(schedule, copy.deepcopy(model), loss(), schedule, begin)
+        way = new_way(schedule, schedule=schedule)
         way.optimizer = mpitrain.DistributedOptimizer(way.optimizer, way.model, comm,
                                                       schedule=schedule,
                                                       bucket_bytes=chosen.bucket_bytes)
         ways.append(way)
     for method in chosen.methods:
         own_pace = getattr(methods.options(method).get("synchronizer"), "own_pace", False)
-        way = Way(method, copy.deepcopy(model), loss(), begin=begin,
-                  comm=comm if own_pace else None, longer=chosen.slow)
+        way = new_way(method, comm=comm if own_pace else None, longer=chosen.slow)
         way.optimizer = mpitrain.DistributedOptimizer(
             way.optimizer, way.model, comm, bucket_bytes=chosen.bucket_bytes, schedule="wait_free",
-            **methods.options(method))
+            **{key: _short_warm_up(value) for key, value in methods.options(method).items()})
         ways.append(way)
     for word in chosen.peers:
         peer, _, size = word.partition(":")
-        way = Way(word, copy.deepcopy(model), loss(), begin=begin)
+        way = new_way(word)
         try:
             PEERS[peer](way, comm, size)
         except ImportError as error:
@@ -188,6 +199,14 @@ def made(chosen, comm):
             continue
         ways.append(way)
     return ways
+
+
+def _short_warm_up(method):
+    """Return a compressor or synchronizer whose first, dense steps end within the untimed ones."""
+    for field in ("warmup", "start"):
+        if getattr(method, field, 0) >= WARM_UP:
+            method = replace(method, **{field: WARM_UP - 1})
+    return method
 
 
 def gauges(chosen, model, comm):

@@ -83,8 +83,8 @@ def test_a_mistake_is_named_before_ranks_are_started(words, said):
 def test_the_bound_is_the_dearer_of_copying_and_crossing():
     M = 64 << 20
     assert limits.bound("all_reduce", M, 2, 1, {"copy": 10e9, "cross": 1e12}) == M / 10e9
-    assert limits.bound("all_reduce", M, 2, 1, {"copy": 1e12, "cross": 10e9}) == M / 10e9
-    assert limits.bound("all_reduce", M, 4, 1, {"copy": 1e12, "cross": 10e9}) == 1.5 * M / 10e9
+    assert limits.bound("all_reduce", M, 2, 1, {"copy": 1e12, "cross": 10e9}) == 0.5 * M / 10e9
+    assert limits.bound("all_reduce", M, 4, 1, {"copy": 1e12, "cross": 10e9}) == 0.75 * M / 10e9
     on_nodes = limits.bound("all_reduce", M, 4, 2, {"copy": 1e12, "cross": 1e12, "wire": 1e9})
     assert on_nodes == M / 1e9  # 2 (m-1)/m of the message on a node's link
 

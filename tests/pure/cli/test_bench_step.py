@@ -219,6 +219,7 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
             device="cpu",
             pauses=None,
             slow=1.0,
+            optimizer="sgd",
         ),
         SimpleNamespace(rank=0, size=1),
     )
@@ -238,6 +239,7 @@ def test_horovod_is_left_out_with_a_word_if_it_cannot(monkeypatch, capsys):
             device="cpu",
             pauses=None,
             slow=1.0,
+            optimizer="sgd",
         ),
         SimpleNamespace(rank=0, size=1),
     )
