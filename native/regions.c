@@ -40,6 +40,7 @@ static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static struct region regions[MAX_REGIONS], *regions_end = regions; /* no later entry was used */
 static struct mapping *mappings[HASH_BINS];
 static size_t page;
+static atomic_int forked; /* whether there may be snapshots */
 
 static size_t round_up(size_t value, size_t unit) { return (value + unit - 1) / unit * unit; }
 
@@ -83,24 +84,41 @@ static void drop_snapshot(struct region *region)
     region->snapshot = NULL;
 }
 
-/* The parent makes the copy, because it may go on writing before the child has run. It rewrites
- * only pages that changed, so the workers of a DataLoader share one copy. */
+void mt_region_drop_snapshots(void)
+{
+    if (!atomic_load_explicit(&forked, memory_order_relaxed)) return;
+    pthread_mutex_lock(&lock);
+    forked = 0;
+    for (struct region *region = regions; region < regions_end; region++) drop_snapshot(region);
+    pthread_mutex_unlock(&lock);
+}
+
+/* Copy only pages that changed, so that the workers of a DataLoader share one snapshot. Skip those
+ * that were never written: reading would allocate them. */
+static void update_snapshot(struct region *region)
+{
+    int file = (int)region->location.descriptor, fresh = !region->snapshot;
+    if (fresh) {
+        char *copy = mmap(NULL, region->nbytes, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        if (copy == MAP_FAILED) return;
+        madvise(copy, region->nbytes, MADV_HUGEPAGE);
+        region->snapshot = copy;
+    }
+    for (off_t at = 0; (at = lseek(file, at, SEEK_DATA)) >= 0;)
+        for (off_t end = lseek(file, at, SEEK_HOLE); at < end; at += (off_t)page)
+            if (fresh || memcmp(region->snapshot + at, region->address + at, page))
+                memcpy(region->snapshot + at, region->address + at, page);
+    if (errno != ENXIO || region->detached) /* the file cannot tell which pages hold data */
+        memcpy(region->snapshot, region->address, region->nbytes);
+}
+
+/* The parent makes the copies, because it may go on writing before the child has run. */
 static void before_fork(void)
 {
     pthread_mutex_lock(&lock);
-    for (struct region *region = regions; region < regions_end; region++) {
-        if (!has_file(region)) continue;
-        if (!region->snapshot) {
-            char *copy = mmap(NULL, region->nbytes, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-            if (copy == MAP_FAILED) continue;
-            madvise(copy, region->nbytes, MADV_HUGEPAGE);
-            region->snapshot = memcpy(copy, region->address, region->nbytes);
-            continue;
-        }
-        for (size_t at = 0; at < region->nbytes; at += page)
-            if (memcmp(region->snapshot + at, region->address + at, page))
-                memcpy(region->snapshot + at, region->address + at, page);
-    }
+    forked = 1;
+    for (struct region *region = regions; region < regions_end; region++)
+        if (has_file(region)) update_snapshot(region);
 }
 
 static void after_fork_in_parent(void) { pthread_mutex_unlock(&lock); }
@@ -198,7 +216,6 @@ struct mt_location mt_region_locate(const void *buffer, int64_t nbytes)
     if (region && !region->detached) {
         location = region->location;
         location.offset = (const char *)buffer - region->address;
-        drop_snapshot(region);
     }
     pthread_mutex_unlock(&lock);
     return location;
@@ -252,6 +269,7 @@ struct mt_location mt_region_locate(const void *buffer, int64_t nbytes)
 
 int mt_region_allocate(int64_t nbytes, int reserve, void **address) { return ENOSYS; }
 void mt_region_free(void *address) {}
+void mt_region_drop_snapshots(void) {}
 void mt_region_detach(void *buffer, int64_t nbytes) {}
 char *mt_region_map(const struct mt_location *location) { return NULL; }
 #endif

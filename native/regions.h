@@ -29,7 +29,10 @@ void mt_region_free(void *address);
  * perhaps a stopped one, may still use it. Its region is no longer located. */
 void mt_region_detach(void *buffer, int64_t nbytes);
 
-/* Find a buffer of this process, on which a collective begins. */
+/* Free the copies that were made for forked children, and kept in case more follow. */
+void mt_region_drop_snapshots(void);
+
+/* Find a buffer of this process. */
 struct mt_location mt_region_locate(const void *buffer, int64_t nbytes);
 
 /* Return where a peer's buffer lies in this process. NULL: see errno. */

@@ -1,4 +1,5 @@
 /* Runs: one block of memory each, from their start to mt_free. See run.h. */
+#include "regions.h"
 #include "run.h"
 
 #include <stdlib.h>
@@ -14,6 +15,7 @@ static void *carve(char **next, int64_t nbytes)
 struct run *mt_new_run(struct mt_engine *engine, int64_t nbytes, int64_t messages,
                        int64_t sources)
 {
+    mt_region_drop_snapshots();
     if (engine->n_active == engine->room) {
         int64_t room = 2 * engine->room + 16;
         struct run **active = realloc(engine->active, (size_t)room * sizeof *active);

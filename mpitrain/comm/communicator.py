@@ -94,9 +94,10 @@ class Communicator:
     def empty(self, shape, dtype=None):
         """Return an uninitialized CPU tensor that the other ranks of the node can map. Local.
 
-        If all of them pass such a tensor, or a contiguous view of one, a collective skips the
-        copies through shared memory. Allocate it once, because its first use is slow. It cannot
-        be resized. Where mapping is impossible, or below 64 KiB, it is an ordinary tensor.
+        If all of them pass such a tensor, or a contiguous view of one, `all_reduce`,
+        `reduce_scatter`, `broadcast` and a bound "all_gather" skip the copies through shared memory
+        with the default algorithm. Allocate it once, because its first use is slow. It cannot be
+        resized. Where mapping is impossible, or below 64 KiB, it is an ordinary tensor.
 
         Args:
             shape: An integer or a sequence of integers.

@@ -200,6 +200,7 @@ class Arena:
                       for kind, total in totals.items()}
         self.slots = [Slot(i, params[i], view_like(self.flats[kind], offset, params[i]))
                       for i, kind, offset in zip(order, kinds, self._offsets, strict=True)]
+        self.unmapped = {}  # kind: passes since it moved to ordinary memory; see `AliasTracker`
         tail = self.flats[self._last]
         self.flags = tail[tail.numel() - flags:]
         edge = min(limit, EDGE_BYTES) if limit < inf else inf

@@ -85,18 +85,23 @@ class Gradients:
         self._begun = time.perf_counter()
         if self.keeper is not None:
             self.keeper.begin()
-        self.renew()
+        self.renew(idle=True)
         if self.arena is not None:
             self.synchronizer.begin(self.arena, self.standing.shared)
         self.attendance.announce("begin")
         self._on_begin()
 
-    def renew(self):
-        """A backward begins, which will write to the arena: see what has become of it since."""
+    def renew(self, idle=False):
+        """A backward begins, which will write to the arena: see what has become of it since.
+
+        idle: whether it is certain that no mean is in flight or still to be applied.
+        """
         if self.arena is not None:
             if self.places.is_stale():
                 self._extend()
             self.standing.begin_backward(self.places.aliases)
+            if (idle or self.keeper is None) and not self.standing.shared:
+                self.places.aliases.remap()
 
     # -- what the optimizer calls ----------------------------------------------------------------
 

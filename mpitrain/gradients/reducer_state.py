@@ -42,7 +42,7 @@ Groups = Sequence[tuple[int, ...]]  # for each bucket, its positions in the buff
 Put = Callable[[Slot, torch.Tensor], None]  # copies a gradient into a slot
 Start = Callable[[Part], "Work"]  # launches the reduction of a part
 
-REMAP_PASSES = 16  # a mapped buffer must last about so many passes to repay its page faults
+REMAP_PASSES = 8  # a buffer must have stayed in place for so many passes to be mapped again
 CREATE_GRAPH_WARNING = (
     "backward(create_graph=True): p.grad is the mean over the ranks and has no graph, so nothing "
     "computed from it is differentiable; for a gradient penalty use "
@@ -156,12 +156,9 @@ class AliasTracker:
         self._baseline = self._own_counts()  # the use count of each kind's storage without aliases
         self._aliased = False  # the program holds views, and may keep them
         self._accumulating: set[Hashable] = set()  # kinds whose p.grad this pass adds to
-        self._passes = 0
-        self._moved: dict[Hashable, int] = {}  # the pass in which each kind was last reallocated
 
     def record_baseline(self) -> None:
         """Record the use counts while no p.grad is a view of the buffer."""
-        self._passes += 1
         if not self._aliased:
             # The program may still hold a p.grad that this pass accumulated into.
             previous = {kind: self._baseline[kind] for kind in self._accumulating}
@@ -191,11 +188,26 @@ class AliasTracker:
             if kind in pending or views[kind] == arena.kinds.count(kind):
                 self._aliased = True
             else:
-                arena.move(kind, mapped=self._passes - self._moved.get(kind, -inf) >= REMAP_PASSES)
-                self._moved[kind] = self._passes
+                arena.move(kind, mapped=False)
+                arena.unmapped[kind] = 0
                 del views[kind]
         self._accumulating = set(views)
         return bool(views or pending)
+
+    def remap(self) -> None:
+        """Return to mapped memory some passes after `reclaim` has left it.
+
+        A new mapping costs page faults in all ranks, too many to pay in every step.
+        Nothing may be in flight, and no p.grad may be a view of the buffer.
+        """
+        arena = self._arena
+        if not arena.unmapped or any(type(s.param.grad) is Pending for s in arena.slots):
+            return
+        for kind in list(arena.unmapped):
+            arena.unmapped[kind] += 1
+            if arena.unmapped[kind] > REMAP_PASSES and arena.flats[kind].is_cpu:
+                arena.move(kind)
+                del arena.unmapped[kind]
 
     def _use_counts(self) -> dict[Hashable, int]:
         return {kind: storage_use_count(place_of(flat)) for kind, flat in self._arena.flats.items()}

@@ -121,6 +121,21 @@ def test_a_forked_child_has_its_own_copy_of_the_values_at_the_fork(comm):
     assert (x == 3 * comm.size).all() and in_place(comm) == before + 1
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_leaves_no_memory_behind_in_the_parent(comm):
+    def resident():
+        comm.barrier()
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+
+    half_written = comm.empty(16 * COUNT)
+    half_written[8 * COUNT :] = 1
+    before = resident()
+    if (child := os.fork()) == 0:
+        os._exit(int(half_written.numpy().sum() != 8 * COUNT))
+    assert os.waitpid(child, 0)[1] == 0
+    assert resident() - before < half_written.nbytes / 4
+
+
 @pytest.mark.parametrize(
     "kind, value", [(resource.RLIMIT_AS, 1 << 46), (resource.RLIMIT_FSIZE, 32 << 20)]
 )
@@ -153,7 +168,7 @@ def train(comm, options, after_step=lambda model: None):
     adam = torch.optim.AdamW(model.parameters())
     optimizer = mt.DistributedOptimizer(adam, model, comm, bucket_bytes=1 << 18, **options)
     torch.manual_seed(comm.rank)
-    for _ in range(6):
+    for _ in range(12):
         before = in_place(comm)
         optimizer.zero_grad()
         model(torch.randn(4, 200)).square().mean().backward()
@@ -198,14 +213,15 @@ def test_the_node_stage_between_nodes_is_in_place(comm, monkeypatch, options):
     assert (calls > 0) == (comm.local_size > 1)
 
 
-@pytest.mark.parametrize("most", [1, 6])
-def test_kept_gradients_stay_and_only_constant_keeping_ends_the_mapping(comm, most):
-    kept, options = [], {"schedule": "wait_free"}
+@pytest.mark.parametrize("schedule", ["wait_free", "priority"])
+@pytest.mark.parametrize("most", [2, 12])
+def test_kept_gradients_stay_and_suspend_the_mapping(comm, schedule, most):
+    kept, options = [], {"schedule": schedule}
 
     def keep(model):
         if comm.rank == 1 and len(kept) < most:
-            kept.append((model[0].weight.grad, model[0].weight.grad.clone()))
+            kept.append((model[0].weight.grad.detach(), model[0].weight.grad.clone()))
 
     params, calls = train(comm, options, keep)
     assert torch.equal(params, train(comm, options)[0])
-    assert all(torch.equal(*pair) for pair in kept) and (calls > 0) == (most == 1)
+    assert all(torch.equal(*pair) for pair in kept) and (calls > 0) == (most == 2)

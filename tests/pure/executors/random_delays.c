@@ -21,6 +21,7 @@ struct mt_location mt_region_locate(const void *buffer, int64_t nbytes)
 }
 
 char *mt_region_map(const struct mt_location *location) { return (char *)location->offset; }
+void mt_region_drop_snapshots(void) {}
 void mt_region_detach(void *buffer, int64_t nbytes) { (void)buffer, (void)nbytes; }
 
 static void check(const struct mt_exchange *what, const float *x, int rank)

@@ -5,6 +5,7 @@ import itertools
 import threading
 import weakref
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy
 import pytest
@@ -30,7 +31,7 @@ class Ranks:
         self.engine, self.runner = make_engine(lanes, **options)
         self.lane, self.gate = self.engine.lanes[0], threading.Event()
         self.gate.set()
-        self.lane.slots = ["slots"]
+        self.lane.slots = [Mock()]
         self.engine.prepare = lambda lane, plan: Prepared(self.runner, plan)
         self.caller = Caller(self.engine, 0, 2, (0, 0), None)
         self.caller._make = self.make
