@@ -55,7 +55,7 @@ struct peer {
 struct mt_slots {
     struct rank_head *heads;
     struct brief *briefs;
-    char *gives;
+    char *gives, *results;
     int64_t rank, size, chunk;       /* chunk: bytes exchanged at a time */
     uint64_t seen, brief;            /* chunks and short messages exchanged so far */
     int64_t tickets, serving;        /* exchanges start in order, one at a time */
@@ -93,6 +93,12 @@ static inline int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 static inline char *give(const struct mt_slots *s, int64_t rank, uint64_t k)
 {
     return s->gives + (rank * 2 + (int64_t)(k & 1)) * s->chunk;
+}
+
+/* The reduced chunk, of which each rank writes its own part. */
+static inline char *result(const struct mt_slots *s, uint64_t k)
+{
+    return s->results + (int64_t)(k & 1) * s->chunk;
 }
 
 static inline struct brief *brief(const struct mt_slots *s, int64_t rank, uint64_t k)
@@ -147,8 +153,8 @@ int mt_gather_step(struct exchange *x); /* also a broadcast: there the root's ch
 int mt_in_place_step(struct exchange *x);
 
 /* Reduce the bytes from `at` to `end` of all peers' `buffer` into that of rank `first`, with which
- * the sum begins unless it follows the tree. An all-reduce writes the result to all of them;
- * otherwise the others become undefined. */
+ * the sum begins unless it follows the tree. An all-reduce in place, or of two ranks, writes the
+ * result to all of them; otherwise the others become undefined. */
 void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end);
 
 /* Copy part of another rank's chunk to offset `at` of this rank's buffer. */

@@ -53,7 +53,8 @@ void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end)
 {
     const struct mt_exchange *what = x->what;
     const struct peer *peers = x->slots->peers;
-    int64_t size = x->slots->size, to_all = what->collective == MT_ALL_REDUCE;
+    int64_t size = x->slots->size, in_place = x->step == mt_in_place_step;
+    int to_all = what->collective == MT_ALL_REDUCE && (in_place || size == 2);
     if (to_all && size == 2 && what->dtype == MT_FLOAT32
         && (what->op == MT_SUM || what->op == MT_MEAN)) {
         x->run.engine->folds->add_pair(peers[first].buffer + at, peers[1 - first].buffer + at,
@@ -63,7 +64,8 @@ void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end)
     for (; at < end; at += STRIP) {
         int64_t strip = least(STRIP, end - at);
         for (int64_t j = 0; j < size; j++) {
-            scale(x, peers[j].buffer + at, strip);
+            /* What lies in a slot was scaled before, while it was in its own rank's cache. */
+            if (in_place) scale(x, peers[j].buffer + at, strip);
             x->run.sources[j] = peers[j].buffer + at;
         }
         fold(x, first, peers[first].buffer + at, strip);
@@ -79,13 +81,17 @@ int mt_all_reduce_step(struct exchange *x)
     struct mt_slots *s = x->slots;
     int64_t nbytes = x->what->count * x->what->itemsize;
     uint64_t k = s->seen + (uint64_t)x->k; /* chunks are numbered through all exchanges */
+    int pair = s->size == 2;
     char *buffer = x->run.buffer + x->k * s->chunk;
     int64_t length = x->k < x->chunks ? least(s->chunk, nbytes - x->k * s->chunk) : 0;
     if (x->phase == GIVE) {
         if (x->k < x->chunks) {
+            scale(x, buffer, length);
             for (int64_t j = 0; j < s->size; j++) {
                 int64_t lo = part_at(s, length, j), hi = part_at(s, length, j + 1);
-                if (j != s->rank) copy(x, give(s, s->rank, k) + lo, buffer + lo, hi - lo);
+                int far = !pair && s->peers[j].distance.far;
+                if (j != s->rank)
+                    copy_lines(x, far, give(s, s->rank, k) + lo, buffer + lo, hi - lo);
             }
             publish(x, &s->heads[s->rank].given, k + 1);
         }
@@ -94,11 +100,12 @@ int mt_all_reduce_step(struct exchange *x)
     }
     if (x->phase == TAKE) {
         int64_t before = least(s->chunk, nbytes - (x->k - 1) * s->chunk);
+        const char *results = pair ? give(s, s->rank, k - 1) : result(s, k - 1);
         for (; x->k > 0 && x->peer < s->size; x->peer++) {
             int64_t j = (s->rank + x->peer) % s->size;
             if (!reached(&s->heads[j].done, k)) return 0;
             int64_t lo = part_at(s, before, j), hi = part_at(s, before, j + 1);
-            copy(x, buffer - s->chunk + lo, give(s, s->rank, k - 1) + lo, hi - lo);
+            copy(x, buffer - s->chunk + lo, results + lo, hi - lo);
         }
         x->phase = FOLD;
         x->peer = 0;
@@ -108,7 +115,9 @@ int mt_all_reduce_step(struct exchange *x)
             if (!given(x, &s->heads[x->peer].given, k + 1)) return 0;
         for (int64_t j = 0; j < s->size; j++)
             s->peers[j].buffer = j == s->rank ? buffer : give(s, j, k);
-        mt_reduce(x, s->rank, part_at(s, length, s->rank), part_at(s, length, s->rank + 1));
+        int64_t lo = part_at(s, length, s->rank), hi = part_at(s, length, s->rank + 1);
+        mt_reduce(x, s->rank, lo, hi);
+        if (!pair) copy_lines(x, s->n_far, result(s, k) + lo, buffer + lo, hi - lo);
         reach(&s->heads[s->rank].done, k + 1);
     }
     x->phase = GIVE;

@@ -2,13 +2,14 @@
  *
  * Memory traffic is the bound of a long message: every byte of the private buffer is read once and
  * written once, everything between stays in cache. The buffer is cut into chunks; each rank has two
- * slots, used in turn:
+ * slots, used in turn, for what it gives, and all share two for what they have reduced:
  *
  *     chunk k     my slot k%2 <- the other ranks' parts of my buffer            `given` = k + 1
- *                 fold my part of all slots into my buffer, and into all slots  `done` = k + 1
- *     chunk k+1   the others' results of chunk k, from my slot -> my buffer
+ *                 fold my part of all slots into my buffer, and into the result `done` = k + 1
+ *     chunk k+1   the others' results of chunk k -> my buffer
  *
- * A result goes back into the cache lines that were just read, so a line changes cores only twice.
+ * Of two ranks, each writes its result into the other's slot instead: it has just read those cache
+ * lines, so they change cores only twice. With more ranks the further copies cost more than that.
  * Two slots are enough, for no chunk ends before all have given theirs: who gives chunk k+2, into
  * the slot of chunk k, has seen everybody give k+1, and so be through with k. The other
  * exchanges do without results. Counters only grow; nothing is agreed between exchanges.
@@ -23,7 +24,8 @@
 
 int64_t mt_slots_nbytes(int64_t size, int64_t chunk)
 {
-    return size * ((int64_t)(sizeof(struct rank_head) + 2 * sizeof(struct brief)) + 2 * chunk);
+    int64_t fixed = sizeof(struct rank_head) + 2 * sizeof(struct brief);
+    return size * (fixed + 2 * chunk) + 2 * chunk;
 }
 
 /* ---- the run --------------------------------------------------------------------------------- */
@@ -72,7 +74,9 @@ static int advance(struct run *run)
         return run->seen.state != MT_ACTIVE;
     }
     x->checked = 0;
-    if (x->step == mt_reduce_scatter_step || x->step == mt_gather_step) measure(s);
+    if (x->step == mt_reduce_scatter_step || x->step == mt_gather_step
+        || (x->step == mt_all_reduce_step && s->size > 2))
+        measure(s);
     atomic_store_explicit(&run->seen.round, x->k, memory_order_relaxed);
     if (x->k > x->chunks) {
         s->seen += (uint64_t)x->chunks;
@@ -156,6 +160,7 @@ struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t
     slots->heads = memory;
     slots->briefs = (struct brief *)(slots->heads + size);
     slots->gives = (char *)(slots->briefs + 2 * size);
+    slots->results = slots->gives + size * 2 * chunk;
     slots->rank = rank;
     slots->size = size;
     slots->chunk = chunk;

@@ -29,7 +29,7 @@ def slots_nbytes(ranks: int, cores: int) -> int:
     if not 1 < ranks <= MOST:
         return 0
     chunk = slot_chunk(ranks, CHUNK if ranks <= cores else CROWDED)
-    return SETS * 2 * ranks * (chunk + BRIEF)
+    return SETS * 2 * ((ranks + 1) * chunk + ranks * BRIEF)
 
 
 def library_nbytes(ranks: int, vendor: str) -> tuple[int, int]:

@@ -54,7 +54,7 @@ def with_all(**fault):
 FAULTS = {
     "world": (with_all(size=1), "FAIL", "counts 4 ranks, MPI sees 1", "--mpi=pmi2"),
     "mpi library": (with_rank_3(mpi="Open MPI 5"), "FAIL", "Open MPI 5 on rank 3", "LD_LIBRARY"),
-    "shared memory": (with_all(shm_free=1 << 20), "WARN", "2 ranks need about 5 MiB", "shm-size"),
+    "shared memory": (with_all(shm_free=1 << 20), "WARN", "2 ranks need about 7 MiB", "shm-size"),
     "thread level": (with_rank_3(level=1), "WARN", "funneled", "MULTIPLE"),
     "masks": (
         [
