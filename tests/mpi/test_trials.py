@@ -102,6 +102,16 @@ def test_layouts_in_turns_train_as_one_process_does_bit_for_bit(comm, cuts, sche
     assert len(opt.layout["tried"]) == (len(opt._parts.autotuner._layouts) if comm.rank == 0 else 0)
 
 
+@pytest.mark.parametrize("crowded", [False, True])
+def test_dear_begins_with_one_bucket_if_no_core_is_spare(comm, cuts, crowded):
+    model = Net()
+    opt = DistributedOptimizer(adamw(model.parameters()), model, comm, "dear")
+    opt._parts.autotuner._crowded = crowded
+    distributed(model, opt, comm, range(trials.LEARN + 1))
+    assert (opt.layout["buckets"] == 1) == crowded
+    opt.close()
+
+
 @pytest.mark.few(4)
 @pytest.mark.parametrize("schedule", ["wait_free", "priority", "dear"])
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, fields
 from statistics import geometric_mean
 
 from mpitrain.cli.bench import limits
+from mpitrain.cli.bench.contenders import MAPPED
 from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.errors import UsageError
@@ -69,7 +70,8 @@ class Sheet:
         bounds = [limits.bound(task.collective, task.nbytes, comm.size, comm.node_count, rate)
                   for rate in rates]
         parts = {name: median(ratios(bounds, samples[name])) for name in names}
-        held = max(parts.values()) <= FAILED
+        # With mapped buffers a rank reads several at once, which can beat the gauge's single pass.
+        held = all(part <= FAILED for name, part in parts.items() if name != MAPPED)
         reference = next((name for name in REFERENCES if name in names), names[0])
         faster = min((samples[name] for name in PEERS if name in names), key=median, default=None)
         rows = []
