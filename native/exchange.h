@@ -12,7 +12,7 @@
 #define SHORT (16 << 10)  /* bytes: messages up to here take one step, */
 #define BRIEFS (1 << 20)  /* if all ranks' together are no more: each rank folds them all */
 #define FEW 64            /* ranks: see part_at */
-#define STRIP (4 << 10)   /* bytes folded before they are copied on, still in the first cache */
+#define STRIP (16 << 10)  /* bytes folded before they are copied on, still in the first cache */
 #define LARGE (16 << 20)  /* bytes: what is gathered does not stay in a cache */
 #define CHECK 2.0         /* seconds without progress before a look whether the peer lives */
 

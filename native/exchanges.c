@@ -116,8 +116,11 @@ int mt_all_reduce_step(struct exchange *x)
         for (int64_t j = 0; j < s->size; j++)
             s->peers[j].buffer = j == s->rank ? buffer : give(s, j, k);
         int64_t lo = part_at(s, length, s->rank), hi = part_at(s, length, s->rank + 1);
-        mt_reduce(x, s->rank, lo, hi);
-        if (!pair) copy_lines(x, s->n_far, result(s, k) + lo, buffer + lo, hi - lo);
+        for (int64_t at = lo; at < hi; at += STRIP) {
+            int64_t strip = least(STRIP, hi - at);
+            mt_reduce(x, s->rank, at, at + strip);
+            if (!pair) copy_lines(x, s->n_far, result(s, k) + at, buffer + at, strip);
+        }
         reach(&s->heads[s->rank].done, k + 1);
     }
     x->phase = GIVE;

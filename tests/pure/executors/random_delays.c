@@ -35,7 +35,7 @@ static void check(const struct mt_exchange *what, const float *x, int rank)
 static void *run_rank(void *argument)
 {
     int rank = (int)(intptr_t)argument;
-    unsigned same = 0, own = rank + 1;
+    unsigned same = 0, own = rank + 1, delays = rank + RANKS + 1;
     struct mt_run *ended;
     struct mt_engine *engine = mt_open(&(struct mt_mpi){.byte = &rank}, &ended, 1, 0, 0);
     struct mt_slots *slots = mt_slots_open(memory, rank, RANKS, CHUNK);
@@ -53,7 +53,7 @@ static void *run_rank(void *argument)
                 free(x);
                 x = NULL;
             }
-            if (rand_r(&own) % 2) usleep(rand_r(&own) % 300);
+            if (rand_r(&delays) % 2) usleep(rand_r(&delays) % 300);
         }
         assert(run->state == MT_DONE);
         if (x) check(&what, x, rank);
