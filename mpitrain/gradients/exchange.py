@@ -100,7 +100,8 @@ class Gradients:
             if self.places.is_stale():
                 self._extend()
             self.standing.begin_backward(self.places.aliases)
-            if (idle or self.keeper is None) and not self.standing.shared:
+            idle = idle or (self.keeper is None and not self.open)
+            if idle and not self.standing.shared:
                 self.places.aliases.remap()
 
     # -- what the optimizer calls ----------------------------------------------------------------
