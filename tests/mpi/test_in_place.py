@@ -23,7 +23,8 @@ COUNT = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _needs_slots(comm):
-    if comm._engine.slots is None:
+    if comm._engine.slots is None:  # without a compiler, or by MPITRAIN_EXECUTOR
+        assert "CI" not in os.environ or "MPITRAIN_EXECUTOR" in os.environ, "run `make native`"
         pytest.skip("the native part is not in use")
 
 
