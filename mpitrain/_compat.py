@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
 
@@ -550,15 +549,28 @@ def renamed_arguments(**new_names: str) -> Callable[[Function], Function]:
 talk_keywords = renamed_arguments(code="codec", left="residual", runs="segments", seat="ctx")
 
 
+class _Alias:
+    """Another name for an attribute of a class or of its instances."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            return getattr(owner, self._name, self)
+        return getattr(instance, self._name)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._name, value)
+
+
 def renamed_members(row: str) -> Callable[[Function], Function]:
     """Let a class keep the old names of its methods and attributes, given as "old=new ..."."""
 
-    def forward(name: str) -> property:
-        return property(attrgetter(name), lambda self, value: setattr(self, name, value))
-
     def decorate(cls: Function) -> Function:
         for old, new in _pairs(row).items():
-            setattr(cls, old, vars(cls).get(new, forward(new)))
+            member = vars(cls).get(new)
+            setattr(cls, old, member if callable(member) else _Alias(new))
         return cls
 
     return decorate

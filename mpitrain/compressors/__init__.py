@@ -12,7 +12,14 @@ from mpitrain.compressors.error_feedback import CompressorState, ResidualBuffer
 from mpitrain.compressors.fast_sgd import FastSGD
 from mpitrain.compressors.gtop_k import GTopK
 from mpitrain.compressors.power_sgd import PowerSGD
-from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Request, Segment
+from mpitrain.compressors.protocol import (
+    Compressor,
+    ExchangeSteps,
+    RankContext,
+    Request,
+    Segment,
+    traits_of,
+)
 from mpitrain.compressors.quantizers import QSGD, Int4, Int8, Natural, TernGrad
 from mpitrain.compressors.selection import (
     ByName,
@@ -56,6 +63,7 @@ __all__ = [
     "assign_compressors",
     "list_compressors",
     "make_compressor",
+    "traits_of",
 ]
 
 TABLE: Mapping[str, Any] = {

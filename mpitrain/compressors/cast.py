@@ -6,9 +6,10 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from mpitrain._compat import renamed_members
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
-from mpitrain.compressors.protocol import Compressor, Residual
+from mpitrain.compressors.protocol import Compressor, Residual, traits_of
 from mpitrain.compressors.rows import RowCodec
 
 
@@ -56,21 +57,22 @@ class FP16(Cast):
     _native = "f16"
 
 
+@renamed_members("moves=supports_deltas pays=is_active")
 class Auto(Cast):
     """Sends bfloat16 if the compression tuner measures faster steps with it. It is mutable."""
 
-    moves: ClassVar[bool] = False
+    supports_deltas: ClassVar[bool] = False
 
     def __init__(self) -> None:
-        self.pays = False
+        self.is_active = False
 
     def use(self, pays: bool) -> None:
         """Switch compression on or off, starting with the next step."""
-        self.pays = pays
+        self.is_active = pays
 
     def __repr__(self) -> str:
         return "'auto'"
 
 
 def is_active(compressor: Compressor | None) -> bool:
-    return compressor is not None and getattr(compressor, "pays", True)
+    return compressor is not None and traits_of(compressor).is_active

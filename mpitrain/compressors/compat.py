@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from inspect import signature
 from typing import Any
 
-from mpitrain.compressors.protocol import Compressor, RankContext
+from mpitrain.compressors.protocol import Compressor, RankContext, traits_of
 
 
 class Seat(RankContext):
@@ -22,6 +22,6 @@ class Seat(RankContext):
 
 def context_type(codecs: Iterable[Compressor]) -> type[RankContext]:
     """Return `Seat` if a compressor's argument has that name; no tuple unpacks to both lengths."""
-    calls = {getattr(codec, name, None) for codec in set(codecs) for name in ("talk", "prepare")}
+    calls = {call for codec in set(codecs) for call in (codec.talk, traits_of(codec).prepare)}
     released = any("seat" in signature(call).parameters for call in calls if call)
     return Seat if released else RankContext

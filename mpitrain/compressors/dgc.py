@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
+from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors.exchange import dense, gathered
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, TopK, split_message
@@ -17,6 +17,7 @@ from mpitrain.errors import UsageError
 INITIAL_SHARE = 0.25
 
 
+@renamed_members("moves=supports_deltas once=needs_whole_step notes=state_names")
 @dataclass(frozen=True)
 class DGC(Sparsifier):
     """Add momentum on each rank, then send the largest gradients, with error feedback.
@@ -36,9 +37,9 @@ class DGC(Sparsifier):
     momentum: float = 0.9
     warmup: int = 1000
     clip: float | None = None
-    moves: ClassVar[bool] = False
-    once: ClassVar[bool] = True
-    notes: ClassVar[tuple[str, ...]] = ("momentum",)
+    supports_deltas: ClassVar[bool] = False
+    needs_whole_step: ClassVar[bool] = True
+    state_names: ClassVar[tuple[str, ...]] = ("momentum",)
 
     def __post_init__(self) -> None:
         super().__post_init__()

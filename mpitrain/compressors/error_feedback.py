@@ -19,7 +19,7 @@ from torch import Tensor
 
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
-from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment
+from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
 EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
@@ -58,7 +58,7 @@ class ErrorFeedback:
         (previous, residual), step = spans, context.turn
         postponed = _add_residual(values, previous, segments, context.scale)
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
-        check = check and not getattr(compressor, "bounded_residual", False)
+        check = check and not traits_of(compressor).bounded_residual
         norm = torch.linalg.vector_norm(values) if check else None
         yield from exchange(compressor, values, residual, segments, context)
         if norm is not None:

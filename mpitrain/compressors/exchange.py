@@ -25,6 +25,7 @@ from mpitrain.compressors.protocol import (
     Residual,
     Segment,
     Segments,
+    traits_of,
 )
 from mpitrain.compressors.rows import decode_chunks, encode_chunks, longest_chunk, seeded
 
@@ -146,7 +147,7 @@ def dense(values: Tensor, residual: Residual) -> ExchangeSteps:
 
 def mean_compressor(compressor: Compressor) -> Compressor:
     """Return the compressor for the averages in the second half of `two_step`."""
-    return getattr(compressor, "answer", None) or compressor
+    return traits_of(compressor).mean_compressor or compressor
 
 
 @talk_keywords

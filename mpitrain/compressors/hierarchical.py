@@ -26,7 +26,14 @@ from torch import Tensor
 from mpitrain.compressors.error_feedback import ErrorFeedback, flush_residual
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
 from mpitrain.compressors.pipeline import IDLE, Phase, phase_of
-from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, Segments
+from mpitrain.compressors.protocol import (
+    Compressor,
+    ExchangeSteps,
+    RankContext,
+    Segment,
+    Segments,
+    traits_of,
+)
 from mpitrain.compressors.selection import max_phases
 from mpitrain.config import check_choice
 from mpitrain.utils.protocols import Channel, Comm
@@ -38,9 +45,9 @@ _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 
 def node_split(compressor: Any) -> str | None:
     """Return how a node's ranks may divide a bucket, or None if the exchange must be flat."""
-    talk = compressor.talk
-    default = "elements" if talk is two_step else "tensors" if talk is gathered else None
-    split = getattr(compressor, "node_split", default)
+    split, talk = traits_of(compressor).node_split, compressor.talk
+    if split == "auto":
+        return "elements" if talk is two_step else "tensors" if talk is gathered else None
     return split and check_choice("node_split", split, ("elements", "tensors"))
 
 

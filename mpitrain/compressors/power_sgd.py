@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
+from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors.exchange import dense, zero_outside
 from mpitrain.compressors.protocol import (
     ExchangeSteps,
@@ -26,6 +26,7 @@ from mpitrain.compressors.protocol import (
 from mpitrain.errors import UsageError
 
 
+@renamed_members("notes=state_names")
 @dataclass(frozen=True)
 class PowerSGD:
     """Send gradient matrices as two low-rank factors, with error feedback.
@@ -44,7 +45,7 @@ class PowerSGD:
     warmup: int = 100
     unit: ClassVar[int] = 1
     feedback: ClassVar[bool] = True
-    notes: ClassVar[tuple[str, ...]] = ("factor",)
+    state_names: ClassVar[tuple[str, ...]] = ("factor",)
 
     def __post_init__(self) -> None:
         for name, least in (("rank", 1), ("warmup", 0)):

@@ -6,6 +6,8 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
+from mpitrain.utils.traits import Trait, Traits
+
 
 class RankContext(NamedTuple):
     """Identifies one exchange. All fields except `rank` are equal on all ranks."""
@@ -74,22 +76,7 @@ class Compressor(Codec, Protocol):
 
     A compressor is a frozen value without state. Parameters with equal compressors share buckets.
     A compressor with its own `talk` may omit `length`, `encode` and `sum`; gossip then rejects it.
-
-    Optional members:
-
-    - `answer`: the compressor for the averaged values, if it is a different one.
-    - `drawn(seed)`: returns a copy with its own random stream.
-    - `prepare(values, segments, ctx)`: modifies gradients before the residual is added.
-    - `small`: the compressor for small tensors, which are otherwise sent uncompressed.
-    - `phases(size)`: returns the number of collectives in one exchange, if it can exceed 2.
-    - `absolute = True`: it needs the loss scale even without error feedback.
-    - `moves = False`: it is for gradients only, not for parameter deltas.
-    - `once = True`: it needs all gradients of a step at once, so its results cannot be accumulated.
-    - `notes`: the names that it stores in `Segment.notes`, for checkpoints.
-    - `node_split`: allows its exchange to run between nodes only, with each node as one rank. The
-      ranks of a node divide a bucket into whole "tensors", or into "elements" at multiples of
-      `unit`. Its `talk` must not keep notes. None keeps the exchange flat. The default is
-      "elements" for `two_step`, "tensors" for `gathered`, and None for any other `talk`.
+    Its optional members are those of `CompressorTraits`.
 
     Attributes:
         unit: Buckets are split between ranks at multiples of this many elements.
@@ -102,3 +89,36 @@ class Compressor(Codec, Protocol):
     unit: int
     feedback: bool
     talk: Callable[[Any, Tensor, Residual, Segments, RankContext], ExchangeSteps]
+
+
+class CompressorTraits(Traits):
+    """What a compressor may declare, each as an attribute or a method of that name."""
+
+    supports_deltas = Trait(True, released="moves")  # parameter deltas, not only gradients
+    needs_whole_step = Trait(False, released="once")  # its results cannot be accumulated
+    needs_loss_scale = Trait(False, released="absolute")  # even without error feedback
+    bounded_residual = Trait(False)  # the growth of its residual need not be watched
+    is_active = Trait(True, released="pays")  # while False, gradients are sent dense
+    momentum = Trait(0.0)  # that it applies in the optimizer's place
+    state_names = Trait[Sequence[str]]((), released="notes")  # its keys in `Segment.notes`
+    # The compressor for the averaged values, if it is a different one.
+    mean_compressor = Trait[Compressor | None](None, released="answer")
+    small = Trait[Compressor | None](None)  # for small tensors, which are otherwise sent dense
+    # with_seed(seed) returns a copy with its own random stream.
+    with_seed = Trait[Callable[[int], Any] | None](None, released="drawn")
+    # prepare(values, segments, ctx) modifies gradients before the residual is added.
+    prepare = Trait[Callable[[Tensor, Segments, RankContext], None] | None](None)
+    phases = Trait[Callable[[int], int]](lambda size: 2)  # the most collectives in one exchange
+    # Allows its exchange to run between nodes only, with each node as one rank. The ranks of a node
+    # divide a bucket into whole "tensors", or into "elements" at multiples of `unit`. Its `talk`
+    # must not keep notes. None keeps the exchange flat. "auto" is "elements" for `two_step`,
+    # "tensors" for `gathered`, and None for any other `talk`.
+    node_split = Trait[str | None]("auto")
+
+    @property
+    def is_codec(self) -> bool:
+        return all(hasattr(self.method, name) for name in ("length", "encode", "sum"))
+
+
+def traits_of(compressor: object) -> CompressorTraits:
+    return CompressorTraits(compressor)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors import native
-from mpitrain.compressors.protocol import Codec, RankContext, Residual
+from mpitrain.compressors.protocol import Codec, RankContext, Residual, traits_of
 
 ORDERED_ROWS = 64  # torch adds up to this many rows one by one, in the order of the kernels
 
@@ -133,7 +133,8 @@ def decode_chunks(codec: Any, messages: Tensor, values: Tensor, bounds: Sequence
 
 
 def seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:
-    return codec.drawn(ctx.seed(stream)) if hasattr(codec, "drawn") else codec
+    with_seed = traits_of(codec).with_seed
+    return with_seed(ctx.seed(stream)) if with_seed else codec
 
 
 def mix_seeds(own: int, seed: Any) -> Any:

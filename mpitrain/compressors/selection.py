@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from mpitrain.compressors.cast import Auto
-from mpitrain.compressors.protocol import Compressor
+from mpitrain.compressors.protocol import Compressor, traits_of
 from mpitrain.config import check_choice, nearest
 from mpitrain.errors import UsageError
 
@@ -72,7 +72,7 @@ def assign_compressors(
         name = names[index] if names else ""
         chosen = next((value for pattern, value in rows if fnmatchcase(name, pattern)), None)
         if param.numel() < (SMALL if param.dim() > 1 else VECTOR):
-            chosen = getattr(chosen, "small", None)
+            chosen = traits_of(chosen).small
         if chosen is not None and param.is_floating_point():
             assigned[index] = chosen
     return assigned
@@ -90,4 +90,4 @@ def dominant_compressor(
 
 def max_phases(compressors: Iterable[Compressor], size: int) -> int:
     """Return the number of collectives in the longest exchange on `size` ranks."""
-    return max((c.phases(size) if hasattr(c, "phases") else 2 for c in compressors), default=0)
+    return max((traits_of(c).phases(size) for c in compressors), default=0)

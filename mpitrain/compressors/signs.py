@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
+from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
@@ -14,6 +14,7 @@ from mpitrain.compressors.quantizers import BLOCK, Blocks, Grid, Int8, Rule, pai
 from mpitrain.compressors.rows import RowCodec
 
 
+@renamed_members("moves=supports_deltas once=needs_whole_step absolute=needs_loss_scale")
 @dataclass(frozen=True)
 class Sign(Blocks):
     """Replace each gradient by the majority vote of its signs: 1, -1, or 0 for a tie.
@@ -28,9 +29,9 @@ class Sign(Blocks):
     compressor sends 2 bits, to represent zeros and ties, and votes on gradients.
     """
 
-    moves: ClassVar[bool] = False
-    absolute: ClassVar[bool] = True
-    once: ClassVar[bool] = True
+    supports_deltas: ClassVar[bool] = False
+    needs_loss_scale: ClassVar[bool] = True
+    needs_whole_step: ClassVar[bool] = True
     node_split: ClassVar[str] = "elements"
     grid = Grid(2, 1, Rule.ONE)
 

@@ -31,6 +31,7 @@ from mpitrain.optim.options import DEFERRED, Options, check_combination, check_s
 from mpitrain.optim.strategy import Strategy
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import disable_dynamo
@@ -52,8 +53,7 @@ class Replica:
     def check(self, options: Options, size: int) -> None:
         """Raise UsageError if these tensors cannot be trained with `options` on `size` ranks."""
         check_combination(options, self.optimizer)
-        if hasattr(options["synchronizer"], "check"):
-            options["synchronizer"].check(size, options["compressor"])
+        traits_of(options["synchronizer"]).check(size, options["compressor"])
         in_model = set(map(id, self.model.parameters()))
         if any(is_lazy(p) and id(p) not in in_model for p in self.params):
             raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")

@@ -34,9 +34,9 @@ from mpitrain.optim.options import (
     warn_about_combination,
 )
 from mpitrain.optim.strategy import Strategy
-from mpitrain.synchronizers import ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
 from mpitrain.utils.user_code import warn
@@ -406,7 +406,7 @@ def _check_options(
     """Return the options of a `Strategy`; raise UsageError for an invalid one. Local."""
     options = resolve_method(compressor, synchronizer)
     compressor, method = options["compressor"], options["synchronizer"]
-    if isinstance(method, (ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale)):
+    if traits_of(method).replaces_step:
         raise UsageError(
             f"synchronizer={method!r} replaces optimizer.step(): remove DDP and use "
             "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
@@ -448,7 +448,7 @@ def _check_options(
 
 def _check_sparse(name: str, device: torch.device, group: Any, options: Options) -> None:
     method = options["synchronizer"]  # local steps reduce no gradients, except in a warm-up
-    reduces = group.size() > 1 and (method is None or getattr(method, "start", 0))
+    reduces = group.size() > 1 and (method is None or traits_of(method).start)
     if reduces and f"{device.type}:nccl" in dist.get_backend_config(group):
         raise UsageError(
             f"parameter {name!r} has sparse gradients, which NCCL cannot all-reduce: create its "
@@ -459,12 +459,11 @@ def _check_sparse(name: str, device: torch.device, group: Any, options: Options)
 def _check_group(comm: Any, options: Options, sparse: bool) -> None:
     """Raise UsageError if the synchronizer cannot run on these ranks."""
     method = options["synchronizer"]
-    if hasattr(method, "check"):
-        method.check(comm.size, options["compressor"])
-    if getattr(comm, "single_queue", False) and not getattr(method, "waits", True):
+    traits_of(method).check(comm.size, options["compressor"])
+    if getattr(comm, "single_queue", False) and not traits_of(method).same_order:
         raise UsageError(
             f"synchronizer={method!r} communicates in a different order on each rank, which this "
             "process group cannot: leave out waits, or use mpitrain's backend"
         )
-    if sparse and getattr(method, "between", "ranks") == "nodes":
+    if sparse and traits_of(method).between == "nodes":
         raise UsageError("between='nodes' does not take sparse gradients under DDP: leave it out")

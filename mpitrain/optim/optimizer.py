@@ -29,6 +29,7 @@ from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 
@@ -107,7 +108,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._options = check_options(unknown, optimizer, model, DistributedOptimizer, **options)
         self.inner, self.comm, self.check_every = optimizer, comm or current(), check_every
         super().__setstate__({})  # initializes torch's hooks, but no state or groups
-        self.asynchronous = getattr(self._options["synchronizer"], "own_pace", False)
+        self.asynchronous = traits_of(self._options["synchronizer"]).own_pace
         self.companions = SchedulerSync(optimizer, scaler)
         self.steps = self._unchecked_steps = 0
         self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps

@@ -94,13 +94,13 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
             "gradient all-reduce in every backward, which the synchronizer replaces; "
             "leave out schedule"
         )
-    if hasattr(synchronizer, "check_optimizer"):
-        synchronizer.check_optimizer(optimizer)
+    traits = synchronizers.traits_of(synchronizer)
+    traits.check_optimizer(optimizer)
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
-    sends_deltas = synchronizer is not None and not getattr(synchronizer, "sends_gradients", False)
+    sends_deltas = synchronizer is not None and not traits.sends_gradients
     for codec in compressors.list_compressors(options["compressor"]):
-        takes_deltas = getattr(codec, "moves", True)
-        if momentum and getattr(codec, "momentum", 0):
+        takes_deltas = compressors.traits_of(codec).supports_deltas
+        if momentum and compressors.traits_of(codec).momentum:
             raise UsageError(
                 f"compressor={codec!r} with an optimizer of momentum {momentum}: momentum "
                 "would count twice; give the optimizer momentum=0"
@@ -121,7 +121,7 @@ def combination_warning(options: Options, optimizer: torch.optim.Optimizer) -> s
     """Return why `options` train badly with `optimizer`, or "". Such combinations still run."""
     betas = [group.get("betas") for group in optimizer.param_groups]
     for codec in compressors.list_compressors(options["compressor"]):
-        if not getattr(codec, "momentum", 0):
+        if not compressors.traits_of(codec).momentum:
             continue
         if beta := max((pair[0] for pair in betas if isinstance(pair, tuple | list)), default=0):
             return (

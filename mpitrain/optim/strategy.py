@@ -31,12 +31,13 @@ from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
 from mpitrain.optim.step_checks import IdleOptimizerCheck, SameBatchesCheck
-from mpitrain.synchronizers import LASG, SSP, Gossip, Stale, outer_momentum
+from mpitrain.synchronizers import outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, NamedState, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
@@ -72,16 +73,16 @@ class Strategy:
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
         self._options, self._sync = options, sync
         self._set_hooks, self._cleanup = set_hooks, cleanup
-        self._sends_gradients = getattr(synchronizer, "sends_gradients", False)
-        self._own_codec = getattr(synchronizer, "codec", None)
+        self._traits = traits = traits_of(synchronizer)
+        self._sends_gradients, self._own_codec = traits.sends_gradients, traits.codec
         self.stateful = bool(compressor or synchronizer)
         self.on_device = any(param.device.type != "cpu" for param in params)
-        self.between_nodes = getattr(synchronizer, "between", "ranks") == "nodes"
+        self.between_nodes = traits.between == "nodes"
         self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
         self.channel = self.gradient_comm.lane("buckets")  # the Coordinator releases this one
         comm.control.apart(self.channel.lane)
         # An NCCL collective starts only when all ranks have called it.
-        self._mpi_only = options["algorithm"] != "auto" or not waits_for_all_ranks(synchronizer)
+        self._mpi_only = options["algorithm"] != "auto" or not traits.waits_for_all_ranks
         self.channel.lane.mpi_only = self._mpi_only
         has_nccl = self.on_device and getattr(comm, "device_backend", "mpi") == "nccl"
         self.over_nccl = has_nccl and (getattr(comm, "single_queue", False) or not self._mpi_only)
@@ -111,7 +112,7 @@ class Strategy:
 
     def _add_checks(self) -> None:
         comm, params = self._comm, self._params
-        self._lockstep = waits_for_all_ranks(self._options["synchronizer"])
+        self._lockstep = self._traits.waits_for_all_ranks
         channel = self._dense.lane if self.stateful else self.channel
         self._same_batches = SameBatchesCheck(params, channel, comm.rank, comm.size)
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
@@ -123,12 +124,10 @@ class Strategy:
         self._discarded: list[int] = []  # the parameters without a gradient in this step
 
     def _configure_compression(self, dense: BSP) -> None:
-        self.needs_scale = any(
-            codec.feedback or getattr(codec, "absolute", False) for codec in self.codecs.values()
-        )
-        self.keeps_state = any(
-            codec.feedback or getattr(codec, "notes", ()) for codec in self.codecs.values()
-        )
+        feedback = any(codec.feedback for codec in self.codecs.values())
+        traits = [compressors.traits_of(codec) for codec in self.codecs.values()]
+        self.needs_scale = feedback or any(each.needs_loss_scale for each in traits)
+        self.keeps_state = feedback or any(each.state_names for each in traits)
         self._sync.may_scale |= self.needs_scale
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
@@ -427,14 +426,14 @@ class Strategy:
             compressed = isinstance(self.transport, CompressedTransport)
             used = compressed and (self._sends_gradients or not self.rounds.local)
         else:
-            kinds = getattr(self._options["synchronizer"], "keeps", ("moves",))
+            kinds = self._traits.state_kinds
             sends_deltas = isinstance(self.rounds, LocalRounds) and not self._sends_gradients
             used = sends_deltas and kind in kinds
         if not used or kind not in RESIDUALS:
             return used
         codec = self.codecs.get(index)
         return codec is not None and (
-            note in getattr(codec, "notes", ()) if note else codec.feedback
+            note in compressors.traits_of(codec).state_names if note else codec.feedback
         )
 
 
@@ -456,22 +455,14 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
         and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
         and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
         and not getattr(comm, "single_queue", False)  # we would have to create process groups
-        and waits_for_all_ranks(options["synchronizer"])
-        and not isinstance(options["synchronizer"], LASG)  # each rank decides whether it uploads
+        and traits_of(options["synchronizer"]).supports_hierarchy
     )
 
 
 def compressor_of(options: Options) -> Any:
     """Return the compressor that the program gave, or else the synchronizer's own, or None."""
-    default = getattr(options.get("synchronizer"), "default_compressor", None)
+    default = traits_of(options.get("synchronizer")).default_compressor
     return default if options.get("compressor") is None else options["compressor"]
-
-
-def waits_for_all_ranks(synchronizer: Any) -> bool:
-    """Say whether every rank waits for all others when it sends, and so may wait for its node."""
-    return not (
-        isinstance(synchronizer, Gossip | SSP | Stale) or getattr(synchronizer, "own_pace", False)
-    )
 
 
 def _node_comm(comm: Comm) -> Comm:

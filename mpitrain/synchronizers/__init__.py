@@ -17,6 +17,7 @@ from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.local_sgd import LocalSGD
 from mpitrain.synchronizers.majority_vote import MajorityVote
 from mpitrain.synchronizers.one_bit_adam import OneBitAdam
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
 from mpitrain.synchronizers.stale import Stale
@@ -28,7 +29,7 @@ TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "
          "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam}
 
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
-           "LocalSGD", "MajorityVote", "OneBitAdam", "SparseLoCo", "Stale", "made"]
+           "LocalSGD", "MajorityVote", "OneBitAdam", "SparseLoCo", "Stale", "made", "traits_of"]
 
 
 def made(option):

@@ -50,6 +50,7 @@ class ASP:
     compensation: float = 0.0
     start: int = 0
     servers: int = 0
+    replaces_step: ClassVar[bool] = True
     own_pace: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

@@ -48,6 +48,7 @@ class Backup:
     grace: float = 0.1
     late: str = "next"
     start: int = 0
+    replaces_step: ClassVar[bool] = True
     sends_gradients: ClassVar[bool] = True
     own_pace: ClassVar[bool] = True
 

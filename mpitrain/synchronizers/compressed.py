@@ -34,6 +34,7 @@ from mpitrain.compressors.exchange import (
 )
 from mpitrain.compressors.hierarchical import Hierarchy, node_split
 from mpitrain.compressors.pipeline import Pipeline, Steps
+from mpitrain.compressors.protocol import traits_of
 from mpitrain.compressors.rows import longest_chunk
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
@@ -73,7 +74,7 @@ class CompressedTransport:
     def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
         for kind in arena.flats if self.residuals.accumulating else ():
-            if kind != "flags" and getattr(kind[2], "once", False):
+            if kind != "flags" and traits_of(kind[2]).needs_whole_step:
                 raise UsageError(
                     f"compressor={kind[2]!r} allows one synchronized backward per step: for "
                     "gradient accumulation, run all but the last in `with optimizer.no_sync():`, "
@@ -166,8 +167,8 @@ class CompressedTransport:
             Segment(lo, hi, _rows(slot.view), state.for_param(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
-        if hasattr(compressor, "prepare"):
-            compressor.prepare(values, segments, context)
+        if prepare := traits_of(compressor).prepare:
+            prepare(values, segments, context)
         spans = self.residuals.spans(part.bucket.kind, span) if compressor.feedback else None
         yield from self._exchange(compressor, values, spans, segments, context, talk)
         if values is not span:

@@ -6,6 +6,7 @@ from math import inf
 
 import torch
 
+from mpitrain._compat import renamed_members
 from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
@@ -17,6 +18,7 @@ from mpitrain.synchronizers.rounds import Rounds, Tools
 from mpitrain.synchronizers.shards import Shards
 
 
+@renamed_members("keeps=state_kinds")
 @dataclass(frozen=True)
 class DiLoCo:
     """Take many local steps, then an outer SGD step along the mean parameter delta.
@@ -81,7 +83,7 @@ class DiLoCo:
             raise checks.option_error(self, "mixing", advice)
 
     @property
-    def keeps(self) -> tuple[str, ...]:
+    def state_kinds(self) -> tuple[str, ...]:
         return ("moves", KIND) if self.momentum else ("moves",)
 
     def rounds(self, tools: Tools) -> Rounds:

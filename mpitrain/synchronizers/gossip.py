@@ -6,7 +6,9 @@ from functools import partial
 from math import inf
 from typing import Any, ClassVar
 
+from mpitrain._compat import renamed_members
 from mpitrain.compressors import list_compressors
+from mpitrain.compressors.protocol import traits_of
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks, matcha, topology
@@ -18,6 +20,7 @@ from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 GRAPHS = (*topology.TABLE, "matcha")
 
 
+@renamed_members("keeps=state_kinds")
 @dataclass(frozen=True)
 class Gossip:
     """Average parameters with a few peers through point-to-point messages.
@@ -59,7 +62,8 @@ class Gossip:
     seed: int = 0
     start: int = 0
     budget: float | None = None
-    keeps: ClassVar[tuple[str, ...]] = ()
+    state_kinds: ClassVar[tuple[str, ...]] = ()
+    waits_for_all_ranks: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0)
@@ -137,7 +141,7 @@ class Gossip:
         prefix = f"Gossip(graph={self.graph!r}) with compressor="
         codec: Any
         for codec in list_compressors(compressor):
-            if not all(hasattr(codec, name) for name in ("length", "encode", "sum")):
+            if not traits_of(codec).is_codec:
                 raise UsageError(
                     f"{prefix}{codec!r}: it needs all ranks at once; choose 'int8' or 'top_k'"
                 )

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from mpitrain.compressors import Compressor, RankContext
+from mpitrain.compressors.protocol import traits_of
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers import topology
 from mpitrain.synchronizers.compressed import bucket_compressor, tensor_bounds
@@ -281,9 +282,9 @@ def encode_difference(
     compressor: Compressor, part: Part, estimate: torch.Tensor, context: RankContext
 ) -> torch.Tensor:
     """Encode `part.span - estimate` into the first half of the result, and update `estimate`."""
-    if hasattr(compressor, "drawn"):
+    if with_seed := traits_of(compressor).with_seed:
         seed = context._replace(place=part.span.storage_offset()).seed(context.rank)
-        compressor = compressor.drawn(seed)
+        compressor = with_seed(seed)
     difference, lengths = part.span - estimate, _lengths(compressor, part)
     pair = torch.zeros(2 * sum(lengths), dtype=torch.uint8, device=difference.device)
     message = pair[: sum(lengths)]

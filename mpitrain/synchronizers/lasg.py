@@ -77,7 +77,9 @@ class LASG:
     max_delay: int = 1
     rule: str = "last_upload"
     start: int = 0
+    replaces_step: ClassVar[bool] = True
     sends_gradients: ClassVar[bool] = True
+    supports_hierarchy: ClassVar[bool] = False  # each rank decides whether it uploads
 
     def __post_init__(self) -> None:
         checks.in_range(self, threshold=(0, inf))

@@ -35,6 +35,7 @@ class MajorityVote:
     """
 
     codec: ClassVar[Votes] = Votes()
+    replaces_step: ClassVar[bool] = True
     sends_gradients: ClassVar[bool] = True
 
     def check(self, size: int, compressor: CompressorOption) -> None:

@@ -52,6 +52,7 @@ class OneBitAdam:
 
     start: int = 1000
     codec: ClassVar[ScaledSigns] = ScaledSigns(MAX_UPDATE)
+    replaces_step: ClassVar[bool] = True
     sends_gradients: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

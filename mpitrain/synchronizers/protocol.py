@@ -1,12 +1,13 @@
 """The interfaces of transports and synchronizers."""
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 from mpitrain.compressors import ByName, Compressor
 from mpitrain.gradients.arena import Arena, Part
 from mpitrain.synchronizers.rounds import Rounds, Tools
 from mpitrain.utils.protocols import Work
+from mpitrain.utils.traits import Trait, Traits
 
 CompressorOption = Compressor | ByName | None  # the `compressor` argument, once checked
 
@@ -35,19 +36,35 @@ class Transport(Protocol):
 
 
 class Synchronizer(Protocol):
-    """The options of a synchronization method, as a frozen value.
-
-    Optional members:
-
-        check(size, compressor)   raises UsageError if it cannot work with these
-        default_compressor        the compressor to use if the program gives none
-        check_optimizer(inner)    raises UsageError if it cannot work with the wrapped optimizer
-        codec                     the compressor that it applies itself, in `step()`; the gradients
-                                  of a warm-up stay dense
-        sends_gradients = True    it sends gradients instead of parameter deltas
-        keeps                     names of its per-parameter checkpoint state; by default
-                                  ("moves",), the error-feedback residuals of the deltas
-    """
+    """The options of a method, as a frozen value. For optional members see `SynchronizerTraits`."""
 
     def rounds(self, tools: Tools) -> Rounds:
         """Create the state of this method for an optimizer."""
+
+
+class SynchronizerTraits(Traits):
+    """What a synchronizer may declare, each as an attribute or a method of that name."""
+
+    # It decides when the optimizer steps, which needs DistributedOptimizer. None: see its rounds.
+    replaces_step = Trait[bool | None](None)
+    sends_gradients = Trait(False)  # instead of parameter deltas
+    own_pace = Trait(False)  # ranks make different numbers of steps
+    # Every rank waits for all others when it sends, as NCCL requires.
+    waits_for_all_ranks = Trait(True, derive=lambda traits: not traits.own_pace)
+    # The ranks of a node may average exactly before they compress.
+    supports_hierarchy = Trait(True, derive=lambda traits: traits.waits_for_all_ranks)
+    same_order = Trait(True, released="waits")  # of collectives on all ranks, as gloo requires
+    between = Trait("ranks")  # "nodes": backward averages gradients within each node
+    start = Trait(0)  # initial steps that average gradients
+    # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
+    state_kinds = Trait[Sequence[str]](("moves",), released="keeps")
+    default_compressor = Trait[Compressor | None](None)  # if the program gives none
+    codec = Trait[Compressor | None](None)  # that it applies itself; a warm-up stays dense
+    # These two raise UsageError for what it cannot work with.
+    check = Trait[Callable[[int, CompressorOption], None]](lambda size, compressor: None)
+    check_optimizer = Trait[Callable[[Any], None]](lambda optimizer: None)
+
+
+def traits_of(synchronizer: Synchronizer | None) -> SynchronizerTraits:
+    """Return the traits of `synchronizer`. None, which stands for "bsp", has the defaults."""
+    return SynchronizerTraits(synchronizer)

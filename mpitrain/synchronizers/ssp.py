@@ -3,7 +3,7 @@
 import time
 from collections import deque
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.delayed_reduce import PipelinedMethod, check_no_feedback, fill
@@ -36,6 +36,8 @@ class SSP:
 
     bound: int = 3
     start: int = 0
+    replaces_step: ClassVar[bool] = True
+    waits_for_all_ranks: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         checks.steps(self, bound=0, start=0)

@@ -36,7 +36,9 @@ class Stale:
 
     steps: int = 1
     start: int = 0
+    replaces_step: ClassVar[bool] = True
     sends_gradients: ClassVar[bool] = True
+    waits_for_all_ranks: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         checks.steps(self, steps=1, start=0)

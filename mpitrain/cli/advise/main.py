@@ -13,6 +13,7 @@ from mpitrain.cli.common.format import format_table
 from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import constants, links, network, profiles
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers.protocol import traits_of
 
 METHODS = (
     "bf16,int8,int4,power_sgd,top_k,gtop_k,local_sgd,local_sgd+int8,diloco,diloco+int8,"
@@ -91,7 +92,7 @@ def resolve(args: Namespace) -> Namespace:
         args.options[method] = method_spec.options(method)
         config.check_names(method_spec.part_names(method), known, what="method")
         check(method, args.options[method])
-        if args.ddp and isinstance(args.options[method].get("synchronizer"), ranking.NOT_WITH_DDP):
+        if args.ddp and traits_of(args.options[method].get("synchronizer")).replaces_step:
             if args.methods not in (None, "", ALL):
                 raise UsageError(f"method {method!r} needs mt.DistributedOptimizer in place of DDP")
             del args.options[method]

@@ -15,13 +15,12 @@ from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import ASP, LASG, SSP, Backup, MajorityVote, OneBitAdam, Stale
+from mpitrain.synchronizers import LASG
 
 BASELINE = 'schedule="wait_free"'
 REFERENCE_SPEEDS = Speeds()
 DDP_BASELINE = "plain DDP"
 DDP_FIRST_BUCKET_BYTES, DDP_BUCKET_BYTES = 1 << 20, 25 << 20  # torch's defaults
-NOT_WITH_DDP = ASP, SSP, Backup, MajorityVote, OneBitAdam, Stale  # they replace optimizer.step()
 
 
 class Row(NamedTuple):

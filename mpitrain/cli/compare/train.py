@@ -18,6 +18,7 @@ from mpitrain.cli.common.optimizers import MakeOptimizer
 from mpitrain.cli.compare.tasks import Task
 from mpitrain.comm import threaded
 from mpitrain.optim.optimizer import DistributedOptimizer
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.ssp import SSP
 
 TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
@@ -86,7 +87,7 @@ def train_ranks(
     models = [copy.deepcopy(initial) for _ in range(ranks)]  # the threads share one generator
     synchronizer = options.get("synchronizer", "bsp")
     shared = SharedUpdate(initial, make_optimizer) if synchronizer == "bsp" else None
-    timing_matters = isinstance(synchronizer, SSP) or getattr(synchronizer, "own_pace", False)
+    timing_matters = isinstance(synchronizer, SSP) or traits_of(synchronizer).own_pace
     slow = slow if timing_matters else 1.0
 
     def program(comm: threaded.Comm) -> History:

@@ -11,13 +11,15 @@ from typing import Any, NamedTuple
 
 import torch
 
+from mpitrain import synchronizers
 from mpitrain.cli.common.method_spec import Options
 from mpitrain.cli.perfmodel.event_clock import Message
 from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
 from mpitrain.compressors.hierarchical import node_split
-from mpitrain.optim.strategy import compressor_of, waits_for_all_ranks
+from mpitrain.compressors.protocol import traits_of
+from mpitrain.optim.strategy import compressor_of
 
 SIDES = 2.5  # (rows + columns) / sqrt(rows * columns) of such a matrix
 
@@ -44,7 +46,7 @@ def is_hierarchical(options: Options, cluster: Cluster) -> bool:
         1 < cluster.per_node < cluster.size
         and not cluster.flat
         and bool(compressor and node_split(compressor))
-        and waits_for_all_ranks(options.get("synchronizer"))
+        and synchronizers.traits_of(options.get("synchronizer")).supports_hierarchy
     )
 
 
@@ -90,7 +92,7 @@ def exchange_for(compressor: Any, count: int, cluster: Cluster) -> Exchange | No
         if ceil(share * count) * rounds >= count:
             return None
         return Exchange(lambda n: 8 * ceil(share * n), (cluster.sendrecv,) * rounds, rounds)
-    if not hasattr(compressor, "length"):
+    if not traits_of(compressor).is_codec:
         return _all_reduce_exchange(compressor, cluster)
     length = compressor.length
     if compressor.talk is not gathered:  # all-to-all, then an all-gather of the means

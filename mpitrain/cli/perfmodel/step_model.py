@@ -33,6 +33,7 @@ from mpitrain.synchronizers import (
     topology,
 )
 from mpitrain.synchronizers.averaging import period_from_timing
+from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.replica import PART_BYTES
 
 ROUNDS = 4  # synchronization rounds until the step time is steady
@@ -102,7 +103,7 @@ def with_straggler(
     if slow == 1:
         return predict(profile)
     straggler = predict(slow_down(profile, slow))
-    if not getattr(synchronizer, "own_pace", False):
+    if not traits_of(synchronizer).own_pace:
         return straggler
     usual = predict(profile)
     ratio = straggler.seconds / usual.seconds
@@ -202,14 +203,14 @@ def _encoded_bytes(profile: Profile, exchange: Exchange) -> float:
 def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: float) -> Step:
     """Predict a local step plus its share of one synchronization."""
     compressor, synchronizer = options.get("compressor"), options["synchronizer"]
-    if hasattr(synchronizer, "check"):
-        synchronizer.check(cluster.size, compressor)
-    if hasattr(synchronizer, "codec"):
-        options = {**options, "compressor": synchronizer.codec}
+    traits = traits_of(synchronizer)
+    traits.check(cluster.size, compressor)
+    if traits.codec is not None:
+        options = {**options, "compressor": traits.codec}
     if isinstance(synchronizer, Gossip):
         return _gossip_step(profile, synchronizer, compressor, cluster, speed)
     local = Step(profile.forward + profile.backward, 0.0)
-    if getattr(synchronizer, "between", "ranks") == "nodes":
+    if traits.between == "nodes":
         if cluster.per_node > 1:
             node = make_cluster(cluster.machine, cluster.per_node, cluster.per_node)
             local = dense_step(profile, "wait_free", node)

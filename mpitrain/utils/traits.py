@@ -1,0 +1,37 @@
+"""Reads the optional members of compressors and synchronizers, which say what they can do."""
+
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+_MISSING: Any = object()
+
+
+class Traits:
+    """A read-only view of one method. A subclass lists each `Trait` of a protocol."""
+
+    def __init__(self, method: Any) -> None:
+        self.method = method
+
+
+class Trait(Generic[T]):
+    """An attribute that a method may define, under this name or under the `released` one.
+
+    If it has neither, the value is derive(traits), or without that function `default`.
+    """
+
+    def __init__(
+        self, default: T, *, released: str = "", derive: Callable[[Any], T] | None = None
+    ) -> None:
+        self._default, self._released, self._derive = default, released, derive
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._names = (self._released, name) if self._released else (name,)
+
+    def __get__(self, traits: Traits | None, owner: type) -> T:
+        if traits is None:
+            return self._default
+        for name in self._names:
+            if (value := getattr(traits.method, name, _MISSING)) is not _MISSING:
+                return value
+        return self._default if self._derive is None else self._derive(traits)
