@@ -382,7 +382,7 @@ RENAMED = {
     "parted=split_state told=describe_unused",
     "drift": "Drift=DriftCheck EVERY=DRIFT_INTERVAL FAR=DRIFT_TOLERANCE",
     "hyperparameters": "Also=CombinedChecksum Told=Checksum",
-    "methods": "Method=Strategy",
+    "methods": "Method=Strategy RESIDUALS=optim.method_state:RESIDUALS",
     "worth": "AFTER=BENCHMARK_STEP GAIN=MIN_SPEEDUP SETTLED=WARMUP_STEPS TURN=TRIAL_STEPS "
     "TURNS=TRIALS Tried=CompressionTuner Worth=CompressionBenchmark",
     # runtime

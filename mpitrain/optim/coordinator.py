@@ -113,7 +113,16 @@ class Coordinator:
         self.release.atexit = False
         hooks = Hooks(params)
         self.strategy = strategy = Strategy(
-            comm, model, optimizer, params, names, options, sync, hooks.feed, cleanup
+            comm=comm,
+            model=model,
+            optimizer=optimizer,
+            params=params,
+            names=names,
+            options=options,
+            sync=sync,
+            set_hooks=hooks.feed,
+            cleanup=cleanup,
+            others=dict(model.named_parameters()),
         )
         channel, group = strategy.channel, strategy.gradient_comm
         control = None if strategy.between_nodes else comm.control  # it spans all ranks

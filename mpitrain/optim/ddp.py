@@ -169,11 +169,21 @@ class DDPState:
         cleanup = ExitStack()  # no callback may refer to this object
         self._release = weakref.finalize(self, cleanup.close)
         self._release.atexit = False
-        parts = self.comm, ddp.module, optimizer, params, names, options
         weak_optimizer: Any = optimizer and weakref.proxy(optimizer)  # `cleanup` refers to `sync`
         sync = SchedulerSync(weak_optimizer, scaler)
         self._strategy = strategy = Strategy(
-            *parts, sync, lambda on: None, cleanup, ignored=ddp.parameters_to_ignore
+            comm=self.comm,
+            model=ddp.module,
+            optimizer=optimizer,
+            params=params,
+            names=names,
+            options=options,
+            sync=sync,
+            set_hooks=lambda on: None,
+            cleanup=cleanup,
+            others={
+                n: p for n, p in ddp.module.named_parameters() if n not in ddp.parameters_to_ignore
+            },
         )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         reducer.strategy, reducer.finish = strategy, self._end_backward
@@ -314,7 +324,7 @@ class DDPState:
         """
         if self._discarded is not None:
             self._discarded.roll_back()
-        return self._strategy.state_dict()
+        return self._strategy.state.state_dict()
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, and loads on any number of them.
@@ -334,7 +344,7 @@ class DDPState:
         """
         if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
             raise UsageError(f"{state_dict!r:.60} is not the state dict of a DDP model's method")
-        self._open().load_state_dict(state_dict)
+        self._open().state.load_state_dict(state_dict)
         if self._discarded is not None:
             self._discarded.forget()
 

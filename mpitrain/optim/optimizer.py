@@ -474,7 +474,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         if self._coordinator is None or not self._parts.strategy.stateful:
             return state_dict
-        extra = {"plan": self.communication_plan(), "method": self._parts.strategy.state_dict()}
+        extra = {
+            "plan": self.communication_plan(),
+            "method": self._parts.strategy.state.state_dict(),
+        }
         return {**state_dict, "mpitrain": extra}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -487,7 +490,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parts.update.load_state_dict(plain)
         if extra is not None:
             self.resume_plan(extra["plan"])
-            parts.strategy.load_state_dict(extra["method"])
+            parts.strategy.state.load_state_dict(extra["method"])
 
     def register_state(self, *objects: Any) -> None:
         """Register the schedulers and the GradScaler, in the same order on all ranks.
@@ -507,12 +510,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         It does not communicate. After `full_state_dict` it is equal on all ranks.
         """
-        method = self._parts.strategy.state()
+        method = self._parts.strategy.state.collect()
         return {"plan": {**self.communication_plan(), "method": method}, "rows": {}}
 
     def load_communication_state(self, state: dict[str, Any]) -> list[str]:
         """Load the same `communication_state` on all ranks; return what is dropped, in words."""
-        return self._parts.strategy.load(state["plan"].get("method", {}))
+        return self._parts.strategy.state.load(state["plan"].get("method", {}))
 
     def communication_plan(self) -> dict[str, Any]:
         """Return the schedule and the bucket assignment as plain values, for `resume_plan`."""

@@ -114,6 +114,12 @@ class ResidualCarryover:
         return (torch.add(grad, self._residuals[key].to(grad), alpha=self._scale()),)
 
 
+def split_key(key: str) -> tuple[str, str]:
+    """Return the note, or "", and the parameter name in a key of `State`."""
+    note, _, name = key[1:].partition(":") if key.startswith(":") else ("", "", key)
+    return note, name
+
+
 def split_state(
     state: State, names: Sequence[str], is_used: Callable[[str, str, int], bool]
 ) -> tuple[State, Unused]:
@@ -123,7 +129,7 @@ def split_state(
     unused: Unused = {}
     for kind, tensors in state.items():
         for key, tensor in tensors.items():
-            note, _, name = key[1:].partition(":") if key.startswith(":") else ("", "", key)
+            note, name = split_key(key)
             if name not in indices or is_used(kind, note, indices[name]):
                 used[kind][key] = tensor
             elif tensor.any():

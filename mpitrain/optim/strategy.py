@@ -1,16 +1,14 @@
-"""Combines the compressor and the synchronizer of one optimizer, and holds their state.
+"""Combines the compressor and the synchronizer of one optimizer.
 
 `transport` reduces gradient buckets, dense or compressed. `rounds` decides after each step whether
-the ranks synchronize. Stored state is {"rounds": ..., "kept": {kind: {parameter name: tensor}}}.
-A save inside `averaged_model()` adds "replica"; see `model_average`.
+the ranks synchronize. `state` is what a checkpoint holds of both.
 """
 
-import copy
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from math import hypot, inf
+from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,32 +18,27 @@ from mpitrain import compressors
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
-from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierarchy
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
-from mpitrain.optim.residual_carryover import ResidualCarryover, State, describe_unused, split_state
+from mpitrain.optim.residual_carryover import ResidualCarryover
 from mpitrain.optim.step_checks import IdleOptimizerCheck, SameBatchesCheck
-from mpitrain.synchronizers import outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.rounds import EveryStep, NamedState, Rounds, Tools
+from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.user_code import warn
 
-CARRIED = ("gradients", "moves")  # the kinds of residuals that any other method can apply
-CODEC = "codec residuals"  # those of a synchronizer's own codec, in units of its own
-RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
@@ -53,11 +46,12 @@ class Strategy:
     """What the ranks send and when. The constructor is collective.
 
     set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
-    `ignored` names the parameters of `model` that are each rank's own.
+    `others` are the model's parameters that all ranks share, whether trained or not.
     """
 
     def __init__(
         self,
+        *,
         comm: Comm,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
@@ -67,7 +61,7 @@ class Strategy:
         sync: SchedulerSync,
         set_hooks: Callable[[bool], None],
         cleanup: ExitStack,
-        ignored: Container[str] = (),
+        others: Mapping[str, torch.Tensor],
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
@@ -98,16 +92,19 @@ class Strategy:
         self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
         self._carryover = ResidualCarryover(params, self._loss_scale)
         cleanup.callback(self._carryover.remove_hooks)
-        self._states: list[tuple[str, Any]] = []  # (kind, per-parameter state)
-        self._loaded: State = {}  # for states that the synchronizer creates later
-        self._averaged = True  # whether all ranks hold the same state
+        self.state = MethodState(comm, names, options, self._carryover)
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
         self._configure_compression(dense)
         trained = dict(zip(names, params, strict=True))
-        others = {name: p for name, p in model.named_parameters() if name not in ignored}
         self.model_average = ModelAverage(comm, self.rounds, trained, others, self._model_buffers)
+        self.state.attach(
+            rounds=self.rounds,
+            transport=self.transport,
+            codecs=self.codecs,
+            model_average=self.model_average,
+        )
         self._add_checks()
 
     def _add_checks(self) -> None:
@@ -165,13 +162,24 @@ class Strategy:
         self._pipeline = Pipeline(channels, self._meter, lockstep=synchronizer is not None)
         if comm.size > 1 and not self.between_nodes:
             self.transport = self._new_transport(self._loss_scale, self._hierarchy)
-            self._states.append(("gradients", self.transport.residuals))
+            self.state.register("gradients", self.transport.residuals)
         if self._hierarchy is not None and synchronizer is None:
             self._poll_in_backward()
         if synchronizer is not None:
-            parts = comm, self._optimizer, params, self.codecs, buffers, self._meter
-            calls = self._reduce_gradients, self._lend_transport, self._register, self._open_channel
-            self.rounds = make_rounds(synchronizer, Tools(*parts, *calls, self._sync))
+            tools = Tools(
+                comm=comm,
+                optimizer=self._optimizer,
+                params=params,
+                codes=self.codecs,
+                buffers=buffers,
+                meter=self._meter,
+                feed=self._reduce_gradients,
+                carry=self._lend_transport,
+                keep=self.state.register,
+                lane=self._open_channel,
+                companions=self._sync,
+            )
+            self.rounds = make_rounds(synchronizer, tools)
 
     def _poll_in_backward(self) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.
@@ -209,9 +217,9 @@ class Strategy:
         hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
         transport = self._new_transport(lambda: 1.0, hierarchy)
         if self._own_codec is not None:
-            self._register(CODEC, transport.residuals)
+            self.state.register(CODEC, transport.residuals)
         elif not self._sends_gradients:
-            self._register("moves", transport.residuals)
+            self.state.register("moves", transport.residuals)
         elif isinstance(self.transport, CompressedTransport):
             transport.residuals = self.transport.residuals
         return transport
@@ -221,10 +229,6 @@ class Strategy:
         self._set_hooks(on)
         if isinstance(self.transport, CompressedTransport) and not (on or self._sends_gradients):
             self._carryover.add("gradients", self.transport.residuals.release())
-
-    def _register(self, kind: str, state: NamedState) -> None:
-        state.load_state_dict(self._names, self._loaded.get(kind, {}))
-        self._states.append((kind, state))
 
     def _max(self, values: torch.Tensor) -> None:
         self.channel.all_reduce(values, op="max", what="costs").wait()
@@ -276,27 +280,18 @@ class Strategy:
     def step(self) -> bool:
         """Commit the residuals and synchronize if due; return whether a round has ended."""
         self._meter.step(self._nbytes)
-        self._averaged = False
+        self.state.averaged = False
         if not self.stateful:
             return True
         self._idle.restart(stepping=False)
         if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
             self.transport.residuals.commit(self._discarded)
-        if self._loaded and self.rounds.local:
-            self._release_loaded()
+        if self.rounds.local:
+            self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
         if round_ended and self._tuner is not None:
             self._tuner.step(warns=self._comm.rank == 0)
         return round_ended
-
-    def _release_loaded(self) -> None:
-        """Drop what the synchronizer's states have taken, by its first local step."""
-        frozen = {n for n, p in zip(self._names, self._params, strict=True) if not p.requires_grad}
-        kept = {
-            kind: {key: tensor for key, tensor in tensors.items() if key in frozen}
-            for kind, tensors in self._loaded.items()
-        }
-        self._loaded = {kind: tensors for kind, tensors in kept.items() if tensors}
 
     def zero_grad(self) -> None:
         """Discard the residuals of the backward passes after the last step."""
@@ -317,14 +312,13 @@ class Strategy:
     def nbytes(self) -> tuple[int, int]:
         """The bytes sent, and those of dense gradients. Cheap, unlike `traffic`."""
         meter = self._meter
-        return int(meter.sent if self._states or self.rounds.local else meter.dense), int(
-            meter.dense
-        )
+        sent = meter.sent if self.state.parts or self.rounds.local else meter.dense
+        return int(sent), int(meter.dense)
 
     @property
     def traffic(self) -> Traffic:
         meter, rounds = self._meter, self.rounds
-        residual = hypot(*(state.norm() for kind, state in self._states if kind in RESIDUALS))
+        residual = self.state.residual_norm()
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
         counts = late, int(meter.within_node), meter.skipped
         return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts)
@@ -340,112 +334,19 @@ class Strategy:
         """Drain, then average residuals and per-rank optimizer state. Collective."""
         self.drain()
         self.model_average.rewind_generators()
-        if isinstance(self.transport, CompressedTransport):
-            self.transport.clear_rounding_errors()
-        for kind, state in self._states:
-            if kind in RESIDUALS:
-                state.average(self._mean)
-        self._carryover.average(self._mean)
+        self.state.average(self._mean)
         if self.rounds.local:
             average_optimizer_state(self._optimizer, self._comm)
-        self._averaged = True
 
     def continue_from(self, old: "Strategy") -> None:
         """Take over the state and the counters of a drained Strategy with other parameters."""
         names = dict(zip(map(id, self._params), self._names, strict=True))
         old_names = zip(old._names, old._params, strict=True)
-        self.load(_renamed(old.state(), {name: names.get(id(p), name) for name, p in old_names}))
+        new_names = {name: names.get(id(param), name) for name, param in old_names}
+        self.state.load(renamed(old.state.collect(), new_names))
         self._carryover.replace(old._carryover)
-        self._averaged = old._averaged
+        self.state.averaged = old.state.averaged
         vars(self._meter).update(vars(old._meter))
-
-    def state(self) -> dict[str, Any]:
-        """Return what a checkpoint holds, which is equal on all ranks after `average`."""
-        loaded = self._loaded if isinstance(self.rounds, LocalRounds) else {}
-        kept = {kind: dict(tensors) for kind, tensors in loaded.items()}
-        current = [(kind, state.state_dict(self._names)) for kind, state in self._states]
-        for kind, tensors in (*current, *self._carryover.state_dict(self._names).items()):
-            kept.setdefault(kind, {}).update(tensors)
-        state = {"rounds": self.rounds.state(), "kept": kept}
-        if replica := self.model_average.state_dict():
-            state["replica"] = replica
-        return state
-
-    def load(self, saved: dict[str, Any]) -> list[str]:
-        """Load what `state` has returned; return descriptions of the parts that are dropped."""
-        self.model_average.load_state_dict(saved.get("replica", {}))
-        self.rounds.load(saved.get("rounds", {}))
-        if isinstance(self.transport, CompressedTransport):
-            self.transport.clear_rounding_errors()
-        used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
-        registered = "gradients", CODEC, outer_momentum.KIND  # from the start
-        self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
-        for kind, state in self._states:
-            state.load_state_dict(self._names, used.get(kind, {}))
-        self._carryover.replace()
-        if not self._sends_gradients and self._options["schedule"] not in DEFERRED:
-            for kind in CARRIED:
-                self._carryover.add(kind, unused.pop((kind, ""), {}))
-        return describe_unused(unused)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return `state` with the parameter names, and with its owner if it is rank-specific."""
-        if not self.rounds.resumable:
-            warn(
-                "state_dict() lacks the updates that this synchronizer has in flight: "
-                "call synchronize() on all ranks first, or save with mt.Checkpoints"
-            )
-        state, rank, size = self.state(), self._comm.rank, self._comm.size
-        residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
-        own = size > 1 and not self._averaged and (residuals or not self.rounds.level)
-        own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
-        return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load what `state_dict` has returned. Parameters match by position, as in torch."""
-        names = dict(zip(state["names"], self._names, strict=False))
-        dropped = self.load(_renamed(copy.deepcopy(state), names))  # it may view our own buffers
-        owner, rank, size = state["owner"], self._comm.rank, self._comm.size
-        self._averaged = owner is None
-        if dropped and rank == 0:
-            warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
-        if owner not in (None, [rank, size]) and rank < 2:
-            sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
-            lost = "local steps and outer momentum" if sharded else "residuals and local steps"
-            warn(
-                f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
-                f"so the {lost} of the other ranks are lost: save one on each rank, or call "
-                "full_state_dict() on all ranks and save that"
-            )
-
-    def _uses(self, kind: str, note: str, index: int) -> bool:
-        """Say whether saved state of this kind is of use for parameter number `index`."""
-        if kind == CODEC:
-            return self._comm.size > 1 and getattr(self._own_codec, "feedback", False)
-        if kind == "gradients":
-            compressed = isinstance(self.transport, CompressedTransport)
-            used = compressed and (self._sends_gradients or not self.rounds.local)
-        else:
-            kinds = self._traits.state_kinds
-            sends_deltas = isinstance(self.rounds, LocalRounds) and not self._sends_gradients
-            used = sends_deltas and kind in kinds
-        if not used or kind not in RESIDUALS:
-            return used
-        codec = self.codecs.get(index)
-        return codec is not None and (
-            note in compressors.traits_of(codec).state_names if note else codec.feedback
-        )
-
-
-def _renamed(state: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
-    """Return `state` with other parameter names in its keys, "NAME" or ":note:NAME"."""
-
-    def rename(key: str) -> str:
-        start = key.find(":", 1) + 1 if key.startswith(":") else 0
-        return key[:start] + names.get(key[start:], key[start:])
-
-    kept = {kind: {rename(k): v for k, v in held.items()} for kind, held in state["kept"].items()}
-    return {**state, "kept": kept}
 
 
 def _compresses_between_nodes(comm: Comm, options: Options) -> bool:

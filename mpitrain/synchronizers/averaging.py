@@ -203,7 +203,9 @@ class Averaging(LocalMethod):
         self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
             pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
-            self._fragments = [Fragment(each, tools.carry(), outer) for each, outer in pairs]
+            self._fragments = [
+                Fragment(each, tools.new_transport(), outer) for each, outer in pairs
+            ]
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
         self._anchors_equal, self._loaded_anchors = False, {}
@@ -289,7 +291,7 @@ class Averaging(LocalMethod):
         self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
 
     def _new_replica(self, order: Sequence[int]) -> Replica:
-        return Replica(self._tools.params, self._tools.codes, order, self._in_place)
+        return Replica(self._tools.params, self._tools.codecs, order, self._in_place)
 
     def _in_flight(self) -> list[Fragment]:
         return [fragment for fragment in self._fragments if fragment.countdown]
@@ -298,7 +300,7 @@ class Averaging(LocalMethod):
         """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
         tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
         if not self._anchors_equal:  # a forward pass may have changed weights on each rank
-            if tools.codes:  # a broadcast can cost as much as dozens of compressed rounds
+            if tools.codecs:  # a broadcast can cost as much as dozens of compressed rounds
                 tools.meter.send(broadcast_anchors(replicas, tools.comm, if_different=True), 1)
             else:
                 broadcast_anchors(replicas, tools.comm, if_different=False)

@@ -57,8 +57,8 @@ class BackgroundThread:
         self.round_due = False
         self.steps = 0  # of the model since `pop_steps`
         self.late = 0  # submissions that came too late
-        self.status = StatusExchange(tools.lane("clerks"), tools.comm.rank, tools.comm.size)
-        self._arrivals = tools.lane("arrivals")
+        self.status = StatusExchange(tools.open_channel("clerks"), tools.comm.rank, tools.comm.size)
+        self._arrivals = tools.open_channel("arrivals")
         self._report, self._serve, self._consume = report, serve, consume
         self._phase = TRAINING
         self._poll_now = threading.Event()

@@ -15,7 +15,7 @@ class CustomRounds:
 
     def __init__(self, rounds: Rounds, tools: Tools) -> None:
         self._rounds, self._params = rounds, tools.params
-        self._loss_scale = LossScale(tools.companions)
+        self._loss_scale = LossScale(tools.scheduler_sync)
         self.user_options = UserOptions(tools.optimizer)
 
     def __getattr__(self, name: str) -> Any:

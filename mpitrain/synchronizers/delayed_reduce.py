@@ -83,7 +83,7 @@ class ReduceQueue:
     transport: CompressedTransport  # likewise
 
     def __init__(self, tools: Tools, part_bytes: int = PART_BYTES) -> None:
-        self._tools, self.channel = tools, tools.lane("who trains")
+        self._tools, self.channel = tools, tools.open_channel("who trains")
         self._part_bytes = part_bytes
         self._indices: list[int] | None = None
         self._in_flight: deque[ReduceBuffer] = deque()
@@ -107,10 +107,10 @@ class ReduceQueue:
         if not self.has_new_params():
             return
         if self._indices is None:
-            self.transport, self._indices = self._tools.carry(), []
+            self.transport, self._indices = self._tools.new_transport(), []
         params = self._tools.params
         self._indices = sorted(self._indices + trainable(params, self._indices))
-        self.replica = Replica(params, self._tools.codes, self._indices, False, self._part_bytes)
+        self.replica = Replica(params, self._tools.codecs, self._indices, False, self._part_bytes)
         self._free = [ReduceBuffer(self.replica, self.replica.flats, len(params))]
 
     def snapshot(self) -> None:

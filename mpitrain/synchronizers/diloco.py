@@ -98,11 +98,11 @@ class OuterSGD(OuterUpdate):
     def __init__(self, options: DiLoCo, tools: Tools) -> None:
         self._options = options
         # The all-gather of a sharded step could be neither compressed nor hidden by the delay.
-        sharded = options.shard_state and options.momentum and not (tools.codes or options.delay)
+        sharded = options.shard_state and options.momentum and not (tools.codecs or options.delay)
         self._shards = Shards(tools) if sharded and tools.comm.size > 1 else None
         self._velocity = OuterMomentum(tools.params, tools.comm, self._shards)
         if options.momentum:
-            tools.keep(KIND, self._velocity)
+            tools.register_state(KIND, self._velocity)
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         self._velocity.split(orders)

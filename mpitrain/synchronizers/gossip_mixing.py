@@ -68,8 +68,8 @@ class GossipMixing(LocalMethod):
         self._all_links = all_links or [link for turn in range(period) for link in links(turn)]
         self._overlap, self._consensus, self.lockstep = overlap, consensus, waits
         self._rank, self._size = tools.comm.rank, tools.comm.size
-        self._channel = tools.lane("gossip")
-        self._count_channel = None if waits else tools.lane("exchanges")
+        self._channel = tools.open_channel("gossip")
+        self._count_channel = None if waits else tools.open_channel("exchanges")
         self._steps = self._exchanges = self._age = 0  # the age is the steps since an exchange
         self._in_flight: list[Message] = []
         self._buffers: dict[tuple[int, int], torch.Tensor] = {}  # by matching and part
@@ -88,12 +88,12 @@ class GossipMixing(LocalMethod):
     def snapshot(self) -> None:
         if not hasattr(self, "_replica"):
             params = self._tools.params
-            self._replica = Replica(params, self._tools.codes, trainable(params))
+            self._replica = Replica(params, self._tools.codecs, trainable(params))
         replica = self._replica
         self._weights.fill_(1.0)
         self._excess = replica.zeros() if self._push_sum else {}
         self._estimates.clear()
-        if not self._tools.codes:
+        if not self._tools.codecs:
             return
         replica.read_params()
         for to, source, *_ in self._all_links:
@@ -179,7 +179,7 @@ class GossipMixing(LocalMethod):
         old, params = self._replica, self._tools.params
         if not (new := trainable(params, old.indices)):
             return False
-        self._replica = replica = Replica(params, self._tools.codes, sorted(old.indices + new))
+        self._replica = replica = Replica(params, self._tools.codecs, sorted(old.indices + new))
         if self._excess:
             excess = dict(zip(old.indices, old.views_of(self._excess), strict=True))
             self._excess = replica.zeros()

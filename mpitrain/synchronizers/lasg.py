@@ -221,7 +221,7 @@ class StoredUploads:
 
     def __init__(self, tools: Tools) -> None:
         self._rank, self._size = tools.comm.rank, tools.comm.size
-        self._upload, self._download = tools.lane("uploads"), tools.lane("means")
+        self._upload, self._download = tools.open_channel("uploads"), tools.open_channel("means")
         self._bounds = cache(lambda count: numpy.array(chunk_bounds(count, tools.comm.size)))
         self._rows: dict[int, Tensor] = {}  # by part; one row for each rank
 

@@ -80,7 +80,7 @@ class LocalMethod(ABC):
         """Make sharded state whole. `snapshot` is called before the next step. Collective."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the checkpoint state, except what is registered with `Tools.keep`. Local."""
+        """Return the checkpoint state, except what is registered with `Tools.register_state`. Local."""
         return {}
 
     @abstractmethod
@@ -108,8 +108,10 @@ class LocalRounds(Rounds):
         self.user_options = UserOptions(tools.optimizer)
         self._tools, self._method, self._start = tools, method, start
         self._loss = loss or (lambda: 0.0)
-        self._loss_scale = LossScale(tools.companions)
-        self._status = StatusExchange(tools.lane("meetings"), tools.comm.rank, tools.comm.size)
+        self._loss_scale = LossScale(tools.scheduler_sync)
+        self._status = StatusExchange(
+            tools.open_channel("meetings"), tools.comm.rank, tools.comm.size
+        )
         self._steps = self._steps_since_event = 0
         self._step_seconds, self._event_time = 0.0, time.perf_counter()
         self._has_snapshot = self._joining = self._warned = False
@@ -190,7 +192,7 @@ class LocalRounds(Rounds):
     def _set_local(self, local: bool) -> None:
         self.local = local
         self._steps_since_event, self._event_time = 0, time.perf_counter()
-        self._tools.feed(not local)
+        self._tools.reduce_gradients(not local)
 
     def _run(self, event: int) -> None:
         gather = self.uneven or self._method.needs_status(event)

@@ -34,7 +34,7 @@ class MomentumExchange(DelayedGradients):
 
     def __init__(self, tools: Tools, codec: Any) -> None:
         super().__init__(tools, depth=0)
-        self._transport = tools.carry()
+        self._transport = tools.new_transport()
         self._large: dict[int, Compressor] = assign_compressors(codec, tools.params)
         self._codes: dict[int, Compressor] = {}  # of the parameters that are sent compressed
         self._replica = Replica(tools.params, self._codes, ())

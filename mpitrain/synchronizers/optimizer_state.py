@@ -111,7 +111,7 @@ def sync_schedulers(tools: Tools, summary: Summary) -> None:
     """Copy the scheduler state of the rank with the most steps to the others. Collective."""
     if summary.min_steps == summary.max_steps:
         return
-    comm, companions, leader = tools.comm, tools.companions, summary.leader
+    comm, companions, leader = tools.comm, tools.scheduler_sync, summary.leader
     state: Any = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
     if summary.own.steps < summary.max_steps:
         companions.load(*state)

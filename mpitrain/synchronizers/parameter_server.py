@@ -34,7 +34,7 @@ def shard_bounds(count: int, size: int, servers: Sequence[int]) -> tuple[int, ..
 
 class ParameterServers:
     def __init__(self, tools: Tools, count: int) -> None:
-        self._meter, self._channel = tools.meter, tools.lane("servers")
+        self._meter, self._channel = tools.meter, tools.open_channel("servers")
         servers = choose_servers(tools.comm.nodes, count)
         self._bounds = cache(partial(shard_bounds, size=tools.comm.size, servers=servers))
 

@@ -31,7 +31,7 @@ class NamedState(Protocol):
 
 
 class Tools(NamedTuple):
-    """The argument of `Synchronizer.rounds`."""
+    """The argument of `Synchronizer.rounds`. The properties are plain names for its fields."""
 
     comm: Comm
     optimizer: torch.optim.Optimizer  # the wrapped optimizer
@@ -44,6 +44,30 @@ class Tools(NamedTuple):
     keep: Callable[[str, NamedState], None]  # adds per-parameter state to checkpoints, by name
     lane: Callable[[str], Channel]  # creates a channel; collective
     companions: SchedulerSync  # the schedulers and the GradScaler
+
+    @property
+    def codecs(self) -> dict[int, Compressor]:
+        return self.codes
+
+    @property
+    def reduce_gradients(self) -> Callable[[bool], None]:
+        return self.feed
+
+    @property
+    def new_transport(self) -> Callable[[], CompressedTransport]:
+        return self.carry
+
+    @property
+    def register_state(self) -> Callable[[str, NamedState], None]:
+        return self.keep
+
+    @property
+    def open_channel(self) -> Callable[[str], Channel]:
+        return self.lane
+
+    @property
+    def scheduler_sync(self) -> SchedulerSync:
+        return self.companions
 
 
 class Rounds:

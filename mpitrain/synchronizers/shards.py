@@ -22,7 +22,7 @@ class Shards:
 
     def __init__(self, tools: Tools) -> None:
         self._params, self._meter, self._rank = tools.params, tools.meter, tools.comm.rank
-        self._channel = tools.lane("shards")
+        self._channel = tools.open_channel("shards")
         self._bounds = cache(partial(chunk_bounds, chunks=tools.comm.size))
 
     def slices(self, order: Sequence[int]) -> dict[int, list[slice]]:

@@ -1,0 +1,179 @@
+"""Collects, averages and loads the state of one optimizer's compressor and synchronizer.
+
+Stored state is {"rounds": ..., "kept": {kind: {"NAME" or ":note:NAME": tensor}}}, where NAME is a
+parameter's. A save inside `averaged_model()` adds "replica"; see `model_average`.
+"""
+
+import copy
+from collections.abc import Callable, Sequence
+from math import hypot
+from typing import Any
+
+from torch import Tensor
+
+from mpitrain import compressors
+from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.optim.model_average import ModelAverage
+from mpitrain.optim.options import DEFERRED, Options
+from mpitrain.optim.residual_carryover import (
+    ResidualCarryover,
+    State,
+    describe_unused,
+    split_key,
+    split_state,
+)
+from mpitrain.synchronizers import outer_momentum
+from mpitrain.synchronizers.bsp import BSP
+from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.rounds import NamedState, Rounds
+from mpitrain.utils.protocols import Comm
+from mpitrain.utils.user_code import warn
+
+CARRIED = ("gradients", "moves")  # the kinds of residuals that any other method can apply
+CODEC = "codec residuals"  # those of a synchronizer's own codec, in units of its own
+RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
+
+
+class MethodState:
+    """The stored state of a `Strategy`, which registers its parts and then calls `attach`."""
+
+    def __init__(
+        self, comm: Comm, names: Sequence[str], options: Options, carryover: ResidualCarryover
+    ) -> None:
+        self._comm, self._names, self._carryover = comm, names, carryover
+        self._options, self._traits = options, traits_of(options["synchronizer"])
+        self.parts: list[tuple[str, Any]] = []  # (kind, per-parameter state)
+        self.averaged = True  # whether all ranks hold the same state
+        self._loaded: State = {}  # for parts that the synchronizer creates later
+
+    def register(self, kind: str, part: NamedState) -> None:
+        part.load_state_dict(self._names, self._loaded.get(kind, {}))
+        self.parts.append((kind, part))
+
+    def attach(
+        self,
+        *,
+        rounds: Rounds,
+        transport: BSP | CompressedTransport,
+        codecs: dict[int, compressors.Compressor],
+        model_average: ModelAverage,
+    ) -> None:
+        self._rounds, self._transport = rounds, transport
+        self._codecs, self._model_average = codecs, model_average
+
+    def release_loaded(self, params: Sequence[Tensor]) -> None:
+        """Drop what the synchronizer's parts have taken, by its first local step."""
+        if not self._loaded:
+            return
+        frozen = {n for n, p in zip(self._names, params, strict=True) if not p.requires_grad}
+        kept = {
+            kind: {key: tensor for key, tensor in tensors.items() if key in frozen}
+            for kind, tensors in self._loaded.items()
+        }
+        self._loaded = {kind: tensors for kind, tensors in kept.items() if tensors}
+
+    def residual_norm(self) -> float:
+        return hypot(*(part.norm() for kind, part in self.parts if kind in RESIDUALS))
+
+    def average(self, mean: Callable[[Tensor], None]) -> None:
+        """Average the residuals with the in-place all-reduce `mean`."""
+        if isinstance(self._transport, CompressedTransport):
+            self._transport.clear_rounding_errors()
+        for kind, part in self.parts:
+            if kind in RESIDUALS:
+                part.average(mean)
+        self._carryover.average(mean)
+        self.averaged = True
+
+    def collect(self) -> dict[str, Any]:
+        """Return what a checkpoint holds, which is equal on all ranks after `average`."""
+        loaded = self._loaded if isinstance(self._rounds, LocalRounds) else {}
+        kept = {kind: dict(tensors) for kind, tensors in loaded.items()}
+        current = [(kind, state.state_dict(self._names)) for kind, state in self.parts]
+        for kind, tensors in (*current, *self._carryover.state_dict(self._names).items()):
+            kept.setdefault(kind, {}).update(tensors)
+        state = {"rounds": self._rounds.state(), "kept": kept}
+        if replica := self._model_average.state_dict():
+            state["replica"] = replica
+        return state
+
+    def load(self, saved: dict[str, Any]) -> list[str]:
+        """Load what `collect` has returned; return descriptions of the parts that are dropped."""
+        self._model_average.load_state_dict(saved.get("replica", {}))
+        self._rounds.load(saved.get("rounds", {}))
+        if isinstance(self._transport, CompressedTransport):
+            self._transport.clear_rounding_errors()
+        used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
+        registered = "gradients", CODEC, outer_momentum.KIND  # from the start
+        self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
+        for kind, state in self.parts:
+            state.load_state_dict(self._names, used.get(kind, {}))
+        self._carryover.replace()
+        if not self._traits.sends_gradients and self._options["schedule"] not in DEFERRED:
+            for kind in CARRIED:
+                self._carryover.add(kind, unused.pop((kind, ""), {}))
+        return describe_unused(unused)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return `collect` with the parameter names, and with its owner if it is rank-specific."""
+        if not self._rounds.resumable:
+            warn(
+                "state_dict() lacks the updates that this synchronizer has in flight: "
+                "call synchronize() on all ranks first, or save with mt.Checkpoints"
+            )
+        state, rank, size = self.collect(), self._comm.rank, self._comm.size
+        residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
+        own = size > 1 and not self.averaged and (residuals or not self._rounds.level)
+        own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
+        return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load what `state_dict` has returned. Parameters match by position, as in torch."""
+        names = dict(zip(state["names"], self._names, strict=False))
+        dropped = self.load(renamed(copy.deepcopy(state), names))  # it may view our own buffers
+        owner, rank, size = state["owner"], self._comm.rank, self._comm.size
+        self.averaged = owner is None
+        if dropped and rank == 0:
+            warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
+        if owner not in (None, [rank, size]) and rank < 2:
+            sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
+            lost = "local steps and outer momentum" if sharded else "residuals and local steps"
+            warn(
+                f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
+                f"so the {lost} of the other ranks are lost: save one on each rank, or call "
+                "full_state_dict() on all ranks and save that"
+            )
+
+    def _uses(self, kind: str, note: str, index: int) -> bool:
+        """Say whether saved state of this kind is of use for parameter number `index`."""
+        if kind == CODEC:
+            codec = self._traits.codec
+            return self._comm.size > 1 and codec is not None and codec.feedback
+        if kind == "gradients":
+            compressed = isinstance(self._transport, CompressedTransport)
+            used = compressed and (self._traits.sends_gradients or not self._rounds.local)
+        else:
+            kinds = self._traits.state_kinds
+            sends_deltas = (
+                isinstance(self._rounds, LocalRounds) and not self._traits.sends_gradients
+            )
+            used = sends_deltas and kind in kinds
+        if not used or kind not in RESIDUALS:
+            return used
+        codec = self._codecs.get(index)
+        return codec is not None and (
+            note in compressors.traits_of(codec).state_names if note else codec.feedback
+        )
+
+
+def renamed(state: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
+    """Return `state` with other parameter names in its keys, "NAME" or ":note:NAME"."""
+
+    def rename(key: str) -> str:
+        name = split_key(key)[1]
+        return key.removesuffix(name) + names.get(name, name)
+
+    kept = {kind: {rename(k): v for k, v in held.items()} for kind, held in state["kept"].items()}
+    return {**state, "kept": kept}
