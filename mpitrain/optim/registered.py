@@ -1,0 +1,329 @@
+"""Runs a compressor or synchronizer for a model whose backward torch controls, as under DDP.
+
+A reducer passes the gradients to the `Strategy`, and step hooks on the torch optimizer tell it when
+a step has happened.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import AbstractContextManager, ExitStack
+from math import nan
+from types import SimpleNamespace
+from typing import Any, Protocol
+
+import torch
+from torch.optim import Optimizer
+
+from mpitrain import compressors, trace
+from mpitrain.comm import replicas
+from mpitrain.compressors.stats import Traffic
+from mpitrain.errors import UsageError
+from mpitrain.optim.discarded_gradients import DiscardedGradients, all_cleared
+from mpitrain.optim.optimizer import DistributedOptimizer
+from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
+from mpitrain.optim.strategy import Strategy
+from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils import torch_compat
+from mpitrain.utils.user_code import warn
+
+_states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()  # those with step hooks
+Parameters = dict[str, torch.nn.Parameter]
+
+
+class Reducer(Protocol):
+    accumulating: bool  # whether an earlier backward of this step has been reduced
+
+    def release(self) -> None: ...
+
+
+class RegisteredMethod:
+    """The base of the states that `register_compression` and `register_synchronizer` return.
+
+    Its constructor only checks the arguments. A subclass then calls `_create_strategy` and
+    `_attach`, and later `_before_gradient` and `_end_backward` in each backward.
+    """
+
+    collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
+
+    def __init__(
+        self, params: Parameters, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
+    ) -> None:
+        trained = {name: param for name, param in params.items() if param.requires_grad}
+        self._names, self._params = list(trained), list(trained.values())
+        self._optimizer: Any = None if optimizer is None else torch_optimizer(optimizer)
+        self._options = options = resolve_method(compressor, synchronizer)
+        options.update(schedule="wait_free", algorithm="auto", buffers="local")
+        if traits_of(options["synchronizer"]).replaces_step:
+            raise _replaces_step(options["synchronizer"])
+        if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
+            raise UsageError(f"scaler={scaler!r:.60}: pass a torch.amp.GradScaler, or leave it out")
+        groups: Any = self._optimizer or SimpleNamespace(param_groups=[])
+        check_combination(options, groups)
+        compressors.assign_compressors(options["compressor"], self._params, self._names)
+        if options["synchronizer"] is not None:
+            _check_optimizer(groups, trained)
+        self._scaler = scaler
+        self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
+
+    def _create_strategy(self, model: torch.nn.Module, comm: Any, params: Parameters) -> None:
+        """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
+        self.comm, options, optimizer = comm, self._options, self._optimizer
+        method, traits = options["synchronizer"], traits_of(options["synchronizer"])
+        traits.check(comm.size, options["compressor"])
+        if getattr(comm, "single_queue", False) and not traits.same_order:
+            raise UsageError(
+                f"synchronizer={method!r} communicates in a different order on each rank, which "
+                "this process group cannot: leave out waits, or use mpitrain's backend"
+            )
+        warn_about_combination(options, optimizer, comm)
+        self._compare_options(comm)
+        self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
+        self._release = weakref.finalize(self, cleanup.close)
+        self._release.atexit = False
+        self._strategy = strategy = Strategy(
+            comm=comm,
+            model=model,
+            optimizer=optimizer,
+            params=[params[name] for name in self._names],
+            names=self._names,
+            options=options,
+            sync=SchedulerSync(optimizer and weakref.proxy(optimizer), self._scaler),
+            set_hooks=lambda on: None,
+            cleanup=cleanup,
+            others=params,
+        )
+        cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
+
+    def _compare_options(self, comm: Any) -> None:
+        given = {"scaler": self._scaler is not None, "optimizer": self._optimizer is not None}
+        facts = {**self._options, **given}
+        replicas.compare([(name, repr(value)) for name, value in facts.items()], comm)
+
+    def _attach(self, model: torch.nn.Module, reducer: Reducer) -> None:
+        for other in list(_states):
+            if set(map(id, other._params)) & set(map(id, self._params)):
+                other._detach()  # of an earlier DDP wrapper, as when a framework trains twice
+        self._reducer, strategy, handles = reducer, self._strategy, []
+        self._discarded: DiscardedGradients | None = None
+        if self._optimizer is not None:
+            _states.add(self)
+            handles.append(self._optimizer.register_step_pre_hook(self._before_step))
+            handles.append(self._optimizer.register_step_post_hook(self._after_step))
+        elif strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
+            self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
+        if isinstance(strategy.rounds, LocalRounds):
+            self._cleanup.callback(strategy.rounds.extended_timeout.close)
+            if self.comm.rank == 0 and self.comm.size > 1:
+                handles += UnsyncedWarning(strategy, "state").watch(model)
+        for handle in handles:
+            self._cleanup.callback(handle.remove)
+
+    # -- a training step -------------------------------------------------------------------------
+
+    @torch_compat.disable_dynamo
+    def _before_gradient(self) -> None:
+        """Drop the residuals of a backward whose gradients the program cleared without a step."""
+        if self._awaits_step:
+            self._awaits_step = False
+            if self._discarded is not None:
+                self._discarded.roll_back()
+            elif all_cleared(self._params):
+                self._reducer.accumulating = False
+                self._strategy.zero_grad()
+
+    def _end_backward(self, gradients: list[torch.Tensor]) -> None:
+        strategy = self._strategy
+        if self._optimizer is not None and self._is_out_of_batches():
+            raise UsageError(
+                "DDP's join() runs no optimizer steps on a rank without batches: use "
+                "register_compression without optimizer=, or DistributedOptimizer.join()"
+            )
+        if strategy.rounds.local:
+            finite = self._agree_on_overflow(gradients)
+        else:  # an overflow must not reach the residuals; all ranks see the same gradients
+            finite = not strategy.keeps_state or _all_finite(gradients)
+            if not finite and strategy.needs_scale:
+                self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
+        self._reducer.accumulating = self._awaits_step = finite
+        if not finite:
+            strategy.zero_grad()
+        elif self._optimizer is None:
+            self._step()
+        if self._discarded is not None:
+            self._awaits_step = True
+            if self._is_out_of_batches():  # only the other ranks see the steps
+                self._discarded.forget()
+            elif finite:
+                self._discarded.after_commit()
+
+    def _is_out_of_batches(self) -> bool:
+        return False
+
+    def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
+        """Make all ranks skip a local step if one does, so that their rounds end together."""
+        finite = _all_finite(gradients)
+        if self._scaler is not None and self._scaler.is_enabled():
+            overflow = torch.tensor([float(not finite)], device="cpu")
+            finite = not self.comm.all_reduce(overflow, "max").item()
+            for gradient in () if finite else gradients:
+                gradient.fill_(nan)
+        elif not finite:
+            self._warn_without_scaler("a rank that skips a step misses the end of the round")
+        return finite
+
+    def _warn_without_scaler(self, consequence: str) -> None:
+        if self._scaler is None and not self._warned:
+            self._warned = True
+            warn(
+                f"gradients on rank {self.comm.rank} are not finite. With a GradScaler, pass "
+                f"scaler=scaler when you register the method; without it {consequence}"
+            )
+
+    def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        given = kwargs.get("closure")  # Lightning's; a positional one may be something else
+        closure = self._strategy.before_step(given, lambda: self._awaits_step and len(args) == 1)
+        if given is not None:
+            kwargs["closure"] = closure
+        self._stepping = True
+        self._strategy.rounds.begin()
+
+    def _after_step(self, *_: object) -> None:
+        if self._stepping:  # the hooks run twice if a subclass's step() calls its parent's
+            self._stepping = False
+            self._step()
+
+    @torch.no_grad()
+    def _step(self) -> None:
+        strategy = self._strategy
+        self._reducer.accumulating = self._awaits_step = False
+        if self._owns_buffers and not strategy.rounds.local:
+            strategy.buffers.synchronize()
+        strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
+        strategy.compare_batches(round_ended=strategy.step())
+        if trace.on:
+            trace.note("traffic", nbytes=strategy.nbytes)
+
+    # -- the public methods ----------------------------------------------------------------------
+
+    @property
+    def traffic(self) -> Traffic:
+        """The bytes that this rank has sent, compared with dense gradients in every step."""
+        return self._strategy.traffic
+
+    @property
+    def in_sync(self) -> bool:
+        """Whether all ranks have the same model, which is false within a round of local steps."""
+        return self._strategy.level
+
+    def averaged_model(self) -> AbstractContextManager[None]:
+        """Return a context for evaluation, which changes no bit of the training that follows.
+
+        All ranks must enter it. See `DistributedOptimizer.averaged_model`.
+        """
+        return self._open().model_average.temporarily()
+
+    def synchronize(self) -> None:
+        """End the round of local steps, so that all ranks have the same model. Collective."""
+        self._open().drain()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's residuals, outer momentum and position in the round. Local.
+
+        As in torch, tensors may be references. Save one state dict per rank.
+        """
+        if self._discarded is not None:
+            self._discarded.roll_back()
+        return self._strategy.state.state_dict()
+
+    def full_state_dict(self) -> dict[str, Any]:
+        """Return a state dict that is equal on all ranks, and loads on any number of them.
+
+        All ranks must call it. It ends a round of local steps and averages the per-rank state, the
+        optimizer's too, so take the state dicts of model and optimizer afterwards.
+        """
+        if self._discarded is not None:
+            self._discarded.roll_back(for_save=True)
+        self._open().average()
+        return self.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the result of `state_dict` or `full_state_dict`, on all ranks.
+
+        It warns of state that this method does not use.
+        """
+        if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
+            raise UsageError(f"{state_dict!r:.60} is not the state dict of a registered method")
+        self._open().state.load_state_dict(state_dict)
+        if self._discarded is not None:
+            self._discarded.forget()
+
+    def close(self) -> None:
+        """Synchronize, and let the model average dense gradients again. Collective.
+
+        Further calls do nothing. `traffic` and `state_dict` remain available.
+        """
+        if self._release.alive:
+            try:
+                self._strategy.average()
+            finally:
+                self._detach()
+
+    def _detach(self) -> None:
+        _states.discard(self)
+        self._release()
+        self._reducer.release()
+
+    def _open(self) -> Strategy:
+        if not self._release.alive:
+            raise UsageError(
+                "this state is closed, by close() or by a later registration for its parameters"
+            )
+        return self._strategy
+
+
+def _all_finite(gradients: list[torch.Tensor]) -> bool:
+    sums = [x.sum(dtype=torch.promote_types(x.dtype, torch.float32)) for x in gradients]
+    return not sums or bool(torch.stack([x.to(sums[0].device) for x in sums]).isfinite().all())
+
+
+def torch_optimizer(optimizer: Any) -> Optimizer:
+    """Return `optimizer` without the wrappers of Accelerate and Lightning."""
+    while isinstance(getattr(optimizer, "optimizer", None), Optimizer):
+        optimizer = optimizer.optimizer
+    if isinstance(optimizer, DistributedOptimizer) or not isinstance(optimizer, Optimizer):
+        raise UsageError(f"optimizer={optimizer!r:.60}: pass the plain torch optimizer")
+    return optimizer
+
+
+def _replaces_step(method: object) -> UsageError:
+    return UsageError(
+        f"synchronizer={method!r} replaces optimizer.step(): remove DDP or FSDP2 and use "
+        "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
+        "'easgd' or 'gossip'"
+    )
+
+
+def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
+    """Raise UsageError unless `optimizer` can take local steps for exactly these parameters."""
+    if hasattr(optimizer, "consolidate_state_dict"):
+        raise UsageError(
+            "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
+            "local steps: use a plain torch optimizer"
+        )
+    stepped = {
+        id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad
+    }
+    for name in (name for name, param in named.items() if id(param) not in stepped):
+        raise UsageError(
+            f"the optimizer lacks parameter {name!r}, and a synchronizer needs one optimizer for "
+            "the whole model: use parameter groups, or freeze it before you wrap the model"
+        )
+    if stepped - set(map(id, named.values())):
+        raise UsageError(
+            "the optimizer has a parameter that FSDP2 or DDP does not synchronize: give such "
+            "parameters an optimizer of their own"
+        )
