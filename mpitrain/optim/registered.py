@@ -97,6 +97,10 @@ class RegisteredMethod:
             others=params,
         )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
+        replaces_step = isinstance(strategy.rounds, LocalRounds) and strategy.rounds.replaces_step
+        if replaces_step and traits.replaces_step is None:
+            self._release()
+            raise _replaces_step(method)
 
     def _compare_options(self, comm: Any) -> None:
         given = {"scaler": self._scaler is not None, "optimizer": self._optimizer is not None}

@@ -96,6 +96,7 @@ class LocalRounds(Rounds):
     resumable = property(lambda self: self._method.resumable)
     drift = property(lambda self: self._method.drift)
     clerk = property(lambda self: self._method.background if self.local else None)
+    replaces_step = property(lambda self: type(self._method).update is not LocalMethod.update)
 
     def __init__(
         self,

@@ -11,6 +11,7 @@ import pickle
 import time
 import weakref
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -457,6 +458,14 @@ def test_dgc_with_the_momentum_of_adam_warns_on_rank_0(gloo, recwarn):
     assert count == (dist.get_rank() == 0 and dist.get_world_size() > 1)
 
 
+@dataclass(frozen=True)
+class Delegating:
+    """A user's synchronizer that declares no traits."""
+
+    def rounds(self, tools):
+        return mt.Stale().rounds(tools)
+
+
 def test_mistakes_are_named(gloo):
     model, optimizer = make(gloo)
     foreign = torch.optim.SGD([*model.parameters(), *network().parameters()])
@@ -469,6 +478,7 @@ def test_mistakes_are_named(gloo):
         (lambda: mt.register_compression(model, "int8", scaler=2.0), "scaler=2.0"),
         (lambda: mt.register_synchronizer(model, "local_sgd", optimizer), "plain torch optimizer"),
         (lambda: mt.register_synchronizer(model, optimizer, "ssp"), "replaces optimizer.step"),
+        (lambda: mt.register_synchronizer(model, optimizer, Delegating()), "replaces optimizer"),
         (lambda: mt.register_synchronizer(model, head, "diloco"), "lacks parameter '0.weight'"),
         (lambda: mt.register_synchronizer(model, foreign, "diloco"), "DDP does not synchronize"),
         (lambda: mt.register_synchronizer(model, optimizer, mt.Gossip(waits=False)), "order"),
