@@ -50,6 +50,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.data.hdf5 import HDF5Dataset
     from mpitrain.data.resume import Loop
     from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
+    from mpitrain.optim.fsdp import FSDPState
     from mpitrain.optim.lamb import LAMB
     from mpitrain.optim.lars import LARS
     from mpitrain.optim.lion import Lion, Signum
@@ -88,6 +89,7 @@ _HOMES = {
     "data.hdf5": "HDF5Dataset",
     "data.resume": "Loop",
     "optim.ddp": "DDPState register_compression register_synchronizer",
+    "optim.fsdp": "FSDPState",
     "optim.lamb": "LAMB",
     "optim.lars": "LARS",
     "optim.lion": "Lion Signum",
@@ -106,7 +108,7 @@ __all__ = [
     "Sampler", "ScaleCom", "Sign", "Stale", "SyncBatchNorm", "TernGrad", "Threshold", "TopK",
     "Lion", "MajorityVote", "OneBitAdam", "Signum",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
-    "DDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
+    "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",

@@ -40,6 +40,7 @@ from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeou
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
+from mpitrain.utils.dtensors import reshard
 
 POLL = 0.05  # seconds between two looks at a save that is under way
 SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
@@ -325,7 +326,7 @@ class Checkpoints:
 
     def _prepare(self, model, state):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
-        dtensors.reshard(model)
+        reshard(model)
         self._claims.me["rank"] = ranks.own_rank()
         if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
             self._finish()

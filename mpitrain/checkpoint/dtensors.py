@@ -4,7 +4,6 @@ The file holds whole tensors, so its contents do not depend on the mesh. `gather
 """
 
 import math
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ from torch import Tensor
 
 from mpitrain.checkpoint.collective import pieces
 from mpitrain.errors import UsageError
+from mpitrain.utils.dtensors import is_dtensor, shard_of
 
 READ_BYTES = 1 << 23  # the buffer for a shard that is not contiguous in the file or in host memory
 SCALAR_SLOTS = ("step", "mu_product", "eta", "mu")  # plain tensors in torch's optimizers
@@ -47,11 +47,6 @@ class Box(NamedTuple):
         return range(first, last + 1) if self.numel else range(0)
 
 
-def is_dtensor(value: object) -> bool:
-    module = sys.modules.get("torch.distributed.tensor")  # importing it takes a second
-    return module is not None and isinstance(value, module.DTensor)
-
-
 def is_sharded(model: object) -> bool:
     """Return whether `model` is a module with DTensors."""
     if not isinstance(model, torch.nn.Module):
@@ -59,22 +54,12 @@ def is_sharded(model: object) -> bool:
     return any(map(is_dtensor, chain(model.parameters(), model.buffers())))
 
 
-def reshard(model: object) -> None:
-    """Put the sharded parameters back: FSDP2 leaves whole ones after a forward without backward."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
-    if fsdp is not None and isinstance(model, torch.nn.Module):
-        for module in model.modules():
-            if isinstance(module, fsdp.FSDPModule):
-                module.reshard()
-
-
 def shape_of(tensor: Tensor) -> tuple[int, ...]:
     return tuple(tensor.shape) or (1,)
 
 
 def local_tensor(tensor: Any) -> Tensor:
-    with torch.no_grad():
-        return torch.atleast_1d(tensor.to_local()).detach()
+    return torch.atleast_1d(shard_of(tensor).detach())
 
 
 def identity(tensor: Any) -> tuple[Any, ...]:

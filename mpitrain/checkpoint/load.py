@@ -255,7 +255,25 @@ def _read_optimizer(reader, optimizer, model):
                 if isinstance(value, dict) and (path := value.get("$tensor")):
                     targets[path] = dtensors.empty_slot(param, slot, reader.outline(path),
                                                         optimizer.state.get(param, {}).get(slot))
+    return _read_into(reader, document, targets)
 
+
+def _read_state(reader, item, document):
+    """Return the saved state of `item`; of its sharded tensors, only this rank's shard."""
+    if not (per_rank.is_collective(item) and hasattr(item, "empty_shards")):
+        return decode(document, reader.tensor)
+    paths = {}
+
+    def outline(path):
+        paths[tensor := reader.outline(path)] = path
+        return tensor
+
+    shards = item.empty_shards(decode(document, outline))
+    return _read_into(reader, document, {paths[tensor]: x for tensor, x in shards.items()})
+
+
+def _read_into(reader, document, targets):
+    """Decode `document`, with the tensors at the paths of `targets` read into those."""
     def read(path):
         target = targets.pop(path, None)
         if target is None:
@@ -268,7 +286,7 @@ def _read_optimizer(reader, optimizer, model):
 
 def _load_object(comm, reader, item, path, document):
     """Load this rank's state into `item`. path: of its rows; document: rank 0's state."""
-    state = _own_state(comm, reader, path, lambda: decode(document, reader.tensor))
+    state = _own_state(comm, reader, path, lambda: _read_state(reader, item, document))
     if modules.loads_as_module(item):
         state = modules.renamed(state, item, torch_compat.module_metadata(state))
     per_rank.set_state(item, state)

@@ -63,7 +63,7 @@ def collect(rank, size, parts):
     if optimizer is not None:
         documents["optimizer"] = encode_optimizer(state, shared)
     entries = [_shared_entry(path, tensor) for path, tensor in shared.items()]
-    entries += [entry_of(path, collective[path]) for path in sorted(collective)]
+    entries += [_shared_entry(path, collective[path]) for path in sorted(collective)]
     sources = [*shared.values(), *map(collective.get, sorted(collective))]
     own_streams = {name: one.capture() for name, one in parts.get("streams", {}).items()}
     for name, row in {**rng.capture(), **own_streams}.items():

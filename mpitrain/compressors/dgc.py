@@ -68,7 +68,7 @@ class DGC(Sparsifier):
                 grad.mul_((max_norm / norm.clamp(min=1e-30)).clamp(max=1.0))
             if self.momentum:
                 if momentum is not None:
-                    grad.add_(momentum.to(grad), alpha=self.momentum * ctx.scale)
+                    grad.add_(momentum.to(grad).flatten(), alpha=self.momentum * ctx.scale)
                 segment.notes["momentum"] = grad / ctx.scale
 
     @talk_keywords

@@ -118,11 +118,14 @@ class ResidualBuffer:
     Its flat tensors mirror the gradient buffers of the kinds that `selected(kind)` accepts, so a
     bucket has the same span in both. Values follow their parameters when buckets are reassigned.
     They are sums, so 16-bit gradients get 32 bits here.
+
+    With `in_place`, passes overwrite the committed values. That halves the memory, but what would
+    be rolled back becomes zero.
     """
 
     @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
-        self.steps = 0
+        self.steps, self.in_place = 0, False
         self.state = CompressorState()
         self._selected = selected
         self._layout: GradientLayout | None = None
@@ -167,12 +170,17 @@ class ResidualBuffer:
         self._passes = 0
 
     def discard(self) -> None:
+        for flat in self._pending.values() if self.in_place and self._passes else ():
+            flat.zero_()
         self._passes = 0
         self.state.discard()
 
     def before_commit(self, indices: Collection[int]) -> dict[int, ParamState]:
         """Return copies of these parameters' state before the last commit, until the next pass."""
         views = self._views(self._pending) if indices else {}
+        if self.in_place and self._layout is not None:
+            used = views.keys() & {slot.index for slot in self._layout.slots if slot.used}
+            views = {index: views[index].new_zeros(()) for index in used}
         states = self.state.before_commit(indices)
         return {i: (views[i].clone() if i in views else None, states[i]) for i in indices}
 
@@ -235,11 +243,18 @@ class ResidualBuffer:
     def _reallocate(self, layout: GradientLayout) -> None:
         self._loaded |= self._views()
         self._committed = {
-            kind: torch.zeros_like(flat, dtype=ACCUMULATION_DTYPES.get(flat.dtype, flat.dtype))
+            kind: torch.zeros_like(
+                flat,
+                dtype=ACCUMULATION_DTYPES.get(flat.dtype, flat.dtype),
+                device=kind[1] if flat.is_meta else None,
+            )
             for kind, flat in layout.flats.items()
             if self._selected(kind)
         }
-        self._pending = {kind: torch.zeros_like(flat) for kind, flat in self._committed.items()}
+        self._pending = {
+            kind: flat if self.in_place else torch.zeros_like(flat)
+            for kind, flat in self._committed.items()
+        }
         self._layout, self._passes = layout, 0
         self._copy_loaded()
 

@@ -95,6 +95,7 @@ class CompressorTraits(Traits):
     """What a compressor may declare, each as an attribute or a method of that name."""
 
     supports_deltas = Trait(True, released="moves")  # parameter deltas, not only gradients
+    supports_shards = Trait(True)  # under FSDP2, it may treat each shard as a tensor of its own
     needs_whole_step = Trait(False, released="once")  # its results cannot be accumulated
     needs_loss_scale = Trait(False, released="absolute")  # even without error feedback
     bounded_residual = Trait(False)  # the growth of its residual need not be watched

@@ -178,11 +178,11 @@ class Arena:
     known. flags: elements to add behind the last bucket, or `apart`, as a bucket of their own.
     codes: {index: the compressor of a parameter}; what has another one lies elsewhere.
     mapped: whether the node's other ranks may map it, which pays only if it is used many times.
-    Memory: that of the gradients.
+    Memory: that of the gradients; with `layout_only` none, and its tensors are on the meta device.
     """
 
     def __init__(self, params, order, limit=BUCKET_BYTES, *, groups=None, part=inf, flags=0,
-                 apart=False, codes=None, mapped=True):
+                 apart=False, codes=None, mapped=True, layout_only=False):
         self.order = order = list(order)
         self.kinds = kinds = kinds_of(params, order, codes)
         self._counts = counts = [_aligned(params[i], kind[2])
@@ -196,6 +196,7 @@ class Arena:
             totals[kind] += count
         totals[self._last] += flags
         self.flats = {kind: torch.zeros(total, device="cpu") if kind == "flags" else
+                      torch.empty(total, dtype=kind[0], device="meta") if layout_only else
                       retained(_zeros(total, *kind[:2], mapped))
                       for kind, total in totals.items()}
         self.slots = [Slot(i, params[i], view_like(self.flats[kind], offset, params[i]))

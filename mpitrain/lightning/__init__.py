@@ -20,7 +20,8 @@ from mpitrain import config
 from mpitrain.checkpoint import fence, rng
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
-from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
+from mpitrain.optim.ddp import register_compression, register_synchronizer
+from mpitrain.optim.registered import RegisteredMethod
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
@@ -98,7 +99,7 @@ class MPITrainStrategy(DDPStrategy):
             )
         super().__init__(**kwargs)
         self.compressor, self.synchronizer = compressor, synchronizer
-        self.method: DDPState | None = None
+        self.method: RegisteredMethod | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: Averaging | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
@@ -164,7 +165,7 @@ class MPITrainStrategy(DDPStrategy):
         self._experiment = restart.describe_arguments(trainer)
         self._limits = restart.describe_limits(trainer)
 
-    def _register(self) -> DDPState | None:
+    def _register(self) -> RegisteredMethod | None:
         assert self.model is not None
         scaler = getattr(self.precision_plugin, "scaler", None)
         optimizer = self.optimizers[0] if len(self.optimizers) == 1 else None

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from mpitrain.checkpoint import rng
 from mpitrain.comm.replicas import average_differing, differing
-from mpitrain.optim.ddp import DDPState
+from mpitrain.optim.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
 
 
@@ -24,7 +24,7 @@ class Averaging:
     epoch would otherwise repeat its order. `local` says whether there is a synchronizer.
     """
 
-    def __init__(self, trainer: Any, method: DDPState, local: bool) -> None:
+    def __init__(self, trainer: Any, method: RegisteredMethod, local: bool) -> None:
         self._trainer, self._method, self._local = trainer, method, local
         self._block: ExitStack | None = None
         self._own: dict[str, Tensor] = {}  # this rank's derived weights, during a validation

@@ -1,7 +1,6 @@
-"""Adds a compressor or a synchronizer to a DistributedDataParallel model.
+"""Adds a compressor or a synchronizer to a DistributedDataParallel model; for FSDP2 see `fsdp`.
 
-DDP keeps its own loop: `ddp_hook` receives its gradient buckets, and step hooks on the torch
-optimizer tell the `Strategy` when a step has happened.
+DDP keeps its own loop, and `ddp_hook` receives its gradient buckets.
 """
 
 from __future__ import annotations
@@ -19,11 +18,13 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
+from mpitrain.optim.fsdp import FSDPState
 from mpitrain.optim.options import Options
 from mpitrain.optim.registered import RegisteredMethod, torch_optimizer
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.utils import torch_compat
+from mpitrain.utils.dtensors import fsdp_modules
 
 
 def register_compression(
@@ -32,26 +33,30 @@ def register_compression(
     *,
     optimizer: Optimizer | None = None,
     scaler: torch.amp.GradScaler | None = None,
-) -> DDPState:
-    """Compress the gradients of a DDP model, with an asynchronous communication hook.
+    replicas: dist.ProcessGroup | None = None,
+) -> RegisteredMethod:
+    """Compress the gradients of a DDP or FSDP2 model, and send them while backward runs.
 
     All ranks must call it before the first backward. It works over any process group, and needs no
     MPI unless that is mpitrain's. Memory: one more copy of the gradients, and two for residuals.
+    With FSDP2: one shard for residuals.
 
     Args:
-        model: A `DistributedDataParallel` model without a communication hook.
+        model: A `DistributedDataParallel` model without a communication hook, or a model after
+            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
         compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
             name, as for `DistributedOptimizer`. Small tensors are sent dense.
         optimizer: If given, residuals are updated when it steps. By default they are updated after
             each backward outside `no_sync` whose gradients are finite, and rolled back for
             parameters whose gradients are cleared without a step.
         scaler: The GradScaler, if there is one. Residuals are stored unscaled.
+        replicas: For FSDP2 on a 1-D mesh, the process group of the ranks with the same shard.
 
     Returns:
-        The state of the compressor, to save in checkpoints.
+        A `DDPState` or an `FSDPState`, to save in checkpoints.
 
     Raises:
-        UsageError: An argument is invalid. No rank has communicated yet.
+        UsageError: An argument is invalid.
         Disagreement: On all ranks, if their options differ.
 
     Example:
@@ -59,7 +64,8 @@ def register_compression(
         state = mt.register_compression(ddp_model, "int8")
         ```
     """
-    return DDPState(model, optimizer, compressor, "bsp", scaler)
+    method = {"compressor": compressor, "synchronizer": "bsp"}
+    return _register(model, replicas, optimizer=optimizer, scaler=scaler, **method)
 
 
 def register_synchronizer(
@@ -69,24 +75,27 @@ def register_synchronizer(
     *,
     compressor: Any = None,
     scaler: torch.amp.GradScaler | None = None,
-) -> DDPState:
-    """Let a DDP model take local steps: `optimizer.step()` averages the replicas once per round.
+    replicas: dist.ProcessGroup | None = None,
+) -> RegisteredMethod:
+    """Let a DDP or FSDP2 model take local steps: its replicas are averaged once per round.
 
     All ranks must call it before the first backward, and make the same number of steps. Evaluate
     inside the result's `averaged_model()`, and call its `synchronize()` after the last step.
-    Buffers are broadcast when parameters are averaged, instead of in every forward.
+    DDP's buffers are broadcast when parameters are averaged, instead of in every forward.
 
     Args:
-        model: A `DistributedDataParallel` model without a communication hook.
+        model: A `DistributedDataParallel` model without a communication hook, or a model after
+            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before.
         synchronizer: "local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip" or "bsp", or
             an object such as `LocalSGD(every=16)`.
         compressor: Compresses what is sent; see `register_compression`.
         scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
             one all-reduce of 4 bytes per step.
+        replicas: For FSDP2 on a 1-D mesh; see `register_compression`.
 
     Returns:
-        The state of the synchronizer, to save in checkpoints.
+        A `DDPState` or an `FSDPState`, to save in checkpoints.
 
     Raises:
         UsageError: An argument is invalid.
@@ -97,7 +106,16 @@ def register_synchronizer(
         state = mt.register_synchronizer(ddp_model, optimizer, mt.DiLoCo(every=100))
         ```
     """
-    return DDPState(model, torch_optimizer(optimizer), compressor, synchronizer, scaler)
+    method = {"compressor": compressor, "synchronizer": synchronizer}
+    return _register(model, replicas, optimizer=torch_optimizer(optimizer), scaler=scaler, **method)
+
+
+def _register(model: Any, replicas: Any, **arguments: Any) -> RegisteredMethod:
+    if modules := fsdp_modules(model):
+        return FSDPState(_unwrap(model, modules), replicas=replicas, **arguments)
+    if replicas is not None:
+        raise UsageError(f"replicas={replicas!r:.60} is for FSDP2 models: leave it out")
+    return DDPState(model, **arguments)
 
 
 class DDPState(RegisteredMethod):
@@ -155,12 +173,19 @@ class DDPState(RegisteredMethod):
             ddp.broadcast_buffers = True
 
 
+def _unwrap(model: Any, candidates: list[Any]) -> Any:
+    """Return the first submodule of `candidates` with all parameters, or else `model`."""
+    inner = (x for x in candidates if len([*x.parameters()]) == len([*model.parameters()]))
+    return next(inner, model)
+
+
 def _unwrap_ddp(model: Any) -> DistributedDataParallel:
-    ddp = torch_compat.uncompiled(model)
+    modules = model.modules() if isinstance(model, torch.nn.Module) else ()
+    ddp = _unwrap(model, [x for x in modules if isinstance(x, DistributedDataParallel)])
     if not isinstance(ddp, DistributedDataParallel):
         raise UsageError(
             f"model is a {type(model).__name__}: pass the DistributedDataParallel that wraps it, "
-            "or without DDP use mt.DistributedOptimizer(optimizer, model, compressor=...)"
+            "apply fully_shard, or use mt.DistributedOptimizer(optimizer, model, compressor=...)"
         )
     if ddp.skip_all_reduce_unused_params:  # the hook might never get the last bucket
         raise UsageError("the model has skip_all_reduce_unused_params=True: leave it out")

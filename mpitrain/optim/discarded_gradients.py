@@ -15,12 +15,13 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
 from mpitrain.utils.digests import digest
+from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.torch_compat import disable_dynamo
 
 
 def all_cleared(params: Iterable[Tensor]) -> bool:
     """Return whether every gradient is None or zero."""
-    return not any(p.grad is not None and p.grad.to_dense().any() for p in params)
+    return not any(p.grad is not None and shard_of(p.grad).to_dense().any() for p in params)
 
 
 class DiscardedGradients:
@@ -42,7 +43,7 @@ class DiscardedGradients:
 
     def _version(self, param: Tensor) -> tuple[int, int]:
         """A write through `.data` does not advance torch's version counter."""
-        return param._version, 0 if id(param) in self._optimized else digest(param)
+        return param._version, 0 if id(param) in self._optimized else digest(shard_of(param))
 
     def before_step(self, optimizer: Optimizer) -> None:
         groups, self._has_optimizer = optimizer.param_groups, True

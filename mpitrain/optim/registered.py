@@ -1,4 +1,4 @@
-"""Runs a compressor or synchronizer for a model whose backward torch controls, as under DDP.
+"""Runs a compressor or synchronizer for a model whose backward torch controls, with DDP or FSDP2.
 
 A reducer passes the gradients to the `Strategy`, and step hooks on the torch optimizer tell it when
 a step has happened.
@@ -7,6 +7,7 @@ a step has happened.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from math import nan
 from types import SimpleNamespace
@@ -48,6 +49,7 @@ class RegisteredMethod:
     """
 
     collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
+    _place: Sequence[int] = ()  # under FSDP2, the number of this rank's shard, and their count
 
     def __init__(
         self, params: Parameters, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
@@ -69,7 +71,13 @@ class RegisteredMethod:
         self._scaler = scaler
         self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
 
-    def _create_strategy(self, model: torch.nn.Module, comm: Any, params: Parameters) -> None:
+    def _create_strategy(
+        self,
+        model: torch.nn.Module,
+        comm: Any,
+        params: Parameters,
+        dtensors: Sequence[torch.Tensor] = (),
+    ) -> None:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
         self.comm, options, optimizer = comm, self._options, self._optimizer
         method, traits = options["synchronizer"], traits_of(options["synchronizer"])
@@ -84,6 +92,7 @@ class RegisteredMethod:
         self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
         self._release = weakref.finalize(self, cleanup.close)
         self._release.atexit = False
+        weak_optimizer: Any = optimizer and weakref.proxy(optimizer)  # `cleanup` refers to `sync`
         self._strategy = strategy = Strategy(
             comm=comm,
             model=model,
@@ -91,10 +100,11 @@ class RegisteredMethod:
             params=[params[name] for name in self._names],
             names=self._names,
             options=options,
-            sync=SchedulerSync(optimizer and weakref.proxy(optimizer), self._scaler),
+            sync=SchedulerSync(weak_optimizer, self._scaler),
             set_hooks=lambda on: None,
             cleanup=cleanup,
             others=params,
+            dtensors=dtensors,
         )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         replaces_step = isinstance(strategy.rounds, LocalRounds) and strategy.rounds.replaces_step
@@ -148,8 +158,8 @@ class RegisteredMethod:
             )
         if strategy.rounds.local:
             finite = self._agree_on_overflow(gradients)
-        else:  # an overflow must not reach the residuals; all ranks see the same gradients
-            finite = not strategy.keeps_state or _all_finite(gradients)
+        else:  # an overflow must not reach the residuals
+            finite = not strategy.keeps_state or self._finite_on_all_ranks(gradients)
             if not finite and strategy.needs_scale:
                 self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
         self._reducer.accumulating = self._awaits_step = finite
@@ -163,6 +173,9 @@ class RegisteredMethod:
                 self._discarded.forget()
             elif finite:
                 self._discarded.after_commit()
+
+    def _finite_on_all_ranks(self, gradients: list[torch.Tensor]) -> bool:
+        return _all_finite(gradients)  # they are averaged
 
     def _is_out_of_batches(self) -> bool:
         return False
@@ -259,11 +272,25 @@ class RegisteredMethod:
 
         It warns of state that this method does not use.
         """
-        if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
-            raise UsageError(f"{state_dict!r:.60} is not the state dict of a registered method")
+        self._check_state_dict(state_dict)
         self._open().state.load_state_dict(state_dict)
         if self._discarded is not None:
             self._discarded.forget()
+
+    def _check_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if not isinstance(state_dict, dict) or not {"names", "kept"} <= state_dict.keys():
+            raise UsageError(f"{state_dict!r:.60} is not the state dict of a registered method")
+        if (shard := state_dict.get("shard", self._place)) != self._place:
+            raise UsageError(
+                f"this state_dict() is of shard {shard[0]} of {shard[1]}, which this rank does not "
+                "hold: save one on each rank, or save with mt.Checkpoints"
+            )
+
+    def register_for_checkpointing(self, accelerator: Any) -> None:
+        """Let `save_state` and `load_state` of Accelerate's `accelerator` resume exactly."""
+        from mpitrain.optim.accelerate_state import register_for_checkpointing
+
+        register_for_checkpointing(self, accelerator)
 
     def close(self) -> None:
         """Synchronize, and let the model average dense gradients again. Collective.

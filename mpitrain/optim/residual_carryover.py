@@ -22,6 +22,7 @@ DESCRIPTIONS = {
     "momentum": "momentum of gradients (compressor='dgc' keeps it)",
     "outer momentum": "outer momentum (synchronizer='diloco' keeps it)",
     "codec residuals": "residuals of the momentum (synchronizer='one_bit_adam' keeps them)",
+    "replica weights": "the weights behind averaged_model() (the same mesh keeps them)",
     "": "residuals (a compressor with error feedback, such as 'top_k', keeps them)",
 }
 APPLIED = torch.empty(0, device="cpu")  # keeps the key, which `average` needs on all ranks
@@ -42,6 +43,12 @@ class ResidualCarryover:
         new = {(kind, index): tensor for index, tensor in residuals.items()}
         self._residuals |= new
         self._queue(new)
+
+    def add_to_shard(self, index: int, grad: Tensor) -> None:
+        """Add a pending residual in place, to a gradient that does not come from autograd."""
+        if (key := ("gradients", index)) in self.pending and key not in self.added:
+            self.added.add(key)
+            grad.add_(self._residuals[key].to(grad), alpha=self._scale())
 
     def step(self, step: Callable[[Any], Any], closure: Any) -> Any:
         """Return step(closure), with the pending residuals applied."""

@@ -46,7 +46,8 @@ class Strategy:
     """What the ranks send and when. The constructor is collective.
 
     set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
-    `others` are the model's parameters that all ranks share, whether trained or not.
+    `others` are the model's parameters that all ranks share, whether trained or not. Under FSDP2,
+    `params` are the shards of `dtensors`.
     """
 
     def __init__(
@@ -62,10 +63,11 @@ class Strategy:
         set_hooks: Callable[[bool], None],
         cleanup: ExitStack,
         others: Mapping[str, torch.Tensor],
+        dtensors: Sequence[torch.Tensor] = (),
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
-        self._options, self._sync = options, sync
+        self._options, self._sync, self._dtensors = options, sync, dtensors
         self._set_hooks, self._cleanup = set_hooks, cleanup
         self._traits = traits = traits_of(synchronizer)
         self._sends_gradients, self._own_codec = traits.sends_gradients, traits.codec
@@ -90,9 +92,9 @@ class Strategy:
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
         # Not a method, through which `cleanup` would keep this object and the model alive.
         self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
-        self._carryover = ResidualCarryover(params, self._loss_scale)
-        cleanup.callback(self._carryover.remove_hooks)
-        self.state = MethodState(comm, names, options, self._carryover)
+        self.carryover = ResidualCarryover(params, self._loss_scale)
+        cleanup.callback(self.carryover.remove_hooks)
+        self.state = MethodState(comm, names, options, self.carryover)
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
@@ -149,7 +151,10 @@ class Strategy:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
             buffers = self._model_buffers = Buffers(model, options["buffers"], dense.lane)
         if compressor is not None and comm.size > 1:
-            self.codecs = compressors.assign_compressors(compressor, params, self._names)
+            whole = self._dtensors or params  # what is small must not depend on the mesh
+            assigned = compressors.assign_compressors(compressor, whole, self._names)
+            empty = {i for i in range(len(self._dtensors)) if not params[i].numel()}
+            self.codecs = {i: codec for i, codec in assigned.items() if i not in empty}
         codecs = list(self.codecs.values())
         splittable = [codec for codec in codecs if node_split(codec)]
         self._hierarchy: Hierarchy | None = None
@@ -208,9 +213,11 @@ class Strategy:
         context = context_type(self.codecs.values())
         rank = context(self._comm.rank, self._comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
-        return CompressedTransport(
+        transport = CompressedTransport(
             self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy
         )
+        transport.residuals.in_place = bool(self._dtensors)  # a sharded model is short of memory
+        return transport
 
     def _lend_transport(self) -> CompressedTransport:
         """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
@@ -228,7 +235,7 @@ class Strategy:
         """Start or stop reducing gradients in backward."""
         self._set_hooks(on)
         if isinstance(self.transport, CompressedTransport) and not (on or self._sends_gradients):
-            self._carryover.add("gradients", self.transport.residuals.release())
+            self.carryover.add("gradients", self.transport.residuals.release())
 
     def _max(self, values: torch.Tensor) -> None:
         self.channel.all_reduce(values, op="max", what="costs").wait()
@@ -263,7 +270,8 @@ class Strategy:
             return closure
 
         def note_discarded(loss: Any = None) -> Any:
-            self._discarded = [i for i in self.codecs if self._params[i].grad is None and reduced()]
+            params = self._dtensors or self._params
+            self._discarded = [i for i in self.codecs if params[i].grad is None and reduced()]
             return loss
 
         note_discarded()
@@ -271,8 +279,8 @@ class Strategy:
 
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
-        if self._carryover.pending:
-            step = partial(self._carryover.step, step)
+        if self.carryover.pending:
+            step = partial(self.carryover.step, step)
         if self.rounds.local and isinstance(self.rounds, LocalRounds | CustomRounds):
             return self.rounds.update(step, closure, amp)
         return step(closure)
@@ -295,7 +303,7 @@ class Strategy:
 
     def zero_grad(self) -> None:
         """Discard the residuals of the backward passes after the last step."""
-        self._carryover.added.clear()
+        self.carryover.added.clear()
         if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
             self.transport.residuals.discard()
 
@@ -344,7 +352,7 @@ class Strategy:
         old_names = zip(old._names, old._params, strict=True)
         new_names = {name: names.get(id(param), name) for name, param in old_names}
         self.state.load(renamed(old.state.collect(), new_names))
-        self._carryover.replace(old._carryover)
+        self.carryover.replace(old.carryover)
         self.state.averaged = old.state.averaged
         vars(self._meter).update(vars(old._meter))
 

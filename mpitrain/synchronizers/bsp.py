@@ -33,6 +33,10 @@ class BSP:
                                                          self.algorithm, what=part.what)
         return bound.start()
 
+    def start_on(self, part, values):
+        """Launch the all-reduce of `values`, which are laid out like `part.span`."""
+        return self.lane.all_reduce(values, "mean", self.algorithm, what=part.what)
+
     def scatter(self, part):
         """Submit the first half: the mean of this rank's chunk of `part.bounds`."""
         if part.work is not None:

@@ -94,6 +94,13 @@ class CompressedTransport:
             return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
         return self._pipeline.begin(self._reduce(compressor, part), part.what)
 
+    def start_on(self, part: Part, values: torch.Tensor) -> Work:
+        compressor: Any = bucket_compressor(part)
+        if is_active(compressor):
+            return self._pipeline.begin(self._reduce(compressor, part, span=values), part.what)
+        self._meter.send(values.nbytes, 2)
+        return self._dense.start_on(part, values)
+
     def start_wrapped(self, part: Part, wrap: Callable[[Steps], Steps]) -> Work:
         """Launch wrap(exchange), where `exchange` yields the requests that average `part`."""
         compressor = bucket_compressor(part)
@@ -158,10 +165,15 @@ class CompressedTransport:
         return self._pipeline.begin(steps, part.what, metered=False)
 
     def _reduce(
-        self, compressor: Compressor, part: Part, talk: Callable[..., ExchangeSteps] | None = None
+        self,
+        compressor: Compressor,
+        part: Part,
+        talk: Callable[..., ExchangeSteps] | None = None,
+        span: torch.Tensor | None = None,
     ) -> Steps:
-        """Replace `part.span` by the mean of the ranks' compressed values."""
-        span, context, state = part.span, self._context_of(part), self.residuals.state
+        """Replace `span`, by default `part.span`, by the mean of the ranks' compressed values."""
+        span = part.span if span is None else span
+        context, state = self._context_of(part), self.residuals.state
         values = span.to(ACCUMULATION_DTYPES.get(span.dtype, span.dtype))
         segments = [
             Segment(lo, hi, _rows(slot.view), state.for_param(slot.index), slot.used)
@@ -169,7 +181,7 @@ class CompressedTransport:
         ]
         if prepare := traits_of(compressor).prepare:
             prepare(values, segments, context)
-        spans = self.residuals.spans(part.bucket.kind, span) if compressor.feedback else None
+        spans = self.residuals.spans(part.bucket.kind, part.span) if compressor.feedback else None
         yield from self._exchange(compressor, values, spans, segments, context, talk)
         if values is not span:
             span.copy_(values)

@@ -80,7 +80,7 @@ class LocalMethod(ABC):
         """Make sharded state whole. `snapshot` is called before the next step. Collective."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the checkpoint state, except what is registered with `Tools.register_state`. Local."""
+        """Return the checkpoint state, except that of `Tools.register_state`. Local."""
         return {}
 
     @abstractmethod

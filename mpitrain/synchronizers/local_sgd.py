@@ -58,6 +58,11 @@ class LocalSGD:
                 "LocalSGD: grow, waiting and loss each set the period; give one of them"
             )
 
+    @property
+    def supports_shards(self) -> bool:
+        """A measured period would differ between the shards."""
+        return self.waiting is None and self.loss is None and self.between == "ranks"
+
     def rounds(self, tools: Tools) -> Rounds:
         fixed = not self.grow and self.waiting is None
         if self.every == 1 and fixed or checks.single_replica(self, tools.comm):

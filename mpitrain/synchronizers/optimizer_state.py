@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
@@ -23,6 +24,7 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
     """
     params = [param for group in optimizer.param_groups for param in group["params"]]
     states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
+    states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
     layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})
     common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
     roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
@@ -51,7 +53,10 @@ def _has_mean(value: object) -> bool:
 
 def _to_device(param: torch.Tensor, value: object) -> object:
     """Move `value` to the device of `param`. Step counters stay on the CPU."""
-    return value.to(param.device) if isinstance(value, torch.Tensor) and value.dim() else value
+    if not (isinstance(value, torch.Tensor) and value.dim()):
+        return value
+    is_shard = is_dtensor(param) and value.shape == shard_of(param).shape
+    return sharded_like(param, value.to(param.device)) if is_shard else value.to(param.device)
 
 
 class UserOptions:

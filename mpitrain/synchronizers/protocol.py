@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from torch import Tensor
+
 from mpitrain.compressors import ByName, Compressor
 from mpitrain.gradients.arena import Arena, Part
 from mpitrain.synchronizers.rounds import Rounds, Tools
@@ -24,6 +26,9 @@ class Transport(Protocol):
 
     def start(self, part: Part) -> Work:
         """Launch the all-reduce of `part` without blocking."""
+
+    def start_on(self, part: Part, values: Tensor) -> Work:
+        """Launch the all-reduce of `values`, for a `part` that only describes their layout."""
 
     def scatter(self, part: Part) -> Work:
         """Launch the reduce-scatter, after which this rank's chunk of `part.bounds` is final."""
@@ -55,6 +60,8 @@ class SynchronizerTraits(Traits):
     supports_hierarchy = Trait(True, derive=lambda traits: traits.waits_for_all_ranks)
     same_order = Trait(True, released="waits")  # of collectives on all ranks, as gloo requires
     between = Trait("ranks")  # "nodes": backward averages gradients within each node
+    # Under FSDP2, the ranks of each shard may run it without regard to the other shards.
+    supports_shards = Trait(True, derive=lambda own: own.same_order and own.between == "ranks")
     start = Trait(0)  # initial steps that average gradients
     # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
     state_kinds = Trait[Sequence[str]](("moves",), released="keeps")

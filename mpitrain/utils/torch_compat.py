@@ -1,7 +1,7 @@
 """Every private name of torch that mpitrain uses; a test checks that the installed torch has them.
 
 Importing this loads no more of torch than `import torch` does. Registering the backend must not
-depend on it, and uses `backend/c10d.py` instead.
+depend on it, and uses `backend/c10d.py` instead. Those of FSDP2 are in `optim/fsdp_internals.py`.
 """
 
 import contextlib
@@ -213,11 +213,6 @@ def called_from_checkpoint() -> bool:
 def register_hook(reducer: Any, state: Any, hook: Callable[..., Any]) -> None:
     """Register hook(state, bucket) as the communication hook of a DDP reducer."""
     torch.distributed._register_comm_hook(reducer, state, hook)
-
-
-def uncompiled(model: Any) -> Any:
-    """Return the module that torch.compile has wrapped in `model`, or else `model`."""
-    return getattr(model, "_orig_mod", model)
 
 
 def is_out_of_batches(ddp: Any) -> bool:

@@ -1,0 +1,221 @@
+"""Adds a compressor or a synchronizer between the replicas of an FSDP2 model.
+
+The ranks that hold the same shard run the method among themselves, on plain parameters that share
+the memory of their shards.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from mpitrain import compressors, synchronizers
+from mpitrain.comm.process_group import comm_of
+from mpitrain.comm.replicas import broadcast_named, compare, differing
+from mpitrain.errors import UsageError
+from mpitrain.optim import fsdp_checkpoint
+from mpitrain.optim.fsdp_hook import ShardReducer
+from mpitrain.optim.fsdp_internals import check_torch, count_hooks, units_of
+from mpitrain.optim.registered import Parameters, RegisteredMethod
+from mpitrain.optim.strategy import Strategy
+from mpitrain.utils.digests import digest
+from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
+from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX
+
+
+class FSDPState(RegisteredMethod):
+    """The state of an FSDP2 model's compressor and synchronizer, with the methods of `DDPState`.
+
+    `register_compression` and `register_synchronizer` create it from their model, optimizer,
+    compressor, synchronizer, scaler and replicas.
+
+    Attributes:
+        comm: The ranks that hold the same shard, one of each replica.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        *,
+        optimizer: Any,
+        compressor: Any,
+        synchronizer: Any,
+        scaler: Any,
+        replicas: Any,
+    ) -> None:
+        reshard(model)
+        self._model, self._is_averaged = model, False
+        self._dtensors = {
+            name.replace(RECOMPUTED_PREFIX, ""): param
+            for name, param in model.named_parameters()
+            if is_dtensor(param)
+        }
+        self._mesh = mesh = _mesh_of(self._dtensors)
+        group = _replica_group(mesh, replicas)
+        super().__init__(self._dtensors, optimizer, compressor, synchronizer, scaler)
+        _check_supported(self._options["compressor"], self._options["synchronizer"])
+        check_torch(mesh)
+        units = units_of(fsdp_modules(model))
+        _check_managed(self._dtensors, {id(param) for unit in units for param in unit.params})
+        self._shard_comm = comm_of(mesh.get_group(mesh.ndim - 1))
+        self._place = [self._shard_comm.rank, self._shard_comm.size]
+        self._compare_options(self._shard_comm)
+        self._shards = {
+            name: torch.nn.Parameter(shard_of(param).detach(), param.requires_grad)
+            for name, param in self._dtensors.items()
+        }
+        self._equalize_replicas(comm_of(group))
+        self._create_strategy(model, comm_of(group), self._shards, dtensors=self._params)
+        reducer = ShardReducer(
+            units=units,
+            params=self._params,
+            strategy=self._strategy,
+            begin=self._before_gradient,
+            finish=self._end_backward,
+        )
+        self._attach(model, reducer)
+        self._set_all_reduce_hook(None)
+
+    def _equalize_replicas(self, comm: Any) -> None:
+        """Start from the weights of the first replica, as DDP does."""
+        facts = [("the shard", "{} of {}".format(*self._place))]
+        for name, param in self._dtensors.items():
+            form = f"{tuple(param.shape)} of {param.dtype}, requires_grad={param.requires_grad}"
+            facts.append((f"parameter {name!r}", form))
+        compare(facts, comm, "; a group of replicas has the ranks with the same shard of one model")
+        names = differing({name: digest(shard) for name, shard in self._shards.items()}, comm)
+        broadcast_named([(name, self._shards[name]) for name in names], comm, 0)
+
+    def _set_all_reduce_hook(self, hook: Any) -> None:
+        """On a 1-D mesh, this hook is the only way for FSDP2 to average over replicas."""
+        for module in fsdp_modules(self._model) if self._mesh.ndim == 1 else ():
+            module.set_all_reduce_hook(hook)
+
+    def _follow_shards(self) -> None:
+        """FSDP2 may move a shard to pad it, and the program may freeze a parameter."""
+        for name, param in self._dtensors.items():
+            if (shard := shard_of(param)).data_ptr() != self._shards[name].data_ptr():
+                self._shards[name].data = shard
+            self._shards[name].requires_grad = param.requires_grad
+
+    def _before_step(self, *args: Any) -> None:
+        self._follow_shards()
+        super()._before_step(*args)
+
+    def _step(self) -> None:
+        self._is_averaged = False
+        super()._step()
+
+    def _finite_on_all_ranks(self, gradients: list[Tensor]) -> bool:
+        finite = torch.tensor([float(super()._finite_on_all_ranks(gradients))], device="cpu")
+        return bool(self._shard_comm.all_reduce(finite, "min"))
+
+    def _open(self) -> Strategy:
+        reshard(self._model)  # or the next forward would use parameters that were gathered before
+        self._follow_shards()
+        return super()._open()
+
+    def _detach(self) -> None:
+        super()._detach()
+        comm = self.comm
+        self._set_all_reduce_hook(lambda flat: comm.all_reduce(flat, "mean"))
+
+    @contextmanager
+    def averaged_model(self) -> Iterator[None]:
+        """Return a context for evaluation, which all ranks must enter. See `DDPState`."""
+        with super().averaged_model():
+            try:
+                yield
+            finally:
+                self._open()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state, with plain tensors. It loads on the same shard only. Local."""
+        return {**super().state_dict(), "shard": self._place}
+
+    def full_state_dict(self) -> dict[str, Any]:
+        """Return a state dict that loads on any mesh. Its per-parameter state is in DTensors.
+
+        All ranks must call it. It ends a round of local steps and averages the state of the
+        replicas, the optimizer's too, so take the state dicts of model and optimizer afterwards.
+        """
+        if self._is_averaged:  # a second mean may round differently
+            self._open().model_average.rewind_generators()
+        else:
+            super().full_state_dict()
+            self._is_averaged = True
+        return fsdp_checkpoint.join(super().state_dict(), self._dtensors, self._shard_comm)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the result of `state_dict` or `full_state_dict`, on all ranks."""
+        self._check_state_dict(state_dict)
+        if "shard" not in state_dict:
+            state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
+        self._is_averaged = False
+        super().load_state_dict(state_dict)
+
+    def empty_shards(self, outline: dict[str, Any]) -> dict[Tensor, Tensor]:
+        """Return the DTensors into which `Checkpoints` reads the meta tensors of `outline`."""
+        self._check_state_dict(outline)
+        return fsdp_checkpoint.empty_shards(outline, self._saved_as(outline))
+
+    def _saved_as(self, state_dict: dict[str, Any]) -> Parameters:
+        """Return the parameters by their saved names. Trained ones match by position."""
+        return self._dtensors | dict(zip(state_dict["names"], self._params, strict=False))
+
+
+def _mesh_of(params: dict[str, Any]) -> Any:
+    """Return the mesh of all parameters; raise UsageError for one that cannot take a method."""
+    if not any(param.requires_grad for param in params.values()):
+        raise UsageError("the model has no trainable parameter that FSDP2 shards: unfreeze first")
+    mesh = next(iter(params.values())).device_mesh
+    for name, param in params.items():
+        *others, last = param.placements
+        usual = last.is_shard() and len(others) < 2 and all(x.is_replicate() for x in others)
+        if param.device_mesh != mesh or not usual:
+            raise UsageError(
+                f"parameter {name!r} has the placements {param.placements} on {param.device_mesh}: "
+                "a method needs one (replicate, shard) mesh, without tensor or expert parallelism"
+            )
+        if shard_of(param).is_meta:
+            raise UsageError(f"parameter {name!r} is on the meta device: call to_empty() first")
+        if count_hooks(param):
+            raise UsageError(
+                f"parameter {name!r} has a post-accumulate-grad hook, which would not get averaged "
+                "gradients: remove it, or if the model has a method already, close() that"
+            )
+    return mesh
+
+
+def _check_managed(params: Parameters, managed: set[int]) -> None:
+    for name in (name for name, param in params.items() if id(param) not in managed):
+        raise UsageError(
+            f"parameter {name!r} is a DTensor of no fully_shard module in this model: pass the "
+            "root module, and tie or replace weights before you call fully_shard"
+        )
+
+
+def _replica_group(mesh: Any, replicas: Any) -> Any:
+    if mesh.ndim == 2 and replicas is None:
+        return mesh.get_group(0)
+    if mesh.ndim == 1 and isinstance(replicas, dist.ProcessGroup):
+        return replicas
+    raise UsageError(
+        f"replicas={replicas!r:.60} with a mesh of shape {mesh.shape}: a method works between "
+        "replicas, so either shard on a 2-D (replicate, shard) mesh and leave out replicas, or "
+        "with a 1-D mesh pass the process group of the ranks that hold the same shard"
+    )
+
+
+def _check_supported(compressor: Any, synchronizer: Any) -> None:
+    for codec in compressors.list_compressors(compressor):
+        if not compressors.traits_of(codec).supports_shards:
+            raise UsageError(f"compressor={codec!r} needs whole tensors: with FSDP2 choose 'int8'")
+    if not synchronizers.traits_of(synchronizer).supports_shards:
+        raise UsageError(
+            f"synchronizer={synchronizer!r} cannot run on each shard by itself: with FSDP2 leave "
+            "out between, waits, waiting and loss, or choose 'diloco'"
+        )

@@ -1,0 +1,99 @@
+"""Converts between the state dicts of single shards and one that does not depend on the mesh.
+
+The joined state dict has the keys that `method_state` describes, with a DTensor for each tensor
+that has a value per element of its parameter. "per_shard" lists the rest for each shard, such as
+PowerSGD's factors. That part is used only with the same number of shards.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from mpitrain.optim.registered import Parameters
+from mpitrain.optim.residual_carryover import split_key
+from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
+from mpitrain.utils.protocols import Group
+from mpitrain.utils.torch_compat import tree_map
+from mpitrain.utils.user_code import warn
+
+StateDict = dict[str, Any]
+REPLICA = "replica weights"  # the kind under which those of `model_average` are stored
+
+
+def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
+    """Return the state dict of all shards. Collective."""
+    replica = state.get("replica", {})
+    own = {**state["kept"], REPLICA: {name: each["values"] for name, each in replica.items()}}
+    dtypes = {}  # None for a tensor that is not elementwise
+    for kind, key, tensor, param in _entries(own, params):
+        shard = shard_of(param)
+        shape = (shard.numel(),) if split_key(key)[0] else shard.shape  # notes are flat
+        dtypes[kind, key] = tensor.dtype if tensor.shape == shape else None
+    gathered = shard_comm.all_gather_object(dtypes)  # an empty shard may lack keys
+    kept: StateDict = {}
+    for (kind, key), dtype in sorted({k: v for each in gathered for k, v in each.items()}.items()):
+        if all(each.get((kind, key), dtype) for each in gathered):
+            param, tensor = params[split_key(key)[1]], own.get(kind, {}).pop(key, None)
+            if tensor is None or not tensor.numel():  # empty views would look like tied weights
+                tensor = torch.zeros_like(shard_of(param), dtype=dtype)
+            shard = tensor.view(shard_of(param).shape)
+            kept.setdefault(kind, {})[key] = sharded_like(param, shard)
+    digests = {name: each["replaces"] for name, each in replica.items()}
+    rest = {"kept": own, "rounds": state["rounds"], "digests": digests}
+    on_cpu = tree_map(lambda x: x.to("cpu", copy=True) if torch.is_tensor(x) else x, rest)
+    per_shard = shard_comm.all_gather_object(on_cpu)
+    for kind, tensors in per_shard[0]["kept"].items():
+        counters = {key: x for key, x in tensors.items() if split_key(key)[1] not in params}
+        kept.setdefault(kind, {}).update(counters)
+    common = {"names": state["names"], "owner": None, "rounds": per_shard[0]["rounds"]}
+    return {**common, "kept": kept, "per_shard": per_shard}
+
+
+def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDict:
+    """Return the part of a joined or unsharded state dict for shard `place`, [rank, size]."""
+    from torch.distributed.tensor import distribute_tensor
+
+    kept = {kind: dict(tensors) for kind, tensors in state["kept"].items()}
+    for kind, key, tensor, param in _entries(state["kept"], params):
+        if tensor.numel() != param.numel():
+            continue
+        mesh, placements = param.device_mesh, param.placements
+        if is_dtensor(tensor) and (tensor.device_mesh, tensor.placements) != (mesh, placements):
+            tensor = tensor.full_tensor()
+        if not is_dtensor(tensor):
+            whole = tensor.reshape(param.shape)
+            tensor = distribute_tensor(whole, mesh, placements, src_data_rank=None)
+        kept[kind][key] = shard_of(tensor).flatten() if split_key(key)[0] else shard_of(tensor)
+    weights, per_shard, (rank, size) = kept.pop(REPLICA, {}), state.get("per_shard", []), place
+    own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
+    if len(per_shard) == size:
+        own = per_shard[rank]
+    elif rank == 0 and (weights or any(any(_entries(x["kept"], params)) for x in per_shard)):
+        warn(
+            f"the state was saved on {len(per_shard)} shards and loads on {size}: low-rank factors "
+            "start anew, and a save inside averaged_model() continues from the evaluated weights"
+        )
+    for kind in kept.keys() | own["kept"].keys() - {REPLICA}:
+        kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))
+    replica = {name: {"replaces": x, "values": weights[name]} for name, x in own["digests"].items()}
+    common = {"names": state["names"], "owner": state["owner"], "rounds": own["rounds"]}
+    return {**common, "kept": kept, "replica": replica}
+
+
+def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:
+    """Return an empty DTensor for each tensor that has the shape of its parameter."""
+    return {
+        tensor: torch.empty_like(param, dtype=tensor.dtype, requires_grad=False)
+        for _, _, tensor, param in _entries(outline["kept"], params)
+        if tensor.shape == param.shape
+    }
+
+
+def _entries(kept: StateDict, params: Parameters) -> Iterator[tuple[str, str, Any, Any]]:
+    """Yield kind, key, tensor and parameter for all that belongs to a parameter."""
+    for kind, tensors in kept.items():
+        for key, tensor in tensors.items():
+            if (param := params.get(split_key(key)[1])) is not None:
+                yield kind, key, tensor, param

@@ -1,0 +1,415 @@
+"""Compressors and synchronizers for FSDP2, against one process that simulates the replicas.
+
+4 ranks form a 2 x 2 mesh and 6 a 3 x 2 mesh. With another number, each rank is a replica.
+"""
+
+import copy
+import functools
+import math
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+import mpitrain as mt
+from mpitrain import backend, compressors
+from mpitrain.checkpoint.reader import Reader
+from mpitrain.errors import Disagreement, UsageError
+from mpitrain.optim import fsdp_internals
+
+pytestmark = pytest.mark.mpi
+STEPS, LR, MAX_NORM = 4, 0.05, 0.3
+OUTER = {"lr": 0.7, "momentum": 0.9}
+BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", "gloo"], indirect=True)
+GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "fsdp"
+
+
+@pytest.fixture(scope="module")
+def meshes(comm):
+    if not hasattr(dist.Backend, "MPITRAIN"):
+        backend.register()
+    dist.init_process_group("mpitrain")
+
+    @functools.cache
+    def mesh_of(name="mpitrain", shards=2 if comm.size in (4, 6) else 1):
+        ranks = torch.arange(comm.size).view(-1, shards)
+        groups = [
+            dist.new_subgroups_by_enumeration(rows.tolist(), backend=name)[0]
+            for rows in (ranks.T, ranks)
+        ]
+        names = "replicate", "shard"
+        return dist.DeviceMesh.from_group(groups, "cpu", ranks, mesh_dim_names=names)
+
+    yield mesh_of
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def mesh(meshes, request):
+    return meshes(getattr(request, "param", "mpitrain"))
+
+
+class Net(nn.Module):
+    """Has nested units, uneven shards, a unit whose second shard is empty, and an unused weight."""
+
+    def __init__(self, seed=0, reentrant=None):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.first, self.head, self.unused = nn.Linear(24, 33), nn.Linear(257, 1), nn.Linear(16, 16)
+        self.block = nn.Sequential(nn.Linear(33, 33), nn.Tanh(), nn.Linear(33, 257), nn.Tanh())
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        y = self.first(x)
+        for module in self.block, self.head:
+            plain = self.reentrant is None
+            y = module(y) if plain else checkpoint(module, y, use_reentrant=self.reentrant)
+        return (y - x[:, :1]).square().mean()
+
+
+def shard(model, mesh, **options):
+    for module in model.block[0], model.block, model.head, model:
+        fully_shard(module, mesh=mesh, **options)
+    return model
+
+
+def batch(step, rank=None):
+    seed = 100 * step + (dist.get_rank() if rank is None else rank)
+    return torch.randn(4, 24, generator=torch.Generator().manual_seed(seed))
+
+
+def whole(tensor):
+    return (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach()
+
+
+def weights(model):
+    return torch.cat([whole(tensor).flatten() for tensor in model.state_dict().values()])
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), LR)
+
+
+def once(model, x):
+    model(x).backward()
+
+
+def train(model, optimizer, steps=range(STEPS), backward=once, clip=False):
+    for step in steps:
+        optimizer.zero_grad()
+        backward(model, batch(step))
+        if clip:
+            nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)
+        optimizer.step()
+    return model
+
+
+def build(mesh, compressor=None, synchronizer=None, seed=0, make_optimizer=sgd):
+    model = shard(Net(seed), mesh)
+    optimizer = make_optimizer(model)
+    if synchronizer is None:
+        return model, optimizer, mt.register_compression(model, compressor)
+    state = mt.register_synchronizer(model, optimizer, synchronizer, compressor=compressor)
+    return model, optimizer, state
+
+
+def simulate(mesh, every=0, encode=None, clip=False):
+    """Return the weights after averaging encode(gradient, key), or after DiLoCo with `every`."""
+    models, center = [Net() for _ in mesh.mesh], Net()
+    outer = torch.optim.SGD(center.parameters(), nesterov=True, **OUTER)
+    copies = list(zip(*(model.parameters() for model in models), strict=True))
+    for step in range(STEPS):
+        for model, ranks in zip(models, mesh.mesh.tolist(), strict=True):
+            model.zero_grad()
+            once(model, torch.cat([batch(step, rank) for rank in ranks]))
+        for params in (params for params in copies if not every and params[0].grad is not None):
+            sent = [encode(p.grad, p) if encode and p.dim() > 1 else p.grad for p in params]
+            for param in params:
+                param.grad = torch.stack(sent).mean(0)
+        for model in models:
+            nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM if clip else math.inf)
+            sgd(model).step()
+        if every and (step + 1) % every == 0:
+            for param, params in zip(center.parameters(), copies, strict=True):
+                param.grad = (param - torch.stack(params).mean(0)).detach()
+            outer.step()
+            for model in models:
+                model.load_state_dict(center.state_dict())
+    return weights(models[0])
+
+
+def top_k(mesh, share):
+    """Return an `encode` that sends the largest values of each shard, with error feedback."""
+    residuals = {}
+
+    def encode(gradient, key):
+        total = gradient + residuals.get(key, 0)
+        residuals[key] = total.clone()
+        for part in residuals[key].chunk(mesh.size(1)):
+            flat = part.view(-1)
+            flat[flat.abs().topk(math.ceil(share * len(flat))).indices] = 0
+        return total - residuals[key]
+
+    return encode
+
+
+def error(model, expected):
+    """Return the distance from `expected`, relative to the distance that was trained."""
+    return (weights(model) - expected).norm() / (expected - weights(Net())).norm()
+
+
+@BOTH_BACKENDS
+def test_top_k_with_clipping_matches_the_simulation(mesh):
+    model, optimizer, _ = build(mesh, mt.TopK(0.1))
+    train(model, optimizer, clip=True)
+    assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1), clip=True))
+
+
+@BOTH_BACKENDS
+def test_diloco_with_clipping_matches_the_simulation(mesh):
+    model, optimizer, _ = build(mesh, None, mt.DiLoCo(every=2, **OUTER))
+    train(model, optimizer, clip=True)
+    assert_close(weights(model), simulate(mesh, every=2, clip=True))
+
+
+def test_a_1d_mesh_matches_the_simulation_also_after_close(mesh):
+    model = shard(Net(seed=mesh.get_local_rank(0)), mesh["shard"])  # the first replica counts
+    state = mt.register_compression(model, None, replicas=mesh.get_group(0))
+    train(model, sgd(model), range(2))
+    state.close()
+    train(model, sgd(model), range(2, STEPS))
+    assert_close(weights(model), simulate(mesh))
+
+
+def in_halves(setter):
+    def backward(model, x):
+        for last, half in enumerate(x.chunk(2)):
+            getattr(model, setter)(bool(last))
+            (model(half) / 2).backward()
+
+    return backward
+
+
+@pytest.mark.parametrize(
+    ("backward", "reentrant"),
+    [
+        (in_halves("set_requires_all_reduce"), False),
+        (in_halves("set_requires_gradient_sync"), None),
+        (once, True),
+    ],
+)
+def test_accumulation_and_recomputation_compress_once(mesh, backward, reentrant):
+    model = shard(Net(reentrant=reentrant), mesh)
+    mt.register_compression(model, mt.TopK(0.1))
+    train(model, sgd(model), backward=backward)
+    assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1)))
+
+
+def two_forwards(model, x):
+    (sum(map(model, x.chunk(2))) / 2).backward()
+
+
+@pytest.mark.parametrize("backward", [in_halves("train"), two_forwards])
+def test_gradients_that_come_twice_are_both_averaged(mesh, backward):
+    model, optimizer, _ = build(mesh, mt.TopK(1.0))
+    assert_close(weights(train(model, optimizer, backward=backward)), simulate(mesh))
+
+
+def test_a_divide_factor_and_offloading_keep_their_meaning_until_after_close(mesh):
+    model = shard(Net(), mesh, offload_policy=CPUOffloadPolicy(pin_memory=False))
+    for module in model.block[0], model.block, model.head, model:
+        module.set_gradient_divide_factor(mesh.size())
+        module.set_force_sum_reduction_for_comms(True)
+    state = mt.register_compression(model, None)
+    train(model, sgd(model), range(2))
+    state.close()
+    assert_close(weights(train(model, sgd(model), range(2, STEPS))), simulate(mesh))
+
+
+def test_int8_in_mixed_precision_is_sent_during_backward(mesh):
+    model = shard(Net(), mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    state, sent = mt.register_compression(model, "int8"), []
+    model.first.register_full_backward_pre_hook(lambda *_: sent.append(state.traffic.sent))
+    train(model, sgd(model))
+    assert sent[0] > 0
+    assert state.traffic.sent < state.traffic.dense / 2
+    assert error(model, simulate(mesh)) < 8 * 2**-8  # some roundings to 8 bits
+
+
+@pytest.mark.parametrize("synchronizer", [None, "bsp"])  # without and with the optimizer's hooks
+@pytest.mark.parametrize("factor", [1e6, math.inf])
+def test_a_discarded_gradient_leaves_no_residual(mesh, synchronizer, factor):
+    model, optimizer, _ = build(mesh, mt.TopK(0.1), synchronizer)
+    optimizer.step()
+    (model(batch(9)) * factor).backward()
+    assert_close(weights(train(model, optimizer)), simulate(mesh, encode=top_k(mesh, 0.1)))
+
+
+def test_an_overflow_in_one_replica_skips_the_local_step_in_all(mesh):
+    model, scaler = shard(Net(), mesh), torch.amp.GradScaler("cpu")
+    mt.register_synchronizer(model, opt := sgd(model), mt.DiLoCo(every=2, **OUTER), scaler=scaler)
+    for step in 0, 9, 1, 2, 3:
+        opt.zero_grad()
+        factor = math.inf if (step, dist.get_rank()) == (9, 0) else 1
+        scaler.scale(model(batch(step)) * factor).backward()
+        scaler.step(opt)
+        scaler.update()
+    assert_close(weights(model), simulate(mesh, every=2))
+
+
+def test_evaluation_sees_the_mean_and_leaves_the_round_alone(comm, mesh):
+    expected = weights(train(*build(mesh, "int4", mt.DiLoCo(every=2))[:2]))
+    model, optimizer, state = build(mesh, "int4", mt.DiLoCo(every=2))
+    train(model, optimizer, range(1))
+    mean = Net()
+    nn.utils.vector_to_parameters(comm.all_reduce(weights(model), "mean"), mean.parameters())
+    with torch.no_grad():
+        model(batch(9))  # FSDP2 keeps the root's gathered parameters
+        with state.averaged_model():
+            assert_close(model(batch(9)), mean(batch(9)))
+    assert torch.equal(weights(train(model, optimizer, range(1, STEPS))), expected)
+
+
+def adam(model):
+    return torch.optim.Adam(model.parameters(), 0.01, betas=(0.0, 0.9))
+
+
+def parts(model, optimizer, state):
+    return {"model": model, "optimizer": optimizer, "state": {"method": state}}
+
+
+METHODS = [
+    (mt.PowerSGD(warmup=1), None),
+    ("dgc", None),
+    ("int4", mt.DiLoCo(every=2)),
+    ("top_k", mt.DiLoCo(every=4, start=1, fragments=2, delay=1)),
+    (None, mt.DiLoCo(every=2, shard_state=True)),
+    (None, mt.LocalSGD(every=2, moments=1)),
+    (None, mt.SparseLoCo(every=2)),
+    (None, mt.CoCoD(every=2)),
+    (None, mt.EASGD(every=2)),
+    ("int8", "gossip"),
+]
+
+
+@pytest.mark.parametrize("method", METHODS, ids=lambda pair: f"{pair[0]!s:.8}-{pair[1]!s:.8}")
+def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
+    saved, loaded = (build(mesh, *method, seed, adam) for seed in (0, 1))
+    train(*saved[:2], range(3))
+    with mt.Checkpoints(shared_path) as checkpoints:
+        with saved[2].averaged_model():
+            checkpoints.save(3, **parts(*saved))
+        checkpoints.load(**parts(*loaded))
+    for model, optimizer, state in saved, loaded:
+        train(model, optimizer, range(3, 5))
+        state.close()
+    assert torch.equal(weights(saved[0]), weights(loaded[0]))
+
+
+def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):
+    saved, loaded = (build(mesh, "top_k", mt.DiLoCo(every=2), seed) for seed in (0, 1))
+    train(*saved[:2], range(3))
+    for source, target in zip(saved, loaded, strict=True):
+        target.load_state_dict(copy.deepcopy(source.state_dict()))
+    assert torch.equal(*(weights(train(*run[:2], [3])) for run in (saved, loaded)))
+
+
+@pytest.mark.parametrize("name", [*compressors.TABLE, "auto"])
+def test_every_compressor_keeps_the_replicas_equal(comm, mesh, name):
+    result = weights(train(*build(mesh, name)[:2], range(1)))
+    assert not torch.equal(result, weights(Net()))
+    assert torch.equal(result, comm.broadcast(result.clone()))
+
+
+def method_tensors(state):
+    kept = state.full_state_dict()["kept"]
+    return {(kind, key): whole(x) for kind in kept for key, x in kept[kind].items()}
+
+
+def test_a_checkpoint_loads_on_another_mesh_and_in_ddp(meshes, shared_path, monkeypatch):
+    method, read, tensor = ("top_k", mt.DiLoCo(every=2)), [], Reader.tensor
+    saved, other = build(meshes(), *method), build(meshes(shards=1), *method, seed=1)
+    ddp = nn.parallel.DistributedDataParallel(Net(1))
+    state = mt.register_synchronizer(ddp, optimizer := sgd(ddp), method[1], compressor=method[0])
+    again = build(meshes(), *method, seed=1)
+    train(*saved[:2])
+    expected = method_tensors(saved[2])
+    assert expected["moves", "head.weight"].any() and expected["outer momentum", "head.bias"].any()
+    monkeypatch.setattr(Reader, "tensor", lambda *args: read.append(x := tensor(*args)) or x)
+    with mt.Checkpoints(shared_path) as checkpoints:
+        checkpoints.save(0, **parts(*saved))
+        for step, run in enumerate([other, (ddp, optimizer, state), again], 1):
+            read.clear()
+            checkpoints.load(**parts(*run))
+            assert run[0] is ddp or all(x.numel() == 1 for x in read)  # none is read whole
+            assert_close(method_tensors(run[2]), expected)
+            assert torch.equal(weights(run[0]), weights(saved[0]))
+            checkpoints.save(step, **parts(*run))
+
+
+def test_residuals_are_applied_after_a_change_of_the_compressor(mesh):
+    model, optimizer, state = build(mesh, "top_k")
+    train(model, optimizer, [0])
+    saved = state.full_state_dict()
+    state.close()
+    mt.register_compression(model, mt.BF16()).load_state_dict(saved)
+    train(model, optimizer, [0], lambda model, x: (model(x) * 0).backward())
+    dense = shard(Net(), mesh)
+    assert error(model, weights(train(dense, sgd(dense), [0]))) < 2 * 2**-8
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda net: net.load_state_dict(net.state_dict(), assign=True), "was replaced"),
+        (lambda net: net.requires_grad_(True), "was unfrozen"),
+        (lambda net: net.set_gradient_divide_factor(1), "set_gradient_divide_factor"),
+        (lambda net: net.head.bias.register_post_accumulate_grad_hook(print), "hooks were changed"),
+    ],
+)
+def test_no_gradient_bypasses_the_method(mesh, change, message):
+    model = shard(Net(), mesh)
+    model.first.requires_grad_(False)
+    mt.register_compression(model, "int8")
+    change(model)
+    with pytest.raises(UsageError, match=message):
+        train(model, sgd(model))
+
+
+@pytest.mark.parametrize("stop", [lambda unit: None, lambda unit: unit.renamed_by_torch])
+def test_a_torch_with_other_internals_is_refused(mesh, monkeypatch, stop):
+    monkeypatch.setattr(fsdp_internals.Unit, "stop_all_reduce", stop)
+    with pytest.raises(UsageError, match="cannot replace FSDP2's all-reduce in torch 2"):
+        build(mesh, "int8")
+
+
+class WholeMatrices(mt.PowerSGD):
+    supports_shards = False
+
+
+def test_mistakes_are_refused(mesh):
+    with torch.device("meta"):
+        empty = Net()
+    model, _, state = build(mesh, "int8")
+    foreign = {**state.state_dict(), "shard": [7, 8]}
+    for call, message in [
+        (lambda: build(mesh["shard"], "int8"), "replicas=None with a mesh of shape"),
+        (lambda: build(mesh, WholeMatrices()), "needs whole tensors"),
+        (lambda: build(mesh, None, "stale"), "replaces optimizer.step"),
+        (lambda: build(mesh, None, mt.LocalSGD(waiting=0.1)), "leave out between, waits, waiting"),
+        (lambda: build(mesh, None, mt.DiLoCo(between="nodes")), "leave out between"),
+        (lambda: mt.register_compression(shard(empty, mesh), "int8"), "to_empty"),
+        (lambda: mt.register_compression(model, "int8"), "has a method already"),
+        (lambda: state.load_state_dict(foreign), "shard 7 of 8"),
+    ]:
+        with pytest.raises(UsageError, match=message):
+            call()
+    flat = shard(Net(), init_device_mesh("cpu", (mesh.size(),)))
+    with pytest.raises(Disagreement, match="the ranks with the same shard"):
+        mt.register_compression(flat, "int8", replicas=dist.group.WORLD)
