@@ -41,7 +41,8 @@ THIRD_PARTY = {
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
     "data.staging_progress": {"tqdm"},
-    "transformers": {"torch", "transformers", "safetensors"},
+    "transformers": {"torch", "transformers", "accelerate", "safetensors"},
+    "optim.accelerate_state": {"torch", "accelerate"},
     "lightning": {"torch", "lightning"},
     "cli": None,
 }

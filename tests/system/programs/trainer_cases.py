@@ -18,6 +18,7 @@ import accelerate
 import pytest
 import torch
 import torch.distributed as dist
+from accelerate_resume import check_exact_resume
 from safetensors.torch import load_file
 from transformers import (
     EarlyStoppingCallback,
@@ -557,6 +558,12 @@ def under_srun_torchrun_the_ranks_are_those_of_torch():
             assert len(mt.Sampler(9, 1)) == 9
     with mock.patch.dict(os.environ, variables, clear=True):
         assert train(make("srun", max_steps=1)).global_step == 1
+
+
+@case
+def plain_accelerate_resumes_exactly():
+    make("accelerate")  # resets Accelerate's global state
+    check_exact_resume(lambda: accelerate.Accelerator(cpu=True), FOLDER / "accelerate")
 
 
 @case

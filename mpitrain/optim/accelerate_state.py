@@ -1,0 +1,62 @@
+"""Adds a method's state to Accelerate's `save_state` and `load_state`.
+
+With DDP, Accelerate calls its hooks before it writes or reads anything, and loads custom objects
+last. With FSDP2 it calls them after it has written or read the models and optimizers.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from accelerate import Accelerator
+from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
+
+from mpitrain.errors import Mismatch, UsageError
+from mpitrain.optim.ddp import DDPState
+from mpitrain.optim.registered import RegisteredMethod
+
+_counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
+
+
+def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
+    """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
+    if isinstance(state, DDPState):
+        accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
+        accelerator.register_for_checkpointing(state)
+        return
+    if not getattr(accelerator, "is_fsdp2", False):
+        raise UsageError("this Accelerator has not sharded the model: save with mt.Checkpoints")
+    number = _counts[accelerator] = _counts.get(accelerator, 0) + 1
+    name = "mpitrain_{}_shard_{}_of_{}.pt".format(number, *state._place)
+
+    def save(models: list[torch.nn.Module], weights: object, folder: str) -> None:
+        state.full_state_dict()
+        if state._strategy.rounds.local:
+            _save_again(accelerator, models, state._optimizer, folder)
+        if state.comm.rank == 0:
+            torch.save(state.state_dict(), Path(folder, name))
+        accelerator.wait_for_everyone()
+
+    def load(models: object, folder: str) -> None:
+        if not Path(folder, name).exists():
+            raise Mismatch(
+                f"{str(folder)!r} has no {name}: it was saved without a method or with another "
+                "dp_shard_size; load it before you register the method, which then starts from zero"
+            )
+        state.load_state_dict(torch.load(Path(folder, name), map_location="cpu", weights_only=True))
+
+    accelerator.register_save_state_pre_hook(save)
+    accelerator.register_load_state_pre_hook(load)
+
+
+def _save_again(accelerator: Accelerator, models: list[Any], optimizer: Any, folder: str) -> None:
+    """Replace the files that Accelerate wrote before the replicas were averaged."""
+    plugin = accelerator.state.fsdp_plugin
+    trained = {param for group in optimizer.param_groups for param in group["params"]}
+    for index, model in enumerate(models):
+        if not trained.isdisjoint(model.parameters()):
+            save_fsdp_model(plugin, accelerator, model, folder, index)
+            save_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index)

@@ -1,0 +1,41 @@
+"""Checks that Accelerate's save_state and load_state resume a method, with DDP or FSDP2."""
+
+import torch
+from torch.distributed.tensor import DTensor
+
+import mpitrain as mt
+
+SAVED, STEPS = 4, 7  # the save is within DiLoCo's second round
+
+
+def run(accelerator, synchronizer, folder, resume):
+    """Return this rank's parameters after a run that saves, or after one that loads that save."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(64, 33), torch.nn.Tanh(), torch.nn.Linear(33, 64))
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01))
+    if synchronizer is None:
+        state = mt.register_compression(model, mt.TopK(0.1))
+    else:
+        state = mt.register_synchronizer(model, optimizer, synchronizer, compressor=mt.TopK(0.1))
+    state.register_for_checkpointing(accelerator)
+    torch.manual_seed(accelerator.process_index)
+    if resume:
+        accelerator.load_state(folder)
+    for step in range(SAVED if resume else 0, STEPS):
+        accelerator.backward(model(torch.randn(4, 64)).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if step + 1 == SAVED:
+            assert state.in_sync == (synchronizer is None)
+            accelerator.save_state(folder)
+    state.close()
+    accelerator.wait_for_everyone()  # for the files of rank 0
+    assert state.traffic.sent < state.traffic.dense / 2
+    return [p.to_local() if isinstance(p, DTensor) else p for p in model.parameters()]
+
+
+def check_exact_resume(make_accelerator, folder):
+    for name, synchronizer in ("top-k", None), ("diloco", mt.DiLoCo(every=3)):
+        whole = run(make_accelerator(), synchronizer, folder / name, resume=False)
+        resumed = run(make_accelerator(), synchronizer, folder / name, resume=True)
+        torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
