@@ -19,6 +19,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.transformers.callback import Callback
+from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.resume import plan_start
 
 __all__ = ["train"]
@@ -48,11 +49,11 @@ def train(
 
     Returns:
         The result of `trainer.train`. With a method on several ranks, `metrics` also holds this
-        rank's `sent_bytes` and the `dense_bytes` that plain DDP would have sent.
+        rank's `sent_bytes` and the `dense_bytes` that plain DDP or HSDP would have sent.
 
     Raises:
-        UsageError: If the ranks would train independently, or the model is sharded and a method
-            is given.
+        UsageError: If the ranks would train independently, or a method is given for a sharded
+            model that is not FSDP2 with replicas.
         Damaged: If the named checkpoint is incomplete.
         Mismatch: If the checkpoint is of another experiment, and nothing would be trained or a
             new value would be ignored.
@@ -64,13 +65,13 @@ def train(
     synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
     method = compressors.make_compressor(compressor), synchronizer
     _check(trainer, has_method=method != (None, None))
-    # A DDP model keeps its hook, so a second call keeps the callback.
+    # A model keeps its hook, so a second call keeps the callback.
     callback: Any = trainer.pop_callback(Callback) or Callback(trainer, *method)
     trainer.add_callback(callback)
     if method != callback.method:
         raise UsageError(
             f"this Trainer already has the compressor and synchronizer {callback.method}, and "
-            f"DDP cannot change them to {method}; create a new Trainer"
+            f"cannot change them to {method}; create a new Trainer"
         )
     start = plan_start(trainer, method, resume_from_checkpoint)
     result = callback.run(start, ignore_keys_for_eval)
@@ -92,10 +93,18 @@ def _check(trainer: Trainer, has_method: bool) -> None:
             f"{size} ranks were started, but Trainer is not distributed, so each would train its "
             "own model; without a GPU, pass use_cpu=True to TrainingArguments"
         )
-    if has_method and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
+    if has_method and uses_fsdp2(trainer):
+        layout = getattr(trainer.accelerator, "parallelism_config", None)
+        if layout is None or layout.dp_replicate_size == 1:
+            raise UsageError(
+                "a compressor or synchronizer works between replicas, but FSDP2 shards one model "
+                "over all ranks; pass parallelism_config=ParallelismConfig(dp_replicate_size="
+                "NODES, dp_shard_size=RANKS_PER_NODE) to TrainingArguments"
+            )
+    elif has_method and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
         name = "fsdp" if trainer.is_fsdp_enabled else "deepspeed"
         raise UsageError(
-            f"a compressor or synchronizer needs DDP, but this Trainer uses {name}; remove "
+            "a compressor or synchronizer needs DDP or version 2 of FSDP; remove "
             f"{name}= from TrainingArguments, or call train(trainer) without a method"
         )
     if trainer.args.save_only_model:

@@ -24,11 +24,13 @@ from mpitrain.checkpoint import rng
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import SaveFailed, UsageError
-from mpitrain.optim.ddp import DDPState, register_synchronizer
+from mpitrain.optim.ddp import register_synchronizer
+from mpitrain.optim.registered import RegisteredMethod
 from mpitrain.runtime import steps
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.resume import Start, export_state, restore_state, say
 from mpitrain.utils.digests import has_mean
+from mpitrain.utils.dtensors import reshard, shard_of
 from mpitrain.utils.user_code import warn
 
 
@@ -41,10 +43,10 @@ class Callback(TrainerCallback):
 
     def __init__(self, trainer: Trainer, compressor: Any, synchronizer: Any) -> None:
         self.method = compressor, synchronizer
-        self.hook: DDPState | None = None
+        self.hook: RegisteredMethod | None = None
         self._trainer = trainer
         self._start = Start({})
-        self._ddp: DistributedDataParallel | None = None
+        self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
         self._stopping = self._exits_on_save = False
@@ -74,7 +76,7 @@ class Callback(TrainerCallback):
         state = trainer.state
         # A callback that saves and stops, as at a time budget, expects the run to go on later.
         paused = self._saved_at == state.global_step < state.max_steps and not start.record["ended"]
-        if not paused and (self._ddp is not None or trainer.args.world_size == 1):
+        if not paused and (self._model is not None or trainer.args.world_size == 1):
             export_state(trainer, start.record | {"ended": True})
             checkpoints.save_final(trainer, result.metrics)
         return result
@@ -174,9 +176,10 @@ class Callback(TrainerCallback):
             sys.exit(monitor.exit_code)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self.hook is not None and self._ddp is not None and self.method[1] is not None:
-            tensors = _weights(self._ddp.module)
-            for name in self._ddp.parameters_to_ignore:
+        if self.hook is not None and self._model is not None and self.method[1] is not None:
+            ddp = self._model if isinstance(self._model, DistributedDataParallel) else None
+            tensors = _weights(ddp.module if ddp else self._model)
+            for name in ddp.parameters_to_ignore if ddp else ():
                 tensors.pop(name, None)
             if names := average_differing(tensors, self.hook.comm):
                 self._warn(
@@ -188,32 +191,34 @@ class Callback(TrainerCallback):
         self._monitor = self._unsaved = None
 
     def _register(self, optimizer: torch.optim.Optimizer) -> None:
-        """Install the method on the DDP model that Trainer has just created or reused."""
+        """Install the method on the model that Trainer has just created or reused."""
         compressor, synchronizer = self.method
         trainer, has_method = self._trainer, self.method != (None, None)
-        ddp = _find_ddp(trainer, has_method)
+        model = trainer.model if checkpoints.uses_fsdp2(trainer) else _find_ddp(trainer, has_method)
         if not has_method:
-            self._ddp = ddp
-        elif ddp is None:
+            self._model = model
+        elif model is None:
             self._warn("the compressor and synchronizer are not used in a single process")
-        elif ddp is self._ddp and self.hook is not None:
+        elif model is self._model and self.hook is not None:
             # The weights may have been replaced, as by the best model. That is no local update.
             self.hook.load_state_dict(self.hook.state_dict())
         else:
-            self._ddp, scaler = ddp, trainer.accelerator.scaler
+            self._model, scaler = model, trainer.accelerator.scaler
             self.hook = register_synchronizer(
-                ddp, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
+                model, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
             )
             optimizer.register_state_dict_post_hook(self._add_method_state)
 
     def _load_method_state(self, checkpoint: checkpoints.Saved) -> None:
         saved, name = checkpoints.read_method_state(checkpoint.folder), str(checkpoint.folder)
-        if self.hook is not None and saved is not None:
-            self.hook.load_state_dict(saved)
-        elif self.hook is not None:
-            self._warn(f"{name!r} has no method state; the method starts from zero")
+        sharded = (checkpoint.folder / checkpoints.KEY).is_dir()
+        if self.hook is None:
+            if sharded or saved is not None:
+                self._warn(f"dropping the method state in {name!r}: no method is active")
         elif saved is not None:
-            self._warn(f"dropping the method state in {name!r}: no method is active")
+            self.hook.load_state_dict(saved)
+        elif not (sharded and checkpoints.load_sharded_method(self.hook, checkpoint.folder)):
+            self._warn(f"{name!r} has no method state; the method starts from zero")
 
     def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
         """Get ready for what follows a step or an epoch."""
@@ -269,8 +274,14 @@ class Callback(TrainerCallback):
             self._averaged_at = state.global_step
 
     def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
-        if self._unsaved is not None:
-            state_dict[checkpoints.KEY], self._unsaved = self._unsaved, None
+        if self._unsaved is None:
+            return
+        unsaved, self._unsaved = self._unsaved, None
+        if checkpoints.uses_fsdp2(self._trainer):  # all ranks are here; Trainer would gather it
+            output_dir, step = self._trainer.args.output_dir, self._trainer.state.global_step
+            checkpoints.save_sharded_method(self.hook, output_dir, step)
+        else:
+            state_dict[checkpoints.KEY] = unsaved
 
     def _override(self, name: str, value: Any) -> None:
         """Change one of the TrainingArguments until the next step or epoch ends."""
@@ -319,8 +330,10 @@ def _is_best(args: Any, state: TrainerState, metrics: dict[str, float]) -> bool 
 
 
 def _weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the parameters and buffers, or this rank's shards of them."""
+    reshard(model)
     tensors = *model.named_parameters(), *model.named_buffers()
-    return {name: tensor for name, tensor in tensors if has_mean(tensor)}
+    return {name: shard for name, tensor in tensors if has_mean(shard := shard_of(tensor))}
 
 
 @contextmanager
@@ -347,7 +360,7 @@ def _find_ddp(trainer: Trainer, has_method: bool) -> DistributedDataParallel | N
         )
     if has_method:
         raise UsageError(
-            "a compressor or synchronizer needs DDP, but this model is sharded; load it whole, or "
-            "call train(trainer) without a method"
+            "a compressor or synchronizer needs DDP or Trainer's fsdp=, but this model is sharded "
+            "already; load it whole, or call train(trainer) without a method"
         )
     return None

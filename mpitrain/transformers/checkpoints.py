@@ -10,6 +10,9 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
     callbacks   those that may have stopped the run early
     ended       whether the run has ended here
 
+With FSDP2 the method's state is sharded. All ranks write it to the checkpoint's folder `mpitrain`,
+in the format of `Checkpoints`, while Trainer saves the optimizer.
+
 `_final` holds the model and the state with which `train` returned. Its record also has `metrics`,
 and `after`: the start and step of the newest checkpoint at that time.
 """
@@ -27,15 +30,21 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+from accelerate.utils import save_fsdp_model
 from safetensors import SafetensorError, safe_open
 from transformers import Trainer
 
-from mpitrain.checkpoint import fence
+from mpitrain.checkpoint import fence, rng
+from mpitrain.checkpoint.agree import on_root
+from mpitrain.checkpoint.checkpoints import Checkpoints
+from mpitrain.comm.process_group import comm_of
+from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
 from mpitrain.utils.user_code import warn
 
 TRAINER_STATE, OPTIMIZER = "trainer_state.json", "optimizer.pt"
-TORCH_FILES = OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"
+TORCH_FILES = [OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"]
+TORCH_FILES += ["optimizer.bin"]  # of FSDP
 KEY = "mpitrain"
 FINAL = "_final"  # Trainer neither rotates nor uploads a folder of this name
 
@@ -107,19 +116,33 @@ def begin_save(output_dir: str, step: int) -> None:
     fence.check(f"save checkpoint-{step}")
     # An older run's file would make this folder look complete while it is overwritten.
     Path(output_dir, f"checkpoint-{step}", TRAINER_STATE).unlink(missing_ok=True)
+    shutil.rmtree(Path(output_dir, f"checkpoint-{step}", KEY), ignore_errors=True)
     Path(output_dir).mkdir(parents=True, exist_ok=True)
     filesystem.replace_file(saving_marker(output_dir, step), b"")
+
+
+def uses_fsdp2(trainer: Trainer) -> bool:
+    return getattr(trainer.accelerator, "is_fsdp2", False)  # Accelerate 1.3 lacks it
 
 
 def save_final(trainer: Trainer, metrics: dict[str, float]) -> None:
     """Save the result of a run that has ended. Collective."""
     folder = Path(trainer.args.output_dir, FINAL)
-    try:
+
+    def clear() -> None:
         if trainer.args.should_save:
             fence.check(f"save {FINAL}")
             (folder / TRAINER_STATE).unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
-        trainer.save_model(str(folder), _internal_call=True)  # or it would push to the Hub
+
+    try:
+        if uses_fsdp2(trainer):  # Trainer cannot resume from what its save_model writes
+            on_root(comm_of(), clear, SaveFailed)
+            plugin = trainer.accelerator.state.fsdp_plugin
+            save_fsdp_model(plugin, trainer.accelerator, trainer.model, folder, adapter_only=True)
+        else:
+            clear()
+            trainer.save_model(str(folder), _internal_call=True)  # or it would push to the Hub
         if trainer.args.should_save:
             after = _position(find_all(folder.parent, quiet=True))
             trainer.state.stateful_callbacks[KEY].update(after=after, metrics=dict(metrics))
@@ -172,3 +195,15 @@ def read_method_state(checkpoint: Path) -> dict[str, Any] | None:
     if not path.exists():
         return None
     return torch.load(path, map_location="cpu", weights_only=True, mmap=True).get(KEY)
+
+
+def save_sharded_method(method: Any, output_dir: str, step: int) -> None:
+    """Save the state of an FSDP2 model's method without gathering it. Collective."""
+    with Checkpoints(Path(output_dir, f"checkpoint-{step}", KEY), comm=comm_of()) as store:
+        store.save(step, state={"method": method})
+
+
+def load_sharded_method(method: Any, checkpoint: Path) -> bool:
+    """Load what `save_sharded_method` has saved; return whether it was found. Collective."""
+    with Checkpoints(checkpoint / KEY, comm=comm_of()) as store, rng.preserved():
+        return store.load(state={"method": method}) > 0

@@ -15,6 +15,7 @@ from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
 from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.user_code import warn
 
 # Loading the optimizer's state overwrites these.
@@ -161,7 +162,9 @@ def _describe(trainer: Trainer, method: Any) -> dict[str, Any]:
         values["the pretrained model"] = source
     values["compressor"], values["synchronizer"] = method
     values[BATCH] = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-    values["the number of parameters"] = sum(p.numel() for p in model.parameters() if has_mean(p))
+    sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
+    counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
+    values["the number of parameters"] = sum(p.numel() for p in counted)
     if trainer.optimizer is not None and not trainer.state.global_step:
         values["the optimizer"] = trainer.optimizer
         values[GROUPS] = [

@@ -1,0 +1,177 @@
+"""Trainer and plain Accelerate on 4 ranks, with FSDP2: hsdp_trainer_cases.py FOLDER [CASE...]."""
+
+import gc
+import os
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator, DistributedType, ParallelismConfig
+from accelerate.state import AcceleratorState, PartialState
+from accelerate.utils import FullyShardedDataParallelPlugin
+from accelerate_resume import check_exact_resume, run
+from trainer_cases import At, save_at
+from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainingArguments
+
+import mpitrain as mt
+from mpitrain.runtime import launch
+from mpitrain.transformers import train
+from mpitrain.utils.dtensors import reshard
+
+FOLDER, RANK, STEPS = Path(sys.argv[1]), int(os.environ["RANK"]), 5
+TOKENS = torch.randint(33, (64, 4), generator=torch.Generator().manual_seed(1))
+DATA = [{"input_ids": row, "labels": row} for row in TOKENS]
+TOP_K = {"compressor": mt.TopK(0.1)}
+DILOCO = {"synchronizer": mt.DiLoCo(every=4), **TOP_K}
+SHARDED = {"state_dict_type": "SHARDED_STATE_DICT"}
+EVALUATING = {"eval_strategy": "steps", "eval_steps": 1}
+CASES = {}
+
+
+def case(function):
+    CASES[function.__name__] = function
+
+
+def fsdp_on_cpus():
+    """Accelerate enables FSDP for a list of device types. Put the CPU into it."""
+    types = DistributedType.__members__ | {"MULTI_NEURON": DistributedType.MULTI_CPU}
+    return mock.patch("accelerate.state.DistributedType", SimpleNamespace(**types))
+
+
+def make(name, *callbacks, replicas=2, fsdp_config=None, **options):
+    defaults = {
+        "use_cpu": True,
+        "fsdp": True,
+        "fsdp_config": {"version": 2, **(fsdp_config or {})},
+        "parallelism_config": ParallelismConfig(replicas, dp_shard_size=4 // replicas),
+        "max_steps": STEPS,
+        "learning_rate": 0.01,
+        "per_device_train_batch_size": 1,
+        "gradient_accumulation_steps": 2,
+        "save_strategy": "no",
+        "disable_tqdm": True,
+    }
+    args = TrainingArguments(str(FOLDER / name), **defaults | options)
+    config = LlamaConfig(
+        vocab_size=33,
+        hidden_size=32,
+        intermediate_size=32,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        attention_dropout=0.1,
+    )
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(config)
+    with fsdp_on_cpus():
+        trainer = Trainer(model, args, None, DATA, DATA[:32], callbacks=list(callbacks))
+    trainer.remove_callback(PrinterCallback)
+    return trainer
+
+
+def flat(model):
+    reshard(model)
+    return torch.cat([param.detach().full_tensor().flatten() for param in model.parameters()])
+
+
+def trained(trainer, **options):
+    train(trainer, **options)
+    return flat(trainer.model)
+
+
+def on_rank_0(act):
+    dist.barrier()
+    if RANK == 0:
+        act()
+    dist.barrier()
+
+
+def stop(name, method, **options):
+    """Warn the last rank after the first step; return the step at which the run stops."""
+    warning = At([1], lambda _: RANK == 3 and os.kill(os.getpid(), signal.SIGUSR1))
+    trainer = make(name, warning, **options)
+    with pytest.raises(SystemExit, match="75"):
+        train(trainer, **method)
+    on_rank_0(lambda: Path(launch.launched(), "stop").unlink(missing_ok=True))
+    return trainer.state.global_step
+
+
+def no_step():
+    return At(range(99), lambda _: pytest.fail("a finished run has trained"))
+
+
+@case
+def averaging_after_every_sgd_step_is_plain_hsdp():
+    options = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0, "max_steps": 2}
+    (plain := make("plain", **options)).train()
+    local = trained(make("local", **options), synchronizer=mt.LocalSGD(every=1))
+    torch.testing.assert_close(local, flat(plain.model))
+
+
+def check_resume(name, method, **options):
+    """A run that evaluates, stops and starts twice more equals one that only saves."""
+    step = stop(name, method, **options | EVALUATING)
+    whole = make(f"{name}-whole", save_at(step), **options)
+    metrics = train(whole, **method).metrics
+    assert step < 4 and 0 < metrics["sent_bytes"] < metrics["dense_bytes"] / 2
+    expected = flat(whole.model)
+    dist.broadcast(expected, 0)  # the replicas must agree too
+    assert torch.equal(trained(make(name, **options | EVALUATING), **method), expected)
+    assert torch.equal(trained(make(name, no_step(), **options), **method), expected)
+
+
+@case
+def error_feedback_resumes_exactly():
+    check_resume("top-k", TOP_K)
+
+
+@case
+def diloco_resumes_exactly_from_sharded_files():
+    check_resume("diloco", DILOCO, fsdp_config=SHARDED)
+
+
+@case
+def the_best_model_is_the_one_that_was_evaluated():
+    best = {"metric_for_best_model": "loss", "load_best_model_at_end": True}
+    options = EVALUATING | best | {"save_strategy": "best", "learning_rate": 0.3, "max_steps": 3}
+    train(trainer := make("best", **options), **DILOCO)
+    assert trainer.state.best_global_step < 3
+    assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
+
+
+@case
+def fsdp2_without_replicas_is_refused():
+    for options in {"replicas": 1}, {"parallelism_config": None}:
+        with pytest.raises(mt.errors.UsageError, match="dp_replicate_size"):
+            train(make("refused", **options), **TOP_K)
+
+
+def make_accelerator(state_dict_type="FULL_STATE_DICT"):
+    AcceleratorState._reset_state(reset_partial_state=True)
+    PartialState(cpu=True)
+    plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type=state_dict_type)
+    with fsdp_on_cpus():
+        return Accelerator(cpu=True, fsdp_plugin=plugin, parallelism_config=ParallelismConfig(2, 2))
+
+
+@case
+def plain_accelerate_resumes_exactly():
+    for kind in "FULL_STATE_DICT", "SHARDED_STATE_DICT":
+        check_exact_resume(partial(make_accelerator, kind), FOLDER / kind)
+    folder = FOLDER / "FULL_STATE_DICT" / "top-k"
+    on_rank_0(lambda: [path.unlink() for path in folder.glob("mpitrain_*")])
+    with pytest.raises(mt.errors.Mismatch, match="saved without a method"):
+        run(make_accelerator(), None, folder, resume=True)
+
+
+if __name__ == "__main__":
+    make("first")
+    gc.freeze()  # Trainer collects garbage in every train()
+    for name in sys.argv[2:] or CASES:
+        CASES[name]()
+        print(f"passed: {name}", flush=True)
