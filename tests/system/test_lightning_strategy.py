@@ -9,7 +9,7 @@ from launched import COMMAND, LIMIT, PROGRAMS
 CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
 CASES += ",raised_max_steps,other_batch_size,evaluation,finished,whole_epochs,partial_epochs"
 CASES += ",unusual_positions,combined_loaders,derived_weights,replaced_optimizer,devices"
-CASES += ",pauses,requeued"
+CASES += ",pauses,fabric,requeued"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

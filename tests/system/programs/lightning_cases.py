@@ -256,6 +256,28 @@ def methods():
     assert_replicas_equal(odd.lightning_module)
 
 
+def fabric():
+    """The module and the optimizer that `Fabric.setup` returns are accepted."""
+    for method, reference in (TOP_K, top_k_reference), (DILOCO, diloco_reference):
+        strategy = lightning.fabric.strategies.DDPStrategy(process_group_backend=backend)
+        fabric = lightning.Fabric(accelerator="cpu", devices=SIZE, strategy=strategy)
+        fabric.launch()
+        model, optimizer = fabric.setup(net := network(), sgd(net.parameters()))
+        if method is TOP_K:
+            state = mt.register_compression(model, **method)
+        else:
+            state = mt.register_synchronizer(model, optimizer, **method)
+        for batches in all_steps():
+            for number, batch in enumerate(batches[RANK], 1):
+                with fabric.no_backward_sync(model, enabled=number < ACCUMULATE):
+                    fabric.backward(loss_of(model, batch) / ACCUMULATE)
+            fabric.clip_gradients(model, optimizer, max_norm=CLIP)
+            optimizer.step()
+            optimizer.zero_grad()
+        state.close()
+        assert_close(net, reference())
+
+
 def scaler():
     class Scaled(MixedPrecision):
         """Lightning's 16-mixed with float32 arithmetic, so that the reference stays exact."""
