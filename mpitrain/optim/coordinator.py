@@ -30,7 +30,6 @@ from mpitrain.optim.joining import Joining
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
 from mpitrain.optim.strategy import Strategy
 from mpitrain.optim.updates import heap
-from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
@@ -127,10 +126,9 @@ class Coordinator:
         channel, group = strategy.channel, strategy.gradient_comm
         control = None if strategy.between_nodes else comm.control  # it spans all ranks
         schedule = schedules.AUTO if options["schedule"] == "auto" else options["schedule"]
-        tune_buckets = options["bucket_bytes"] == "auto"
         self.gradients = gradients = Gradients(
             *(params, names, channel, strategy.transport, schedules.TABLE[schedule]),
-            BUCKET_BYTES if tune_buckets else options["bucket_bytes"],
+            BUCKET_BYTES if options["bucket_bytes"] == "auto" else options["bucket_bytes"],
             on_begin=control.start if control else lambda: None,
             buffers=strategy.buffers,
             sparse=sparse_parameters(model, params),
@@ -143,10 +141,7 @@ class Coordinator:
         update = updates.make(schedule, optimizer, gradients, model, comm, options["shard_state"])
         self.update = update
         cleanup.callback(group.retire, channel, update.detach if comm.size > 1 else lambda: None)
-        tuned = options["schedule"], crowded(comm.local_size), tune_buckets and comm.size > 1
-        if strategy.over_nccl:  # autotuning uses the host's clock, and the host does not wait
-            tuned = schedule, False, False
-        self.autotuner = Trials(gradients, *tuned, comm, update.synchronize)
+        self._add_autotuner(comm, options, schedule)
         self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)
         self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync)
         self.first_step: FirstStep | None = FirstStep(comm)
@@ -155,15 +150,18 @@ class Coordinator:
         cleanup.callback(hooks.detach)
         if group.size > 1 and (strategy.between_nodes or not strategy.rounds.local):
             hooks.attach(gradients)
-        if isinstance(rounds := strategy.rounds, LocalRounds):
-            cleanup.callback(rounds.extended_timeout.close)
-            warns = comm.rank == 0 and comm.size > 1
-            for handle in UnsyncedWarning(strategy).watch(model) if warns else ():
-                cleanup.callback(handle.remove)
+        strategy.watch_model(model, "opt")
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)
         if strategy.sees_discards:
             self._watch_for_zeroed_gradients()
+
+    def _add_autotuner(self, comm: Comm, options: Options, schedule: str) -> None:
+        tune_buckets = options["bucket_bytes"] == "auto"
+        tuned = options["schedule"], crowded(comm.local_size), tune_buckets and comm.size > 1
+        if self.strategy.over_nccl:  # autotuning uses the host's clock, and the host does not wait
+            tuned = schedule, False, False
+        self.autotuner = Trials(self.gradients, *tuned, comm, self.update.synchronize)
 
     def _watch_for_zeroed_gradients(self) -> None:
         """Discard residuals after `model.zero_grad(set_to_none=False)`, which we do not see."""

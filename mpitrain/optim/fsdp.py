@@ -18,7 +18,7 @@ from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.errors import UsageError
 from mpitrain.optim import fsdp_checkpoint
 from mpitrain.optim.fsdp_hook import ShardReducer
-from mpitrain.optim.fsdp_internals import check_torch, count_hooks, units_of
+from mpitrain.optim.fsdp_internals import checked_units, count_hooks
 from mpitrain.optim.registered import Parameters, RegisteredMethod
 from mpitrain.optim.strategy import Strategy
 from mpitrain.utils.digests import digest
@@ -53,13 +53,13 @@ class FSDPState(RegisteredMethod):
             for name, param in model.named_parameters()
             if is_dtensor(param)
         }
-        self._mesh = mesh = _mesh_of(self._dtensors)
-        group = _replica_group(mesh, replicas)
+        _check_parameters(self._dtensors)
         super().__init__(self._dtensors, optimizer, compressor, synchronizer, scaler)
         _check_supported(self._options["compressor"], self._options["synchronizer"])
-        check_torch(mesh)
-        units = units_of(fsdp_modules(model))
+        units = checked_units(fsdp_modules(model))
         _check_managed(self._dtensors, {id(param) for unit in units for param in unit.params})
+        self._mesh = mesh = units[0].mesh
+        group = _replica_group(mesh, replicas)
         self._shard_comm = comm_of(mesh.get_group(mesh.ndim - 1))
         self._place = [self._shard_comm.rank, self._shard_comm.size]
         self._compare_options(self._shard_comm)
@@ -67,8 +67,10 @@ class FSDPState(RegisteredMethod):
             name: torch.nn.Parameter(shard_of(param).detach(), param.requires_grad)
             for name, param in self._dtensors.items()
         }
-        self._equalize_replicas(comm_of(group))
-        self._create_strategy(model, comm_of(group), self._shards, dtensors=self._params)
+        # Our backend's own channels advance by polling, so that backward never waits for the link.
+        comm = group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
+        self._equalize_replicas(comm)
+        self._create_strategy(model, comm, self._shards, dtensors=self._params)
         reducer = ShardReducer(
             units=units,
             params=self._params,
@@ -101,9 +103,12 @@ class FSDPState(RegisteredMethod):
                 self._shards[name].data = shard
             self._shards[name].requires_grad = param.requires_grad
 
-    def _before_step(self, *args: Any) -> None:
-        self._follow_shards()
-        super()._before_step(*args)
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
+        has_gradients = self._awaits_step or any([*args[1:], *kwargs.values()])  # or a closure
+        if has_gradients or any(group.get("lr", 1) for group in optimizer.param_groups):
+            self._follow_shards()
+            super()._before_step(optimizer, args, kwargs)
 
     def _step(self) -> None:
         self._is_averaged = False
@@ -167,8 +172,7 @@ class FSDPState(RegisteredMethod):
         return self._dtensors | dict(zip(state_dict["names"], self._params, strict=False))
 
 
-def _mesh_of(params: dict[str, Any]) -> Any:
-    """Return the mesh of all parameters; raise UsageError for one that cannot take a method."""
+def _check_parameters(params: dict[str, Any]) -> None:
     if not any(param.requires_grad for param in params.values()):
         raise UsageError("the model has no trainable parameter that FSDP2 shards: unfreeze first")
     mesh = next(iter(params.values())).device_mesh
@@ -187,7 +191,6 @@ def _mesh_of(params: dict[str, Any]) -> Any:
                 f"parameter {name!r} has a post-accumulate-grad hook, which would not get averaged "
                 "gradients: remove it, or if the model has a method already, close() that"
             )
-    return mesh
 
 
 def _check_managed(params: Parameters, managed: set[int]) -> None:

@@ -23,6 +23,7 @@ from mpitrain.utils.dtensors import shard_of, sharded_like
 from mpitrain.utils.protocols import Work
 
 BUCKET_BYTES = 4 << 20  # a unit's buckets are launched together, so that their phases overlap
+SMALL_BYTES = 64 << 10  # smaller shards of all units share their buckets
 
 
 class ShardReducer:
@@ -102,6 +103,8 @@ class ShardReducer:
         if strategy.rounds.local or strategy.gradient_comm.size == 1:
             return
         param.grad = None
+        if gradient.nbytes < SMALL_BYTES:  # a view would keep the gradients of its whole unit alive
+            gradient = gradient.clone()
         if self._stream is not None:
             gradient.record_stream(self._stream)
         self._held[slot] = self._held[slot].add_(gradient) if slot in self._held else gradient
@@ -115,12 +118,13 @@ class ShardReducer:
                 strategy.transport.begin(self._layout, self.accumulating)
                 for slot in self._layout.slots:
                     slot.used = False
-            values, views = torch.zeros(len(bucket.span), dtype=dtype, device=device), {}
+            values, views, end = torch.empty(len(bucket.span), dtype=dtype, device=device), {}, 0
             for slot in (slot for slot in bucket.slots if slot in self._held):
                 start = slot.view.storage_offset() - bucket.span.storage_offset()
-                views[slot] = values[start : start + slot.view.numel()].view(slot.view.shape)
-                views[slot].copy_(self._held.pop(slot))
-                slot.used = True
+                values[end:start].zero_()  # padding, and unused parameters
+                end, slot.used = start + slot.view.numel(), True
+                views[slot] = values[start:end].view(slot.view.shape).copy_(self._held.pop(slot))
+            values[end:].zero_()
             self._in_flight[bucket] = strategy.transport.start_on(bucket.parts[0], values), views
             if compressor is not None:
                 strategy.advance()
@@ -161,13 +165,14 @@ class ShardReducer:
 
 
 def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strategy) -> Arena:
-    """Return buckets that each lie within a unit, whose memory FSDP2 frees only as a whole."""
-    indices = {id(param): index for index, param in enumerate(params)}
+    """Return buckets whose large shards are of one unit, so that none is held for long."""
     shards = [shard_of(param) for param in params]
+    large = {id(params[i]): i for i, shard in enumerate(shards) if shard.nbytes >= SMALL_BYTES}
+    small = [index for index, param in enumerate(params) if id(param) not in large]
+    by_unit = [[large[id(param)] for param in unit.params if id(param) in large] for unit in units]
     order: list[int] = []
     groups = []
-    for unit in units:
-        own = [indices[id(param)] for param in unit.params if id(param) in indices]
+    for own in *by_unit, small:
         kinds, nbytes = kinds_of(shards, own, strategy.codecs), [shards[i].nbytes for i in own]
         for group in cut(kinds, nbytes, BUCKET_BYTES, BUCKET_BYTES):
             groups.append(range(len(order), len(order) + len(group)))

@@ -15,7 +15,8 @@ class Unit:
     """Parameters that FSDP2 gathers and reduces together."""
 
     def __init__(self, group: Any) -> None:
-        self._group = group
+        # A DTensor's own mesh may be an equal one with other process groups, from torch's cache.
+        self._group, self.mesh = group, group.mesh_info.mesh
         self._replicas = getattr(group.mesh_info, "replicate_process_group", None)
         self._factor = self._own_factor = group.gradient_divide_factor
         self.modules, self.params = group.modules, self._current_params()
@@ -57,7 +58,7 @@ class Unit:
         return ""
 
 
-def units_of(modules: list[Any]) -> list[Unit]:
+def _units_of(modules: list[Any]) -> list[Unit]:
     groups: list[Any] = []
     for state in dict.fromkeys(module._get_fsdp_state() for module in modules):
         several = getattr(state, "_fsdp_param_groups", None)  # older versions have at most one
@@ -69,8 +70,22 @@ def count_hooks(param: Any) -> int:
     return len(param._post_accumulate_grad_hooks or ())
 
 
-def check_torch(mesh: Any) -> None:
-    """Raise UsageError unless a tiny model's hook gets its replica's gradient. Collective."""
+def checked_units(modules: list[Any]) -> list[Unit]:
+    """Return the units of `modules`; raise UsageError if this torch does not fit. Collective."""
+    try:
+        units = _units_of(modules)
+        if units:
+            _try_tiny_model(units[0].mesh)
+    except (AttributeError, AssertionError, TypeError, ValueError) as error:
+        raise UsageError(
+            f"mpitrain cannot replace FSDP2's all-reduce in torch {torch.__version__} ({error}): "
+            "use torch 2.8 to 2.14, or train without a compressor or synchronizer"
+        ) from error
+    return units
+
+
+def _try_tiny_model(mesh: Any) -> None:
+    """Raise ValueError unless a parameter's hook gets the gradient of its own replica."""
     from torch.distributed.fsdp import fully_shard
 
     device, seen = mesh.device_type, []
@@ -78,17 +93,11 @@ def check_torch(mesh: Any) -> None:
     model: Any = torch.nn.PReLU(mesh.shape[-1], device=device, dtype=torch.float32)
     fully_shard(model, mesh=mesh)
     model.weight.register_post_accumulate_grad_hook(lambda p: seen.append(shard_of(p.grad).item()))
-    try:
-        (unit,) = units_of([model])
-        unit.stop_all_reduce()
-        model.set_requires_all_reduce(False)  # FSDP2's own would then hold the gradient back
-        inputs = torch.full((1, mesh.shape[-1]), expected, device=device, dtype=torch.float32)
-        with torch.enable_grad(), torch.autocast(device, enabled=False):
-            model(inputs).sum().backward()
-        if list(map(round, seen)) != [expected] or unit.requires_all_reduce or unit.find_change():
-            raise ValueError(f"a hook saw the gradients {seen} in place of {[expected]}")
-    except (AttributeError, AssertionError, TypeError, ValueError) as error:
-        raise UsageError(
-            f"mpitrain cannot replace FSDP2's all-reduce in torch {torch.__version__} ({error}): "
-            "use torch 2.8 to 2.13, or train without a compressor or synchronizer"
-        ) from error
+    (unit,) = _units_of([model])
+    unit.stop_all_reduce()
+    model.set_requires_all_reduce(False)  # FSDP2's own would then hold the gradient back
+    inputs = torch.full((1, mesh.shape[-1]), expected, device=device, dtype=torch.float32)
+    with torch.enable_grad(), torch.autocast(device, enabled=False):
+        model(inputs).sum().backward()
+    if list(map(round, seen)) != [expected] or unit.requires_all_reduce or unit.find_change():
+        raise ValueError(f"a hook saw the gradients {seen} in place of {[expected]}")

@@ -25,7 +25,7 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
 from mpitrain.optim.strategy import Strategy
 from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
@@ -129,10 +129,7 @@ class RegisteredMethod:
             handles.append(self._optimizer.register_step_post_hook(self._after_step))
         elif strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
             self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
-        if isinstance(strategy.rounds, LocalRounds):
-            self._cleanup.callback(strategy.rounds.extended_timeout.close)
-            if self.comm.rank == 0 and self.comm.size > 1:
-                handles += UnsyncedWarning(strategy, "state").watch(model)
+        strategy.watch_model(model, "state")
         for handle in handles:
             self._cleanup.callback(handle.remove)
 

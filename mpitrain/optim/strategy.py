@@ -32,7 +32,7 @@ from mpitrain.optim.step_checks import IdleOptimizerCheck, SameBatchesCheck
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
@@ -239,6 +239,14 @@ class Strategy:
 
     def _max(self, values: torch.Tensor) -> None:
         self.channel.all_reduce(values, op="max", what="costs").wait()
+
+    def watch_model(self, model: torch.nn.Module, owner: str) -> None:
+        """Warn if `model` is evaluated or saved within a round. The program calls us `owner`."""
+        if isinstance(self.rounds, LocalRounds):
+            self._cleanup.callback(self.rounds.extended_timeout.close)
+            warns = self._comm.rank == 0 and self._comm.size > 1
+            for handle in UnsyncedWarning(self, owner).watch(model) if warns else ():
+                self._cleanup.callback(handle.remove)
 
     def compare_batches(self, round_ended: bool) -> None:
         """Call it after each step, and also where a rank without batches ends a round."""

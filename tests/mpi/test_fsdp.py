@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.testing import assert_close
@@ -21,7 +22,7 @@ import mpitrain as mt
 from mpitrain import backend, compressors
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
-from mpitrain.optim import fsdp_internals
+from mpitrain.optim import fsdp_hook, fsdp_internals
 
 pytestmark = pytest.mark.mpi
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
@@ -53,6 +54,11 @@ def meshes(comm):
 @pytest.fixture
 def mesh(meshes, request):
     return meshes(getattr(request, "param", "mpitrain"))
+
+
+@pytest.fixture(autouse=True)
+def buckets_per_unit(monkeypatch):
+    monkeypatch.setattr(fsdp_hook, "SMALL_BYTES", 1024)
 
 
 class Net(nn.Module):
@@ -166,7 +172,10 @@ def error(model, expected):
 
 @BOTH_BACKENDS
 def test_top_k_with_clipping_matches_the_simulation(mesh):
-    model, optimizer, _ = build(mesh, mt.TopK(0.1))
+    model, optimizer, state = build(mesh, mt.TopK(0.1))
+    assert isinstance(state.comm, mt.Communicator) != (
+        dist.get_backend(mesh.get_group(0)) == "gloo"
+    )
     train(model, optimizer, clip=True)
     assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1), clip=True))
 
@@ -176,6 +185,12 @@ def test_diloco_with_clipping_matches_the_simulation(mesh):
     model, optimizer, _ = build(mesh, None, mt.DiLoCo(every=2, **OUTER))
     train(model, optimizer, clip=True)
     assert_close(weights(model), simulate(mesh, every=2, clip=True))
+
+
+def test_torchs_step_that_only_creates_optimizer_state_does_not_count(mesh):
+    model, optimizer, _ = build(mesh, None, mt.DiLoCo(every=2, **OUTER))
+    get_optimizer_state_dict(model, optimizer)
+    assert_close(weights(train(model, optimizer)), simulate(mesh, every=2))
 
 
 def test_a_1d_mesh_matches_the_simulation_also_after_close(mesh):

@@ -32,7 +32,7 @@ LAUNCHES = {  # by number of ranks
         "should_stop_does_not_touch_the_gpu",
         "all_ranks_stop_in_the_same_step",
     ],
-    4: ["hsdp_resumes_and_matches_one_process"],
+    4: ["hsdp_resumes_and_matches_one_process", "hsdp_methods_resume_and_match_gloo"],
 }
 
 

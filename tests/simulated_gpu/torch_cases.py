@@ -339,6 +339,34 @@ def hsdp_resumes_and_matches_one_process():
     assert_close(torch.cat(whole), train_in_one_process())
 
 
+def hsdp_methods_resume_and_match_gloo():
+    from torch.distributed.fsdp import fully_shard
+
+    names, ranks = ("replicate", "shard"), torch.arange(4).view(2, 2)
+    rows = ranks.T.tolist(), ranks.tolist()
+    groups = [dist.new_subgroups_by_enumeration(each, backend="gloo")[0] for each in rows]
+    gloo = dist.DeviceMesh.from_group(groups, "cpu", ranks, mesh_dim_names=names)
+    nccl = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=names)
+
+    def train(mesh, compressor, synchronizer):
+        with mt.Checkpoints(FOLDER / f"{compressor}-{mesh.device_type}") as checkpoints:
+            for start in 0, 3:
+                model = Model(start)
+                for module in model.second, model:
+                    fully_shard(module, mesh=mesh)
+                parts = {"model": model, "optimizer": sgd(model)}
+                state = mt.register_synchronizer(
+                    *parts.values(), synchronizer, compressor=compressor
+                )
+                assert checkpoints.load(**parts, state={"method": state}) == start
+                run_steps(**parts, batches=DATA[start : start + 3, RANK].to(mesh.device_type))
+                checkpoints.save(start + 3, **parts, state={"method": state})
+        return [param.detach().to_local().cpu() for param in model.parameters()]
+
+    for method in ("int4", "bsp"), ("top_k", mt.DiLoCo(every=2)):
+        assert_close(train(nccl, *method), train(gloo, *method))
+
+
 if __name__ == "__main__":
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later cases
     torch.cuda.set_device(RANK)
