@@ -19,6 +19,7 @@ BENCHMARKS = {
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
              "communication"),
     "finetune": ("mpitrain.cli.bench.finetune", "time to a held-out loss, against DDP's hooks"),
+    "hsdp": ("mpitrain.cli.bench.hsdp", "an FSDP2 step with each method, against plain HSDP"),
     "recovery": ("mpitrain.cli.bench.recovery", "restart after a killed rank, against torchrun; "
                  "cost of snapshots"),
     "memory": ("mpitrain.cli.bench.memory", "peak memory of a rank with each method"),

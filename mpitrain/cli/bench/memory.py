@@ -49,15 +49,26 @@ def check(argv: list[str]) -> argparse.Namespace:
     sizes = {"layers": 30, "width": 1000, "steps": 6}
     add_options(parser, OPTIONS, methods=METHODS, directory=".", no_resume=False, **sizes)
     args = parser.parse(argv[1:])
+    check_options(args, sizes)
+    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK) or args.no_resume):
+        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
+    args.methods = {name: _options(name) for name in method_spec.split(args.methods)}
+    return args
+
+
+def check_options(args: argparse.Namespace, sizes: dict[str, int]) -> None:
     for name in sizes:
         if getattr(args, name) < 1:
             raise UsageError(f"--{name} {getattr(args, name)}: give at least 1")
-    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK) or args.no_resume):
-        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
     if not RESET_PEAK.exists():
         raise UsageError(f"there is no {RESET_PEAK}: this benchmark needs Linux")
-    args.methods = {name: _options(name) for name in method_spec.split(args.methods)}
-    return args
+
+
+def prepare_process() -> None:
+    """Make the resident memory count this rank's live tensors only."""
+    if hasattr(libc := ctypes.CDLL(None), "mallopt"):  # or gaps would depend on the earlier runs
+        libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
+    regions.configure(None)  # RSS would count the other ranks' gradient buffers too
 
 
 def _options(method: str) -> dict[str, Any]:
@@ -70,9 +81,7 @@ def main(argv: list[str]) -> int:
     """Measure each method in turn; rank 0 reports. All ranks must call it."""
     args, comm = check(argv), mpitrain.init()
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
-    if hasattr(libc := ctypes.CDLL(None), "mallopt"):  # or gaps would depend on the earlier runs
-        libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
-    regions.configure(None)  # RSS would count the other ranks' gradient buffers too
+    prepare_process()
     if DDP in args.methods:
         peers.gloo_group(comm)
     small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})
