@@ -43,7 +43,7 @@ plugins:
             filters:  # private members, and methods that only mpitrain calls
               - "!^_(?!_call__)"
               - "!^(chosen|fail|gradients|lane|note_step|retire)$"
-              - "!^(check_state_dict|follow_scheduler|follow_state)$"
+              - "!^(check_state_dict|empty_shards|follow_scheduler|follow_state)$"
               - "!^(exchange|follow|forward|listen)$"
               - "!communication_state$"
             heading_level: 3
@@ -75,6 +75,7 @@ nav:
       - local-sgd.md
       - stragglers.md
       - ddp.md
+      - fsdp.md
       - torch-distributed.md
       - transformers.md
       - lightning.md
@@ -86,6 +87,7 @@ nav:
       - faults.md
   - Reference:
       - api.md
+      - combinations.md
       - commands.md
       - variables.md
       - performance.md

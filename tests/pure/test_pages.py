@@ -1,6 +1,7 @@
 """What the pages name is there: links, commands, make's targets. The index names every page."""
 
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,11 @@ def test_the_commands_and_targets_of_the_pages_exist():
 def test_the_command_reference_lists_every_command():
     page = (ROOT / "docs" / "commands.md").read_text()
     assert set(re.findall(r"^\| `mpitrain (\w+)`", page, re.MULTILINE)) == set(COMMANDS)
+
+
+def test_the_table_of_combinations_follows_the_traits():
+    generator = runpy.run_path(str(ROOT / "docs" / "combinations.py"))
+    assert generator["PAGE"].read_text() == generator["render"](), "run docs/combinations.py"
 
 
 def test_the_readme_leads_to_the_index_and_the_index_to_every_page():
