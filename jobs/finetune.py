@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import accelerate
 import torch
 import transformers
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
@@ -71,6 +72,7 @@ def parse_options(argv: list[str] | None) -> argparse.Namespace:
     add("--out", default="runs/finetune", help="for checkpoints and the model (%(default)s)")
     add("--compressor", help="such as int8 or 'top_k(0.01)'")
     add("--synchronizer", help="such as diloco or 'local_sgd(every=16)'")
+    add("--shard", type=int, default=1, help="ranks that share one replica, with FSDP2 (1)")
     add("--steps", type=int, default=100, help="optimizer steps (%(default)s)")
     add("--batch", type=int, default=4, help="blocks per rank and backward pass (%(default)s)")
     add("--accumulate", type=int, default=1, help="backward passes per step (%(default)s)")
@@ -78,7 +80,7 @@ def parse_options(argv: list[str] | None) -> argparse.Namespace:
     add("--lr", type=float, default=5e-5, help="initial learning rate (%(default)s)")
     add("--save-every", type=int, default=500, help="steps between checkpoints (%(default)s)")
     options = parser.parse_args(argv)
-    for name in ("steps", "batch", "accumulate", "lr", "save_every"):
+    for name in ("shard", "steps", "batch", "accumulate", "lr", "save_every"):
         if not 0 < (value := getattr(options, name)) < math.inf:
             parser.error(f"--{name.replace('_', '-')} {value}: give a positive number")
     if options.context < 2:
@@ -95,7 +97,7 @@ def training_arguments(options: argparse.Namespace) -> TrainingArguments:
     """Return Trainer's configuration. This also initializes torch.distributed."""
     if Path(options.out).is_file():
         raise UsageError(f"--out {options.out!r} is a file; give a folder")
-    return TrainingArguments(
+    args = TrainingArguments(
         options.out,
         use_cpu=not torch.cuda.is_available(),
         max_steps=options.steps,
@@ -112,7 +114,31 @@ def training_arguments(options: argparse.Namespace) -> TrainingArguments:
         # Each of these would add a collective to every step. All blocks have the same length.
         average_tokens_across_devices=False,
         ddp_find_unused_parameters=False,
+        **sharding(options),
     )
+    if options.shard > 1 and args.use_cpu:  # Accelerate turns FSDP on by itself only for GPUs
+        state = accelerate.Accelerator(cpu=True).state
+        accelerate.PartialState().distributed_type = accelerate.DistributedType.FSDP
+        state.fsdp_plugin = accelerate.FullyShardedDataParallelPlugin(**args.fsdp_plugin_args or {})
+        state.parallelism_config = args.parallelism_config
+    return args
+
+
+def sharding(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the TrainingArguments for --shard."""
+    if options.shard == 1:
+        return {}
+    if not hasattr(accelerate, "ParallelismConfig"):
+        raise UsageError(f"--shard needs a newer Accelerate than {accelerate.__version__}")
+    size = accelerate.PartialState(cpu=not torch.cuda.is_available()).num_processes
+    replicas, rest = divmod(size, options.shard)
+    if rest or replicas == 1 and (options.compressor or options.synchronizer):
+        raise UsageError(
+            f"--shard {options.shard} on {size} ranks: start a multiple of {options.shard} ranks, "
+            f"and at least {2 * options.shard} for a compressor or synchronizer"
+        )
+    layout = accelerate.ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=options.shard)
+    return {"fsdp": True, "fsdp_config": {"version": 2}, "parallelism_config": layout}
 
 
 def load_text(path: str | None, encoding: str) -> Corpus:
@@ -176,6 +202,7 @@ def check_same_run(options: argparse.Namespace, text: bytes, write: bool) -> Non
     run = {"model": model, "text": digest(text)}
     for name in ("context", "lr", "compressor", "synchronizer"):
         run[f"--{name}"] = getattr(options, name)
+    run["sharding"] = "FSDP2" if options.shard > 1 else None  # Trainer's files differ
     if path.exists() and any(path.parent.glob("checkpoint-*")):
         saved = json.loads(path.read_bytes())
         for name, value in run.items():

@@ -12,10 +12,13 @@ from safetensors.numpy import load_file
 JOBS = Path(__file__).resolve().parents[2] / "jobs"
 
 
-def test_finetune_learns_a_text_with_a_compressor_and_writes_the_model(run_launch, tmp_path):
+@pytest.mark.parametrize("shard", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_finetune_learns_a_text_with_a_compressor_and_writes_the_model(run_launch, tmp_path, shard):
     out, program = tmp_path / "out", [str(JOBS / "finetune.py")]
     options = [*tiny_gpt2.arguments(tmp_path), "--steps=20", "--compressor=int8", f"--out={out}"]
-    ended = run_launch(2, program, *options, variables={"HF_HUB_OFFLINE": "1"})
+    ended = run_launch(
+        2 * shard, program, *options, f"--shard={shard}", variables={"HF_HUB_OFFLINE": "1"}
+    )
     assert ended.code == 0, ended
     output = "\n".join(ended.output)
     blocks = len(tiny_gpt2.TEXT) // 16
@@ -98,6 +101,8 @@ def test_finetune_names_what_is_wrong_with_a_model_or_option(finetune, tmp_path)
             finetune(model=model)
     with pytest.raises(ValueError, match="at most 32 tokens"):
         finetune("--context=33")
+    with pytest.raises(ValueError, match="--shard 2 on 1 ranks"):
+        finetune("--shard=2")
     with pytest.raises(ValueError, match="did you mean 'int8'"):
         finetune("--compressor=int88")
     for name in ("vocab.json", "merges.txt"):
