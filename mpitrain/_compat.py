@@ -429,7 +429,7 @@ RENAMED = {
     "take_over=sync_schedulers told=get_hyperparameters",
     "synchronizers.register": "NOTHING=IDLE OTHER=EXCHANGE ROUND=END_ROUND Register=StatusExchange "
     "Row=RankStatus event_of=next_event parted=partly_finished",
-    "synchronizers.replica": "PIECE=NORM_CHUNK dealt=partition trained=trainable",
+    "synchronizers.replica": "PIECE=utils.flatten:NORM_CHUNK dealt=partition trained=trainable",
     "synchronizers.scaled": "Scales=LossScale",
     "synchronizers.servers": "Servers=ParameterServers chosen=choose_servers cuts=shard_bounds",
     "synchronizers.ssp": "Bounded=BoundedStaleness",

@@ -41,6 +41,8 @@ done
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
 run .venv/bin/mpitrain bench recovery -n 2
 run .venv/bin/mpitrain bench data
+run .venv/bin/mpitrain bench hsdp -n 4 --memory --steps 2 \
+    --methods 'int8,int4,top_k,diloco(every=2),diloco(every=2)+int4'
 
 if [ "$(id -u)" != 0 ]; then
     echo "not root: the benchmarks on emulated nodes are left out"
@@ -60,6 +62,8 @@ for layout in "1 1" "2 2"; do
     run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
         --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
 done
+run "${NODES[@]}" --layout 2 2 --rate 1gbit --program bench.py -- hsdp
+run "${NODES[@]}" --layout 2 2 --rate 250mbit --program bench.py -- hsdp --layers 6
 run "${NODES[@]}" --layout 1 1 1 1 --rate 100mbit -- --model replay:text --schedule wait_free \
     --methods 'bf16,int8,local_sgd(every=8),local_sgd(every=8)+int8' --peers ddp,ddp_fp16 \
     --rounds 5 --steps 16

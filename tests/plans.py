@@ -49,6 +49,7 @@ FAILURES = "test_faults or test_harness"  # they wait for deadlines
 EXITS = "test_launch or test_exits"
 ENDS = f"{EXITS} or {FAILURES}"
 STARTS = "test_batch or test_checkpoints"
+FSDP = "test_fsdp.py"  # it shards on 4 and 6 ranks
 JOB = "submitted_logs"
 RECOVERY = "test_recovery"
 FAULTS = f"{RECOVERY} or killed_rank or exception or lightning or transformers"
@@ -122,7 +123,7 @@ REST = [  # of a landing; what finds most comes first
     [Suite("cluster", marks="not rare")],
     GPUS,
     [
-        Suite("2", marks=LONG, note="(the long ones)"),
+        Suite("2", f"not {FSDP}", LONG, note="(the long ones)"),
         Suite("pure", marks=LONG, note="(the long ones)"),
         Suite("system", EXITS, LONG, note="(how jobs end, the long ones)"),
         Suite("system", FAILURES, LONG, note="(how jobs fail, the long ones)"),
@@ -136,6 +137,8 @@ REST = [  # of a landing; what finds most comes first
         ),
         Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=3),
         Suite("5", "twenty_steps", "not rare", "(a few)", after=4),
+        Suite("4", FSDP, note="(FSDP2)", after=5),
+        Suite("6", f"{FSDP} and (simulation or int4)", note="(FSDP2)", after=6),
     ],
 ]
 ALL = [
@@ -144,6 +147,7 @@ ALL = [
     [Suite("system", mpi="openmpi"), Suite("slurm", mpi="openmpi")],
     [Suite("slurm", note="22.05", mpi=mpi, variables=OLD_SLURM) for mpi in ENVIRONMENTS],
     *([Suite(ranks, mpi=mpi)] for mpi in ENVIRONMENTS for ranks in "2345"),
+    [Suite("6", FSDP, note="(FSDP2)")],
     *(
         [Suite("3", note="(without the native part)", mpi=mpi, variables=PYTHON)]
         for mpi in ENVIRONMENTS

@@ -20,6 +20,8 @@ from mpitrain.errors import Disagreement, SaveFailed
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
+REPLICAS = "replicas"  # marks the group of one shard of HSDP
+PASS_METHOD = "with a synchronizer, pass state={'method': method}"
 
 
 def samples(state: Any, size: int) -> dict[Any, int]:
@@ -39,6 +41,12 @@ def samples(state: Any, size: int) -> dict[Any, int]:
         elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
             place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
+        elif entry.held == "shards" and mesh.ndim == 2 and tensor.placements[0].is_replicate():
+            place = (
+                REPLICAS,
+                f"{first_paths.setdefault(mesh, entry.path)} {mesh.get_coordinate()[1]}",
+            )
+            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
     return {group: _sample(values, weights) for group, values in groups.items()}
 
 
@@ -49,10 +57,14 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     """
     first: dict[Any, int] = {}
     groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
-    if meshes := groups - {"replicated", "buffers", *per_rank.STATISTICS}:
+    shards = {group for group in groups if group[0] == REPLICAS}
+    if shards and comm.rank == 0:  # not an error: a mixture is better than no checkpoint
+        LOG.warning("the replicas differ, so this checkpoint mixes their values; %s", PASS_METHOD)
+    if meshes := groups - shards - {"replicated", "buffers", *per_rank.STATISTICS}:
         raise Disagreement(
             f"the DTensors on the mesh of {min(meshes)[0]} differ from those of the same names on "
-            "another mesh; give each stage or group of experts its own directory and comm"
+            "another mesh; give each stage or group of experts its own directory and comm, "
+            f"or {PASS_METHOD}"
         )
     paths = []
     if "replicated" in groups:

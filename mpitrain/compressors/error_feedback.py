@@ -20,10 +20,12 @@ from torch import Tensor
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
+from mpitrain.utils import flatten
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
 EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
 WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
+WARN_RESETS = 20  # of in-place residuals; more than a GradScaler's first steps overflow
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
 ParamState = tuple[Tensor | None, dict[Key, Tensor]]  # one parameter's residual and other state
@@ -125,7 +127,7 @@ class ResidualBuffer:
 
     @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
-        self.steps, self.in_place = 0, False
+        self.steps, self.in_place, self._resets = 0, False, 0
         self.state = CompressorState()
         self._selected = selected
         self._layout: GradientLayout | None = None
@@ -170,8 +172,10 @@ class ResidualBuffer:
         self._passes = 0
 
     def discard(self) -> None:
-        for flat in self._pending.values() if self.in_place and self._passes else ():
-            flat.zero_()
+        if self.in_place and self._passes and self._pending:
+            self._count_reset()
+            for flat in self._pending.values():
+                flat.zero_()
         self._passes = 0
         self.state.discard()
 
@@ -187,10 +191,21 @@ class ResidualBuffer:
     def restore(self, states: dict[int, ParamState]) -> None:
         """Replace committed values by the result of `before_commit`."""
         views = self._views() if states else {}
+        if self.in_place and any(residual is not None for residual, _ in states.values()):
+            self._count_reset()
         for index, (residual, _) in states.items():
             if residual is not None:
                 views[index].copy_(residual)
         self.state.restore({index: state for index, (_, state) in states.items()})
+
+    def _count_reset(self) -> None:
+        self._resets += 1
+        if self._resets == WARN_RESETS:
+            warnings.warn(
+                f"gradients were discarded {WARN_RESETS} times, which under FSDP2 resets the error "
+                "feedback; if that is frequent, freeze the model for such passes, or use 'int8'",
+                stacklevel=2,
+            )
 
     def multiply(self, factor: float) -> None:
         """Multiply the committed values by `factor`, between passes."""
@@ -206,8 +221,7 @@ class ResidualBuffer:
         self.state.average(all_reduce_mean)
 
     def norm(self) -> float:
-        norms = (torch.linalg.vector_norm(x, dtype=torch.float64) for x in self._committed.values())
-        return sum(norm.item() ** 2 for norm in norms) ** 0.5
+        return flatten.norm(self._committed.values())
 
     def state_dict(self, names: Sequence[str]) -> dict[str, Tensor]:
         """Return the committed values by parameter name, the compressor state and `steps`."""

@@ -6,7 +6,9 @@ A full bucket is copied into new memory and launched. At the end of backward tha
 the gradients, so they exist once, and only until `zero_grad`.
 """
 
-from collections.abc import Callable, Sequence
+import dataclasses
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -51,15 +53,14 @@ class ShardReducer:
         self._in_backward = False
         # In FSDP2's stream, a wait for the link would hold up the next reduce-scatter.
         self._stream = torch.cuda.Stream(params[0].device) if params[0].is_cuda else None
-        self._handles: list[Any] = []
-        slots = {id(params[slot.index]): slot for slot in self._layout.slots}
+        self._slots = {id(params[slot.index]): slot for slot in self._layout.slots}
+        self._unit_of = {id(param): unit for unit in units for param in unit.params}
+        reducer = weakref.proxy(self)  # the collector does not see these hooks; the modules own us
+        hook = partial(ShardReducer._after_reduce_scatter, reducer)
+        self._handles = [param.register_post_accumulate_grad_hook(hook) for param in params]
         for unit in units:
             unit.stop_all_reduce()
-            for module in unit.modules:
-                self._handles.append(module.register_forward_hook(self._after_forward))
-            for param in (param for param in unit.params if id(param) in slots):
-                hook = partial(self._after_reduce_scatter, unit, slots[id(param)])
-                self._handles.append(param.register_post_accumulate_grad_hook(hook))
+            self._handles += [x.register_forward_hook(self._after_forward) for x in unit.modules]
 
     def release(self) -> None:
         while self._handles:
@@ -74,9 +75,8 @@ class ShardReducer:
             self._wait()
             self._held, self._missing, self._in_backward = {}, {}, False
             self._strategy.zero_grad()
-        for leaf in torch_compat.tree_leaves(output):
-            if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.register_hook(self._begin)
+        for tensor in _computed_tensors(output):
+            tensor.register_hook(self._begin)
 
     @torch_compat.disable_dynamo
     def _begin(self, *_: object) -> None:
@@ -94,8 +94,9 @@ class ShardReducer:
 
     @torch_compat.disable_dynamo
     @torch.no_grad()
-    def _after_reduce_scatter(self, unit: Unit, slot: Slot, param: Tensor) -> None:
+    def _after_reduce_scatter(self, param: Tensor) -> None:
         self._begin()
+        unit, slot = self._unit_of[id(param)], self._slots[id(param)]
         strategy, gradient, bucket = self._strategy, shard_of(param.grad), slot.bucket
         strategy.carryover.add_to_shard(slot.index, gradient)
         if unit.requires_all_reduce:
@@ -162,6 +163,15 @@ class ShardReducer:
             self.accumulating = True
         if due:
             self._finish([shard_of(param.grad) for param in self._params if param.grad is not None])
+
+
+def _computed_tensors(output: object) -> Iterator[Tensor]:
+    for leaf in torch_compat.tree_leaves(output):
+        if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+            yield leaf
+        elif dataclasses.is_dataclass(leaf):
+            for field in dataclasses.fields(leaf):
+                yield from _computed_tensors(getattr(leaf, field.name, None))
 
 
 def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strategy) -> Arena:

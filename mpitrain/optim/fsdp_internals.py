@@ -18,7 +18,7 @@ class Unit:
         # A DTensor's own mesh may be an equal one with other process groups, from torch's cache.
         self._group, self.mesh = group, group.mesh_info.mesh
         self._replicas = getattr(group.mesh_info, "replicate_process_group", None)
-        self._factor = self._own_factor = group.gradient_divide_factor
+        self.divide_factor = self._own_factor = group.gradient_divide_factor
         self.modules, self.params = group.modules, self._current_params()
         self._forms = [(param.dtype, param.device, param.requires_grad) for param in self.params]
 
@@ -34,14 +34,14 @@ class Unit:
         """Leave each replica its own gradients, scaled so that their mean is FSDP2's result."""
         if self._replicas is not None:
             self._group.mesh_info.replicate_process_group = None
-            self._own_factor = self._factor and self._factor / self._replicas.size()
+            self._own_factor = self.divide_factor and self.divide_factor / self._replicas.size()
             self._group.gradient_divide_factor = self._own_factor
 
     def restore_all_reduce(self) -> None:
         if self._replicas is not None:
             self._group.mesh_info.replicate_process_group = self._replicas
             if self._group.gradient_divide_factor is self._own_factor:
-                self._group.gradient_divide_factor = self._factor
+                self._group.gradient_divide_factor = self.divide_factor
 
     def find_change(self) -> str:
         """Return what has happened that would let gradients bypass the method, or ""."""
@@ -81,6 +81,11 @@ def checked_units(modules: list[Any]) -> list[Unit]:
             f"mpitrain cannot replace FSDP2's all-reduce in torch {torch.__version__} ({error}): "
             "use torch 2.8 to 2.14, or train without a compressor or synchronizer"
         ) from error
+    if any(unit.divide_factor and unit.mesh.shape[1:] == (1,) for unit in units):
+        raise UsageError(
+            "with one shard per replica, torch may apply set_gradient_divide_factor() twice: "
+            "scale the loss instead"
+        )
     return units
 
 

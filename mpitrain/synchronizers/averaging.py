@@ -27,12 +27,12 @@ from mpitrain.synchronizers.replica import (
     clone,
     launch,
     multiply,
-    norm,
     partition,
     trainable,
     wait,
 )
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.flatten import norm
 from mpitrain.utils.user_code import warn
 
 SHORT_ROUNDS, SHORT_SHARE = 3, 0.1  # warn when so many rounds, and this share of all, end early

@@ -78,7 +78,8 @@ class CompressedTransport:
                 raise UsageError(
                     f"compressor={kind[2]!r} allows one synchronized backward per step: for "
                     "gradient accumulation, run all but the last in `with optimizer.no_sync():`, "
-                    "or with DDP in `with model.no_sync():`"
+                    "or with DDP in `with model.no_sync():`; with FSDP2, call "
+                    "model.set_requires_all_reduce(is_last)"
                 )
 
     def start(self, part: Part) -> Work:

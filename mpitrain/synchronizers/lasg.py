@@ -39,9 +39,10 @@ from mpitrain.synchronizers.delayed_reduce import ReduceBuffer, fill_gradients, 
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import Summary
-from mpitrain.synchronizers.replica import Flats, norm, wait
+from mpitrain.synchronizers.replica import Flats, wait
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.stale import DelayedGradients
+from mpitrain.utils.flatten import norm
 
 HISTORY = 10  # steps whose mean gradients set the limit of rule="same_batch"
 

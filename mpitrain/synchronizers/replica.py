@@ -24,7 +24,6 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.utils.protocols import Comm
 
 PART_BYTES = 25 << 20  # the most that is sent at once
-NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
 CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
@@ -194,13 +193,6 @@ def flat_offsets(
         nbytes = nbytes_of(torch.empty(param.numel(), dtype=dtype, device="meta"))
         layout[dtype, param.device] = offsets, end + nbytes // dtype.itemsize
     return layout
-
-
-def norm(flats: Iterable[torch.Tensor]) -> float:
-    """Return the L2 norm of all elements."""
-    chunks = [flat.split(NORM_CHUNK) for flat in flats if flat.numel()]
-    norms = [torch.stack(torch._foreach_norm(flat)).double().norm().item() for flat in chunks]
-    return sum(value**2 for value in norms) ** 0.5
 
 
 def broadcast_anchors(replicas: Sequence[Replica], comm: Comm, if_different: bool) -> int:

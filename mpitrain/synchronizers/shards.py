@@ -13,8 +13,9 @@ from functools import cache, partial
 import torch
 
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.synchronizers.replica import PART_BYTES, Flats, flat_offsets, norm
+from mpitrain.synchronizers.replica import PART_BYTES, Flats, flat_offsets
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.flatten import norm
 
 
 class Shards:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 FUSED_BYTES = 32 << 20  # per flat tensor, which limits the extra memory
+NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
 
 
 def buckets(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
@@ -38,6 +39,13 @@ def split(flat: Tensor, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, Ten
         memory = memory_of(tensor)
         yield memory, flat[offset : offset + memory.numel()].view(memory.shape)
         offset += memory.numel()
+
+
+def norm(flats: Iterable[Tensor]) -> float:
+    """Return the L2 norm of all elements."""
+    chunks = [flat.split(NORM_CHUNK) for flat in flats if flat.numel()]
+    norms = [torch.stack(torch._foreach_norm(flat)).double().norm().item() for flat in chunks]
+    return sum(value**2 for value in norms) ** 0.5
 
 
 def memory_of(tensor: Tensor) -> Tensor:

@@ -4,10 +4,15 @@
 """
 
 import copy
+import dataclasses
 import functools
+import gc
 import math
+import shutil
+import weakref
 from pathlib import Path
 
+import h5py
 import pytest
 import torch
 import torch.distributed as dist
@@ -24,11 +29,11 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim import fsdp_hook, fsdp_internals
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.long]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9}
 BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", "gloo"], indirect=True)
-GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "fsdp"
+GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "fsdp" / "step-00000002.h5"
 
 
 @pytest.fixture(scope="module")
@@ -226,6 +231,25 @@ def test_accumulation_and_recomputation_compress_once(mesh, backward, reentrant)
     assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1)))
 
 
+@dataclasses.dataclass
+class Output:
+    loss: torch.Tensor
+
+
+def test_a_backward_from_a_dataclass_ends_once(mesh):
+    model = Net(reentrant=True)
+    model.register_forward_hook(lambda module, args, loss: Output(loss))
+    state = mt.register_compression(shard(model, mesh), "int4")
+    model(batch(0)).loss.backward()
+    assert state.state_dict()["kept"]["gradients"][":turn"] == 1
+
+
+def test_a_model_that_is_dropped_is_freed(mesh):
+    model = weakref.ref(train(*build(mesh, "int4", mt.DiLoCo(every=2))[:2], range(2)))
+    gc.collect()
+    assert model() is None
+
+
 def two_forwards(model, x):
     (sum(map(model, x.chunk(2))) / 2).backward()
 
@@ -238,7 +262,7 @@ def test_gradients_that_come_twice_are_both_averaged(mesh, backward):
 
 def test_a_divide_factor_and_offloading_keep_their_meaning_until_after_close(mesh):
     model = shard(Net(), mesh, offload_policy=CPUOffloadPolicy(pin_memory=False))
-    for module in model.block[0], model.block, model.head, model:
+    for module in (model.block[0], model.block, model.head, model) if mesh.size(1) > 1 else ():
         module.set_gradient_divide_factor(mesh.size())
         module.set_force_sum_reduction_for_comms(True)
     state = mt.register_compression(model, None)
@@ -264,6 +288,15 @@ def test_a_discarded_gradient_leaves_no_residual(mesh, synchronizer, factor):
     optimizer.step()
     (model(batch(9)) * factor).backward()
     assert_close(weights(train(model, optimizer)), simulate(mesh, encode=top_k(mesh, 0.1)))
+
+
+def test_repeated_resets_of_the_residuals_get_a_warning(mesh, monkeypatch):
+    monkeypatch.setattr("mpitrain.compressors.error_feedback.WARN_RESETS", 2)
+    model, _, _ = build(mesh, "top_k", "bsp")
+    with pytest.warns(UserWarning, match="discarded 2 times"):
+        for step in range(3):
+            model.zero_grad()
+            once(model, batch(step))
 
 
 def test_an_overflow_in_one_replica_skips_the_local_step_in_all(mesh):
@@ -327,6 +360,14 @@ def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
     assert torch.equal(weights(saved[0]), weights(loaded[0]))
 
 
+def test_a_save_that_mixes_the_replicas_says_so(comm, mesh, shared_path, caplog):
+    run = build(mesh, None, mt.DiLoCo(every=2))
+    with mt.Checkpoints(shared_path) as checkpoints:
+        checkpoints.save(1, model=train(*run[:2], [0]))
+        checkpoints.save(2, **parts(*run))
+    assert caplog.text.count("the replicas differ") == (comm.rank == 0)
+
+
 def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):
     saved, loaded = (build(mesh, "top_k", mt.DiLoCo(every=2), seed) for seed in (0, 1))
     train(*saved[:2], range(3))
@@ -366,6 +407,26 @@ def test_a_checkpoint_loads_on_another_mesh_and_in_ddp(meshes, shared_path, monk
             assert_close(method_tensors(run[2]), expected)
             assert torch.equal(weights(run[0]), weights(saved[0]))
             checkpoints.save(step, **parts(*run))
+
+
+def golden_run(mesh):
+    """GOLDEN holds two steps of this on a 2 x 2 mesh."""
+    model = fully_shard(nn.Linear(24, 17, bias=False), mesh=mesh)
+    method = {"synchronizer": mt.DiLoCo(every=2), "compressor": mt.PowerSGD(1, warmup=0)}
+    return model, (optimizer := sgd(model)), mt.register_synchronizer(model, optimizer, **method)
+
+
+def test_the_golden_checkpoint_loads(comm, mesh, shared_path):
+    if comm.rank == 0:
+        shutil.copy(GOLDEN, shared_path)
+    with mt.Checkpoints(shared_path) as checkpoints:
+        assert checkpoints.load(**parts(*(run := golden_run(mesh)))) == 2
+    assert (":factor:weight" in run[2].state_dict()["kept"]["moves"]) == (mesh.size(1) == 2)
+    tensors = method_tensors(run[2])
+    with h5py.File(GOLDEN, locking=False) as file:
+        for kind in "moves", "outer momentum":
+            stored = file[f"state/method/kept/{kind}/weight"][()]
+            assert stored.any() and (tensors[kind, "weight"].numpy() == stored).all()
 
 
 def test_residuals_are_applied_after_a_change_of_the_compressor(mesh):
@@ -408,7 +469,9 @@ class WholeMatrices(mt.PowerSGD):
     supports_shards = False
 
 
-def test_mistakes_are_refused(mesh):
+def test_mistakes_are_refused(mesh, meshes):
+    divided = shard(Net(), meshes(shards=1))
+    divided.set_gradient_divide_factor(1)
     with torch.device("meta"):
         empty = Net()
     model, _, state = build(mesh, "int8")
@@ -420,6 +483,7 @@ def test_mistakes_are_refused(mesh):
         (lambda: build(mesh, None, mt.LocalSGD(waiting=0.1)), "leave out between, waits, waiting"),
         (lambda: build(mesh, None, mt.DiLoCo(between="nodes")), "leave out between"),
         (lambda: mt.register_compression(shard(empty, mesh), "int8"), "to_empty"),
+        (lambda: mt.register_compression(divided, "int8"), "scale the loss instead"),
         (lambda: mt.register_compression(model, "int8"), "has a method already"),
         (lambda: state.load_state_dict(foreign), "shard 7 of 8"),
     ]:
