@@ -62,7 +62,7 @@ for layout in "1 1" "2 2"; do
     run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
         --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
 done
-run "${NODES[@]}" --layout 2 2 --rate 1gbit --program bench.py -- hsdp
+run "${NODES[@]}" --layout 2 2 --rate 1gbit --program bench.py -- hsdp --layers 3 --width 2048
 run "${NODES[@]}" --layout 2 2 --rate 250mbit --program bench.py -- hsdp --layers 6
 run "${NODES[@]}" --layout 1 1 1 1 --rate 100mbit -- --model replay:text --schedule wait_free \
     --methods 'bf16,int8,local_sgd(every=8),local_sgd(every=8)+int8' --peers ddp,ddp_fp16 \

@@ -79,7 +79,7 @@ def checked_units(modules: list[Any]) -> list[Unit]:
     except (AttributeError, AssertionError, TypeError, ValueError) as error:
         raise UsageError(
             f"mpitrain cannot replace FSDP2's all-reduce in torch {torch.__version__} ({error}): "
-            "use torch 2.8 to 2.14, or train without a compressor or synchronizer"
+            "use torch 2.13 or 2.14, or train without a compressor or synchronizer"
         ) from error
     if any(unit.divide_factor and unit.mesh.shape[1:] == (1,) for unit in units):
         raise UsageError(
