@@ -113,7 +113,7 @@ up() {
         QEMU_MODULE_DIR=$tree/usr/lib/x86_64-linux-gnu/qemu unpacked setsid -f \
             timeout $LIFETIME qemu-system-x86_64 "${common[@]}" "${own[@]}" \
             -device "virtio-net-pci,netdev=link,mac=52:54:00:00:00:0$node,romfile=,speed=10000,duplex=full" \
-            -append "console=ttyS0 loglevel=5 panic=-1 mitigations=off no_timer_check node=$node" \
+            -append "console=ttyS0 loglevel=7 panic=-1 mitigations=off no_timer_check node=$node" \
             -serial "file:$dir/node$node.log" -pidfile "$dir/node$node.pid" \
             < /dev/null > "$dir/qemu$node.log" 2>&1
         until [[ -S link ]] && alive $node; do  # node1 must listen before node2 connects

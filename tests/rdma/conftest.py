@@ -35,6 +35,8 @@ class Bed:
             timeout=SECONDS + 120,
         )
         print(done.stdout[-8000:])
+        for log in self.folder.glob("node?.log") if done.returncode else ():
+            print(log.name, log.read_text(errors="replace")[-2000:])  # it locates a segfault
         assert code is None or done.returncode == code
         return done.stdout
 
