@@ -199,9 +199,37 @@ def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_p
     ).stdout
     for rank in range(3):
         assert re.search(rf"^rank {rank} on \S+ \(pid \d+\), .*at faults.py:\d+", told, re.M), told
-    if fault == "stuck":  # the stack of the rank that held Python's lock, written without it
-        assert "rank 1 held the GIL" in told
-        assert "faults.py" in (tmp_path / "stacks.1").read_text()
+    if fault == "stuck":
+        assert re.search(r"^rank 1 .*not heard of for \d+ s", told, re.M), told
+
+
+OWN_TIMER = """
+import faulthandler, time
+import mpitrain as mt
+mt.init()
+faulthandler.dump_traceback_later(2, exit=True)
+time.sleep(20)
+"""
+HOLDS_THE_GIL = """
+import ctypes, os, signal
+import mpitrain as mt
+mt.init()
+libc = ctypes.PyDLL(None)
+libc.kill(os.getpid(), signal.SIGABRT), libc.sleep(100)  # one line, whenever the signal arrives
+"""
+
+
+def test_the_watchdog_leaves_the_timer_of_faulthandler_alone(run_launch, tmp_path):
+    """A process has one such timer. Ours would expire in a suspended job, and could crash it."""
+    (tmp_path / "train.py").write_text(OWN_TIMER)
+    ended = run_launch(1, [str(tmp_path / "train.py")])
+    assert "Timeout (0:00:02)!" in "\n".join(ended.errors), ended
+
+
+def test_sigabrt_prints_the_stack_of_a_rank_that_holds_the_gil(run_launch, tmp_path):
+    (tmp_path / "train.py").write_text(HOLDS_THE_GIL)
+    ended = run_launch(1, [str(tmp_path / "train.py")])
+    assert 'train.py", line 6' in "\n".join(ended.errors), ended
 
 
 @pytest.mark.parametrize(

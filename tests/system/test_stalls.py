@@ -82,8 +82,6 @@ def test_the_calls_to_the_run_directory_do_not_grow_with_the_ranks(run_launch, r
 def test_a_page_directory_that_others_can_write_to_is_not_used(tmp_path):
     directory = Path(status.page_directory(status.token_of(tmp_path)))
     (tmp_path / "notes").write_text("mine")
-    (tmp_path / "stacks.0").symlink_to("notes")
-    os.mkfifo(tmp_path / "stacks.1")
     directory.mkdir()
     try:
         directory.chmod(0o777)

@@ -98,7 +98,7 @@ def report(run_dir):
     now = time.time()
     lines += [status.describe(page, now) + (", ended regularly" if rank in seen.ended else "")
               for rank, page in sorted(pages(run_dir).items())]
-    for name in sorted(os.listdir(run_dir)):
+    for name in sorted(os.listdir(run_dir)):  # earlier releases wrote stacks
         path = os.path.join(run_dir, name)
         if name.startswith("stacks.") and os.path.isfile(path) and os.path.getsize(path):
             lines.append(f"rank {name.partition('.')[2]} held the GIL; its stacks: {path}")

@@ -1,17 +1,18 @@
 """The watch: a thread that says what this rank is doing, and finds out what the others are.
 
 Once a second it writes this rank's status page, takes its part in the analysis of a stall (see
-`monitor`), and warns of a wait that has grown long. If it cannot, because C code holds
-Python's lock, faulthandler's timer writes the rank's stacks into the run directory. When a wait
-reaches its deadline the engine asks it for an explanation: which ranks have not arrived, what they
-are doing instead, whether their calls differ from ours (`blame` puts that into words).
+`monitor`), and warns of a wait that has grown long. When a wait reaches its deadline the engine
+asks it for an explanation: which ranks have not arrived, what they are doing instead, whether their
+calls differ from ours (`blame` puts that into words).
+
+While C code holds the GIL, the page only ages. Do not use `faulthandler.dump_traceback_later` to
+learn more: it also fires after a suspension or a slow file call, and crashes on running frames.
 
 The explanation comes from the job's report. A small job on one node reads the pages directly, and
 so does a rank that gets no report.
 """
 
 import contextlib
-import faulthandler
 import math
 import os
 import socket
@@ -29,10 +30,10 @@ from mpitrain.executors.watchdog.monitor import MAX_BACKOFF, TAKEOVER, Monitor
 from mpitrain.executors.watchdog.place import Place
 from mpitrain.executors.watchdog.remote_status import RemoteStatus
 from mpitrain.executors.watchdog.status import Page, fate, page_path, process_space, read_pages
-from mpitrain.utils import filesystem, gpu_threads
+from mpitrain.utils import gpu_threads
 
 PERIOD = 1.0         # seconds between two looks
-STUCK_AFTER = 4.0    # seconds without Python's lock: all stacks go into the run directory
+STUCK_AFTER = 4.0    # unused; a released name
 EXCUSED = 3600.0     # seconds for which an announcement counts
 PATIENCE = 4.0 * TAKEOVER  # seconds that a report may take, if a leader and a node must be replaced
 REPORT_VALID = 4 * MAX_BACKOFF  # seconds: copy, analysis and reading each back off
@@ -87,12 +88,7 @@ class Watch:
         self._wanted = threading.Event()
         self._wakes = False    # see `wake_nodes`
         self._closing = False
-        self._stacks = None
-        if run_dir:
-            with contextlib.suppress(OSError):  # no stacks then: the job need not end for that
-                self._stacks = open(os.path.join(run_dir, f"stacks.{rank}"), "w",
-                                    opener=filesystem.open_regular)
-        self._write()
+        self._write_page()
         self._thread = threading.Thread(target=self._watch, name="mpitrain watch", daemon=True)
         self._thread.start()
 
@@ -207,7 +203,7 @@ class Watch:
             gpu_threads.bind()  # its MPI calls also advance transfers of device memory
             try:
                 self._note_progress()
-                self._write()
+                self._write_page()
                 trace.flush()
                 if self._wakes:
                     self._wakes = False
@@ -277,13 +273,6 @@ class Watch:
                            "last": {str(place): call for place, call in lane.books.last().items()}}
                           for lane in list(engine.lanes)]}
 
-    def _write(self):
-        if self._stacks is not None:
-            # If this thread cannot run, Python's lock is held by C code: then a timer of C prints
-            # every thread's stack, and this line is what puts it off otherwise.
-            faulthandler.dump_traceback_later(STUCK_AFTER, file=self._stacks)
-        self._write_page()
-
     def _write_page(self):
         # RuntimeError: a list changed while it was read; next time
         with self._writing, contextlib.suppress(RuntimeError):
@@ -345,6 +334,3 @@ class Watch:
         self.monitor.close()
         self._page.close()
         self._place.close()
-        if self._stacks is not None:
-            faulthandler.cancel_dump_traceback_later()
-            self._stacks.close()

@@ -178,7 +178,8 @@ def test_jobs_why_reads_the_newest_run_only_and_a_launch_forgets_the_others(tmp_
     folder = tmp_path / "pages"
     for rank, run, age in ((0, "new", 0), (1, "new", 5), (2, "old", 100)):
         Page(page_path(str(folder), rank)).write(page(rank, 1, run=run, time=time.time() - age))
-    (tmp_path / "stacks.2").touch()
+    (tmp_path / "stacks.2").write_text("Timeout (0:00:04)!")  # as 897b5fa wrote it
+    assert "rank 2 held the GIL" in why.report(str(tmp_path))[-1]
     assert sorted(why.pages(str(tmp_path))) == [0, 1]
     why.forget(str(tmp_path))
     assert why.pages(str(tmp_path)) == {} and not list(tmp_path.iterdir())
