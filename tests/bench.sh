@@ -64,6 +64,8 @@ for layout in "1 1" "2 2"; do
 done
 run "${NODES[@]}" --layout 2 2 --rate 1gbit --program bench.py -- hsdp --layers 3 --width 2048
 run "${NODES[@]}" --layout 2 2 --rate 250mbit --program bench.py -- hsdp --layers 6
+run "${NODES[@]}" --layout 2 2 --rate 1gbit --timeout 600 --program bench.py -- hsdp --layers 3 \
+    --width 2048 --methods diloco
 run "${NODES[@]}" --layout 1 1 1 1 --rate 100mbit -- --model replay:text --schedule wait_free \
     --methods 'bf16,int8,local_sgd(every=8),local_sgd(every=8)+int8' --peers ddp,ddp_fp16 \
     --rounds 5 --steps 16
