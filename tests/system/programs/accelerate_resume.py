@@ -18,10 +18,11 @@ def run(accelerator, synchronizer, folder, resume):
     else:
         state = mt.register_synchronizer(model, optimizer, synchronizer, compressor=mt.TopK(0.1))
     state.register_for_checkpointing(accelerator)
-    torch.manual_seed(accelerator.process_index)
     if resume:
         accelerator.load_state(folder)
     for step in range(SAVED if resume else 0, STEPS):
+        # With numpy 1.24, Accelerate does not restore the random state.
+        torch.manual_seed(STEPS * accelerator.process_index + step)
         accelerator.backward(model(torch.randn(4, 64)).square().mean())
         optimizer.step()
         optimizer.zero_grad()
