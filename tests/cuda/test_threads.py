@@ -58,7 +58,7 @@ def computed_late(device):
 
 
 def test_the_watchdog_has_the_ranks_context(device, monkeypatch):
-    seen = contexts_in(monkeypatch, Watch, "_write", "mpitrain watch")
+    seen = contexts_in(monkeypatch, Watch, "_write_page", "mpitrain watch")
     assert seen.get(timeout=SECONDS) == context() is not None
 
 
