@@ -124,7 +124,7 @@ REST = [  # of a landing; what finds most comes first
     GPUS,
     [
         Suite("2", f"not {FSDP}", LONG, note="(the long ones)"),
-        Suite("pure", marks=LONG, note="(the long ones)"),
+        Suite("pure", marks=LONG, part=1, note="(part 1, the long ones)"),
         Suite("system", EXITS, LONG, note="(how jobs end, the long ones)"),
         Suite("system", FAILURES, LONG, note="(how jobs fail, the long ones)"),
         Suite(
@@ -135,10 +135,11 @@ REST = [  # of a landing; what finds most comes first
             variables=PYTHON,
             after=1,
         ),
-        Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=3),
-        Suite("5", "twenty_steps", "not rare", "(a few)", after=4),
-        Suite("4", FSDP, note="(FSDP2)", after=5),
-        Suite("6", f"{FSDP} and (simulation or int4)", note="(FSDP2)", after=6),
+        Suite("pure", marks=LONG, part=2, note="(part 2, the long ones)", after=3),
+        Suite("4", ROUNDS, "not long", note="(what has other rounds there)", after=4),
+        Suite("5", "twenty_steps", "not rare", "(a few)", after=5),
+        Suite("4", FSDP, note="(FSDP2)", after=6),
+        Suite("6", f"{FSDP} and (simulation or int4)", note="(FSDP2)", after=7),
     ],
 ]
 ALL = [
