@@ -32,10 +32,10 @@ ROOT = Path(__file__).resolve().parent.parent
 SKIPPED = ROOT / "build" / "skipped.txt"
 HANGS = 600  # seconds after which a single test does: a busy machine may start torch for minutes
 SECONDS = {
-    "pure": 1500,
+    "pure": 900,
     "ranks": 1200,
     "cuda": 1200,
-    "system": 2400,
+    "system": 1800,
     "slurm": 3000,
     "cluster": 900,
     "site": 1500,
