@@ -24,47 +24,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from mpitrain.data.staging_progress import Progress
+from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
-from mpitrain.utils import filesystem, node_state
+from mpitrain.runtime.staging_progress import Progress
+from mpitrain.utils import filesystem, local_disk, node_state
+from mpitrain.utils.local_disk import STALL_SECONDS, Version
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
 PARTIAL = "partial"
 BLOCK_NBYTES = 8 << 20
-RESERVE_NBYTES = 1 << 30  # stays free for other uses of the disk, or a twentieth of a small one
 POLL_SECONDS = 0.05
-STALL_SECONDS = 300.0  # a process whose copy has not grown for so long may be suspended
 SLOW_DISK_RATE = 50e6  # bytes per second
-SHARED_TYPES = frozenset(
-    {"beegfs", "ceph", "cifs", "dvs", "gpfs", "lustre", "nfs", "nfs4", "panfs", "smb3", "wekafs"}
-)
-
-
-class Version(NamedTuple):
-    """What changes when a file is written or replaced. No device number: nodes differ in it."""
-
-    inode: int
-    nbytes: int
-    mtime_ns: int
-    ctime_ns: int
-
-    @classmethod
-    def of(cls, path: str) -> Version:
-        """Return the current version. Unlike stat, open bypasses NFS's attribute cache."""
-        with open(path, "rb", buffering=0) as file:
-            return cls.of_open(file)
-
-    @classmethod
-    def of_open(cls, file: BinaryIO) -> Version:
-        status = os.fstat(file.fileno())
-        return cls(status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-
-    @property
-    def tick_seconds(self) -> float:
-        """How long two writes can be apart and yet get the same time stamp."""
-        return 0.02 if self.ctime_ns % 10**9 else 2.0  # Lustre stores whole seconds
 
 
 class Source(NamedTuple):
@@ -158,32 +130,22 @@ def _job_rank() -> int:
 def _copy_files(copies: Mapping[Source, Copy], root: Path, show: bool) -> dict[Source, str]:
     """Make the copies; return the reason for each that failed."""
     try:
-        _make_root(root)
+        local_disk.make_root(root)
     except OSError as error:
-        return dict.fromkeys(copies, _reason(error))
+        return dict.fromkeys(copies, local_disk.reason(error))
     # Until then a write could leave the version as it is, and the copy outdated for good.
     time.sleep(max(source.version.tick_seconds for source in copies))
     failed, total = {}, sum(copy.nbytes for copy in copies.values())
-    with contextlib.closing(Progress(total, f"staging to {root.parent}", show)) as progress:
+    announce = world.current().announce if world.is_initialized() else None
+    progress = Progress(total, f"staging to {root.parent}", show, announce)
+    with contextlib.closing(progress):
         for source, copy in copies.items():
             try:
                 _copy_file(source, copy, progress.update)
                 progress.finish_file(copy.nbytes)
             except OSError as error:
-                failed[source] = _reason(error)
+                failed[source] = local_disk.reason(error)
     return failed
-
-
-def _reason(error: OSError) -> str:
-    return f"{error.strerror}: {str(error.filename)!r}" if error.filename else str(error.strerror)
-
-
-def _make_root(root: Path) -> None:
-    """Create the private directory. A copy per node would only fill a shared file system."""
-    kind = filesystem.mount_type(next(filter(os.path.exists, root.parents)))
-    if kind in SHARED_TYPES:
-        raise OSError(errno.EXDEV, f"the directory is on {kind}, not on a disk of the node")
-    node_state.make_private(str(root))
 
 
 def _place(source: Source, root: Path) -> Copy:
@@ -234,7 +196,7 @@ def _lock(copy: Copy, report: Callable[[int], None]) -> Iterator[int]:
     folder = os.open(copy.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         nbytes, grown = 0, time.monotonic()
-        while not _try_lock(folder):
+        while not local_disk.try_lock(folder):
             with contextlib.suppress(FileNotFoundError):
                 if (found := os.lstat(PARTIAL, dir_fd=folder).st_size) != nbytes:
                     nbytes, grown = found, time.monotonic()
@@ -250,14 +212,6 @@ def _lock(copy: Copy, report: Callable[[int], None]) -> Iterator[int]:
         with contextlib.suppress(OSError):
             fcntl.flock(folder, fcntl.LOCK_UN)  # another thread may have forked meanwhile
         os.close(folder)
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def _write(reader: BinaryIO, folder: int, nbytes: int, report: Callable[[int], None]) -> None:
@@ -277,12 +231,7 @@ def _write(reader: BinaryIO, folder: int, nbytes: int, report: Callable[[int], N
 
 def _check_space(descriptor: int, nbytes: int) -> None:
     """Raise unless the file fits, so that the ranks do not each read a part of it in vain."""
-    disk = os.fstatvfs(descriptor)
-    total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
-    needed = nbytes + min(RESERVE_NBYTES, total // 20)
-    if total and free < needed:  # a tmpfs without a limit reports no blocks
-        text = f"no space left: {free / 2**20:.1f} MiB are free, {needed / 2**20:.1f} are needed"
-        raise OSError(errno.ENOSPC, text)
+    local_disk.check_space(descriptor, nbytes)
     if hasattr(os, "posix_fallocate"):  # statvfs does not show a quota
         try:
             os.posix_fallocate(descriptor, 0, nbytes)

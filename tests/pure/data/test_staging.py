@@ -23,9 +23,11 @@ from patience import PATIENCE
 
 import mpitrain as mt
 from mpitrain.comm.alone import Alone
-from mpitrain.data import staging, staging_progress
+from mpitrain.data import staging
 from mpitrain.data.hdf5 import HDF5Dataset
 from mpitrain.errors import UsageError
+from mpitrain.runtime import staging_progress
+from mpitrain.utils import local_disk
 
 pytestmark = pytest.mark.filterwarnings("error")
 ROWS = 2000
@@ -106,7 +108,7 @@ def test_the_example_of_the_manual_stages_its_files(tmp_path, local, monkeypatch
 
 
 def test_concurrent_ranks_links_and_later_jobs_share_one_copy(source, local, blocks, monkeypatch):
-    waiting, all_wait, try_lock = set(), threading.Event(), staging._try_lock
+    waiting, all_wait, try_lock = set(), threading.Event(), local_disk.try_lock
 
     def noted(descriptor):
         if not (locked := try_lock(descriptor)):
@@ -115,7 +117,7 @@ def test_concurrent_ranks_links_and_later_jobs_share_one_copy(source, local, blo
                 all_wait.set()
         return locked
 
-    monkeypatch.setattr(staging, "_try_lock", noted)
+    monkeypatch.setattr(local_disk, "try_lock", noted)
     blocks.hook = lambda: all_wait.wait(PATIENCE)
     with ThreadPoolExecutor(3) as pool:
         datasets = list(pool.map(lambda _: HDF5Dataset(source, "x", stage=local), range(3)))
@@ -224,7 +226,7 @@ def test_a_long_flush_of_a_large_copy_is_awaited(source, local, monkeypatch):
         return clock.now > 600 and partial.rename(copy)
 
     monkeypatch.setattr(staging, "SLOW_DISK_RATE", partial.stat().st_size / 600)
-    monkeypatch.setattr(staging, "_try_lock", flushes_for_ten_minutes)
+    monkeypatch.setattr(local_disk, "try_lock", flushes_for_ten_minutes)
     monkeypatch.setattr(staging, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=id))
     dataset = HDF5Dataset(source, "x", stage=local)
     source.unlink()
@@ -324,11 +326,9 @@ def test_a_long_copy_logs_whole_lines_and_is_announced_without_a_gap(monkeypatch
         yield
         active.pop()
 
-    comm = SimpleNamespace(announce=announce)
     monkeypatch.setattr(staging_progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(staging_progress.world, "_world", comm)
     monkeypatch.setattr(staging_progress.launch, "on_terminal", lambda: False)
-    progress = staging_progress.Progress(7200, "staging", show=True)
+    progress = staging_progress.Progress(7200, "staging", show=True, announce=announce)
     for clock.now in range(1, 7200):
         progress.update(clock.now)
         assert clock.now - active[-1] < 3600

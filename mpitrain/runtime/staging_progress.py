@@ -6,8 +6,8 @@ import contextlib
 import shutil
 import sys
 import time
+from collections.abc import Callable
 
-from mpitrain.comm import world
 from mpitrain.runtime import launch
 from mpitrain.runtime.progress import CLEAR, metric
 
@@ -16,9 +16,19 @@ ANNOUNCE_SECONDS = 600.0  # an announcement expires after an hour, so it is rene
 
 
 class Progress:
-    """The progress of copying `total` bytes; printed only with `show`. Call `close` at the end."""
+    """The progress of copying `total` bytes; printed only with `show`. Call `close` at the end.
 
-    def __init__(self, total: int, label: str, show: bool) -> None:
+    `announce` is that of the communicator, if other ranks may be waiting for this one.
+    """
+
+    def __init__(
+        self,
+        total: int,
+        label: str,
+        show: bool,
+        announce: Callable[[str], contextlib.AbstractContextManager[object]] | None = None,
+    ) -> None:
+        self._make_announcement = announce
         self._total, self._label, self._show = total, label, show
         self._finished = 0  # bytes of the files that are complete
         self._live = launch.on_terminal()
@@ -45,8 +55,8 @@ class Progress:
 
     def _announce(self) -> None:
         self._announced = time.monotonic()
-        if world.is_initialized():
-            self._announcements.enter_context(world.current().announce(self._label))
+        if self._make_announcement:
+            self._announcements.enter_context(self._make_announcement(self._label))
 
     def _print(self, done: int, last: bool = False) -> None:
         self._printed = time.monotonic()
