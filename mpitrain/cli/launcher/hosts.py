@@ -56,6 +56,7 @@ def fill(hosts: Hosts, ranks: int) -> Hosts:
         )
     used: Hosts = {}
     for name, slots in hosts.items():
-        if count := min(slots, ranks - sum(used.values())):
+        if count := min(slots, ranks):
             used[name] = count
+            ranks -= count
     return used
