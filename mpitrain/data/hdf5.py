@@ -218,13 +218,21 @@ def _expand(names: list[str]) -> list[str]:
     paths = []
     for name in map(os.path.expanduser, names):
         is_pattern = glob.escape(name) != name and not os.path.lexists(name)
-        matches = sorted(glob.glob(name, recursive=True)) if is_pattern else [name]
+        matches = sorted(glob.glob(_pattern(name), recursive=True)) if is_pattern else [name]
         if not matches:
             raise UsageError(f"no file matches {name!r} in {os.getcwd()!r}")
         paths += [
             path if os.path.isabs(path) else os.path.join(os.getcwd(), path) for path in matches
         ]
     return paths
+
+
+def _pattern(name: str) -> str:
+    """Escape the leading directories that exist as written, such as `data [v2]`."""
+    folder = os.path.dirname(name)
+    while glob.has_magic(folder) and not os.path.isdir(folder):
+        folder = os.path.dirname(folder)
+    return glob.escape(folder) + name[len(folder) :]
 
 
 def _scan(

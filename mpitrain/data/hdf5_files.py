@@ -7,9 +7,11 @@ file, and frees its chunk caches, when the last reference to it is dropped.
 
 from __future__ import annotations
 
+import glob
 import math
 import os
 import resource
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
@@ -25,6 +27,7 @@ MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
 MAX_SPARE_CHUNKS = 4096  # in one cache, since tiny chunks cost more than their bytes
 MAX_ROWS = 256  # of one read, since selecting a list of rows takes quadratic time
 MAX_LISTED = 20  # entries of a file in an error message
+LZO_FILTER = "305"
 
 
 class Layout(NamedTuple):
@@ -86,6 +89,10 @@ def _read_piece(dataset: h5py.Dataset, rows: list[int]) -> Any:
                 f"h5py lacks the compression filter {', '.join(missing)}; install hdf5plugin and "
                 "put `import hdf5plugin` at the top of the program"
             )
+            if any(name.split()[0] == LZO_FILTER for name in missing):
+                cause = "h5py lacks LZO; convert with PyTables: `ptrepack --complevel 1 OLD NEW`"
+            elif "hdf5plugin" in sys.modules:
+                cause = f"h5py and hdf5plugin lack the filter {missing[0]}; set HDF5_PLUGIN_PATH"
         where = f"{dataset.name.lstrip('/')}[{start}:{stop}] in {dataset.file.filename!r}"
         raise OSError(f"{where}: {cause}") from error
 
@@ -150,14 +157,15 @@ def _find(file: h5py.File, key: str) -> h5py.Dataset:
         found = file[key]
     except (KeyError, RuntimeError) as error:
         if key not in file:
-            raise _refusal(file, f"there is no key {key!r}") from None
+            hint = "; keys take no pattern, so join one dataset per key with ConcatDataset"
+            raise _refusal(file, f"there is no key {key!r}{hint * glob.has_magic(key)}") from None
         raise _refusal(file, f"{key!r} is {_describe(file, key)} ({error})") from None
     if not isinstance(found, h5py.Dataset):
         group = found if isinstance(found, h5py.Group) else file
         raise _refusal(group, f"{key!r} is a {type(found).__name__.lower()}, not a dataset")
     if not found.shape:
         raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
-    if "unsupported " in (name := _type_name(found.dtype)):
+    if "unsupported " in (name := _stored_type_name(found)):
         raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
     if len(found) and _missing_filters(found):
         _read_piece(found, [0])  # may succeed: a writer skips an optional filter that it lacks
@@ -193,6 +201,13 @@ def _first_source(virtual: h5py.Dataset) -> h5py.Dataset:
             raise UsageError(f"a source of {virtual.name!r} in {path!r}: {error}") from None
         first = source if first is None else first
     return first if first is not None and first.ndim == virtual.ndim else virtual
+
+
+def _stored_type_name(dataset: h5py.Dataset) -> str:
+    try:
+        return _type_name(dataset.dtype)
+    except (TypeError, ValueError) as error:
+        return f"unsupported {8 * dataset.id.get_type().get_size()}-bit data ({error})"
 
 
 def _type_name(dtype: numpy.dtype[Any]) -> str:
@@ -276,7 +291,7 @@ def _describe(group: h5py.Group, name: str) -> str:
     try:
         found = group[name]
         if isinstance(found, h5py.Dataset):
-            return f"{_type_name(found.dtype)} {found.shape}"
+            return f"{_stored_type_name(found)} {found.shape}"
         return f"a {type(found).__name__.lower()}"
     except (KeyError, OSError, RuntimeError, TypeError):
         link = group.get(name, getlink=True)

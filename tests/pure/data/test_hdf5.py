@@ -6,6 +6,7 @@ import pickle
 import random
 import re
 import signal
+import sys
 import threading
 from pathlib import Path
 from unittest.mock import Mock
@@ -197,6 +198,7 @@ def test_links_virtual_datasets_and_unwritten_chunks(tmp_path, monkeypatch):
     "keys, message",
     [
         ("image", r"no key 'image'. It has .*'x': int32 \(20, 6, 5\).*'group/y': int64 \(3,\)"),
+        ("gr*/y", "keys take no pattern.*ConcatDataset"),
         ("x/y/z", "no key 'x/y/z'"),
         (["x", "group/y"], r"differ in length.*'x': 20, 'group/y': 3}. It has .*'scalar'"),
         ("group", r"'group' is a group, not a dataset. It has .*'group/y': int64 \(3,\)"),
@@ -221,6 +223,36 @@ def test_a_key_without_samples_is_refused_with_the_cause(tmp_path, keys, message
     with pytest.raises(UsageError, match=message):
         mt.HDF5Dataset(path, keys)
     assert descriptors(tmp_path) == []
+
+
+def test_quadruple_precision_is_refused_and_listed(tmp_path):
+    quad = h5py.h5t.IEEE_F64LE.copy()
+    quad.set_size(16)
+    quad.set_precision(128)
+    quad.set_fields(127, 112, 15, 0, 112)
+    quad.set_ebias(16383)
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        h5py.h5d.create(file.id, b"x", quad, h5py.h5s.create_simple((2,)))
+    for key in "xy":
+        with pytest.raises(UsageError, match="It has 'x': unsupported .*128"):
+            mt.HDF5Dataset(tmp_path / "a.h5", key)
+
+
+@pytest.mark.parametrize("code, advice", [(305, "ptrepack"), (400, "HDF5_PLUGIN_PATH")])
+def test_a_filter_that_hdf5plugin_lacks_gets_other_advice(tmp_path, monkeypatch, code, advice):
+    monkeypatch.setitem(sys.modules, "hdf5plugin", Mock())
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        x = file.create_dataset("x", (2,), "u1", compression=code, allow_unknown_filter=True)
+        x.id.write_direct_chunk((0,), b"zz")
+    with pytest.raises(UsageError, match=advice):
+        mt.HDF5Dataset(tmp_path / "a.h5", "x")
+
+
+@pytest.mark.parametrize("pattern", ["data [v2]/a/*.h5", "data [v2]/[ab]/*", "data [v2]/**/*.h5"])
+def test_brackets_in_the_name_of_a_directory_are_no_pattern(tmp_path, pattern):
+    (tmp_path / "data [v2]/a").mkdir(parents=True)
+    write_parts(tmp_path / "data [v2]/a", [2, 3])
+    assert len(mt.HDF5Dataset(tmp_path / pattern, "x")) == 5
 
 
 def test_the_list_of_contents_is_short(tmp_path):
