@@ -15,6 +15,7 @@ import re
 import sys
 from typing import NamedTuple
 
+import small_venv
 from slurm.job import ENDED, HERE
 from slurm.programs.faulty import GLOBAL_BATCH, PERIOD, SAMPLES, SAVES, read_events
 
@@ -23,6 +24,7 @@ RECOVERY = ("start-up", "load")  # before MPI_Init, and when half of the state i
 MOMENTS = ("forward", "backward", "shared save", "background save", "snapshot", *RECOVERY)
 SHORT_TIMEOUT = 15  # seconds; only in starts that are to end by it, and not while torch is imported
 HANGS = 240  # seconds between two faults after which the job is taken to hang
+STAGED = "/dev/shm/staged-$SLURM_JOB_ID"
 CAUSES = {
     KILL: r"^rank {rank} of \d+ on {host} (was ended by SIGKILL|exited silently)",
     STOP: r"^rank {rank} of \d+ on {host} hangs",
@@ -47,6 +49,7 @@ class Plan(NamedTuple):
     faults: list
     spare_nodes: int = 0
     min_nodes: int = 2
+    stage_env: bool = False
 
     @property
     def steps(self):
@@ -87,7 +90,7 @@ def place_faults(random, pairs):
     return faults
 
 
-def submit(slurm, folder, nodes, steps, faults=(), words=()):
+def submit(slurm, folder, nodes, steps, faults=(), words=(), stage_env=False):
     """Submit programs/faulty.py from `folder`; return the Job and its directory for snapshots."""
     folder.mkdir(exist_ok=True)
     plan = {"steps": steps, "faults": [fault._asdict() for fault in faults]}
@@ -97,6 +100,8 @@ def submit(slurm, folder, nodes, steps, faults=(), words=()):
     program = [str(HERE / "programs" / "faulty.py"), "{run_dir}", local]
     env = {"MPITRAIN_TIMEOUT": str(SHORT_TIMEOUT)}  # for the launcher: the ranks set their own
     keys = {"program": program, "env": env, "directives": ["--exclusive"]}
+    if stage_env:
+        keys |= {"python": str(small_venv.create(folder / "env")), "stage_env": STAGED}
     return slurm.submit(folder, 0, nodes, 60, words, **keys), local
 
 
@@ -118,7 +123,9 @@ class Trial:
         self.problems = []  # of the whole job
         words = [f"--max-restarts={len(plan.faults) + 2}"]  # see Job.restarts for the 2
         words += [f"--spare-nodes={plan.spare_nodes}", f"--min-nodes={plan.min_nodes}"]
-        self.job, self.local = submit(slurm, folder, plan.nodes, plan.steps, plan.faults, words)
+        self.job, self.local = submit(
+            slurm, folder, plan.nodes, plan.steps, plan.faults, words, plan.stage_env
+        )
 
     def events(self, kind, start=None):
         """Return the events of one kind so far, of all starts or of one."""

@@ -1,5 +1,7 @@
 """Restarts inside a Slurm job, with a few of the faults of `make soak`. Checks: see `recovery`."""
 
+import os
+
 from slurm.recovery import KILL, LOSS, SHORT_TIMEOUT, STOP, Fault, Plan, Trial, undisturbed
 
 
@@ -10,10 +12,13 @@ def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_pat
         Fault(KILL, "start-up", rank=0),
         Fault(KILL, "backward", rank=1, step=17),
     ]
-    plan = Plan(nodes=2, spare_nodes=1, faults=faults)
+    staged = "TEST_SLURM" not in os.environ  # CI runs this on two releases, one for each case
+    plan = Plan(nodes=2, spare_nodes=1, faults=faults, stage_env=staged)
     reference = undisturbed(slurm, tmp_path / "undisturbed", plan.nodes, plan.steps)
     trial = Trial(slurm, tmp_path / "faults", plan)
     trial.run()
     verdicts = trial.check(reference)
     assert [verdict for verdict in verdicts if verdict.problems] == [], trial.job.text()
     assert [v.remedy for v in verdicts[:-1]] == ["restart", "spare node", "restart", "restart"]
+    (prefix,) = {event["prefix"] for event in trial.events("start")}
+    assert prefix.startswith(f"/dev/shm/staged-{trial.job.number}/") == staged

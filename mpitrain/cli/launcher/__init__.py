@@ -4,6 +4,7 @@
     placement decides: on which nodes, also after one is lost
               (`layout` chooses, `slurm_nodes` keeps track, `remote` runs `node_cleanup` on them)
     restart   runs one attempt after another
+    stage_env copies the Python environment to the nodes
     job       acts: one loop that forwards output, stops on request, and leaves no process behind
     output    puts the ranks' lines together again
     terminal  gives the ranks of this host the terminal

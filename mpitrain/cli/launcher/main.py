@@ -15,6 +15,7 @@ from mpitrain import config
 from mpitrain.cli.launcher import command, history, limit, standby, why
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.cli.launcher.restart import Launch
+from mpitrain.cli.launcher.stage_env import step as stage_env
 from mpitrain.errors import UsageError
 from mpitrain.runtime import arguments, launch, records
 from mpitrain.utils import resources, shared_memory
@@ -89,6 +90,8 @@ def _options(argv):
                         "again up to N times after a crash, kill or hang; the program must resume")
     parser.add_argument("--standby", metavar="MODULES", help="for faster restarts, keep the next "
                         "ranks waiting with these modules imported, such as torch,torch._dynamo")
+    parser.add_argument("--stage-env", metavar="DIR", help="spare the shared file system: run "
+                        "from a copy of this venv or conda environment in DIR on each node's disk")
     parser.add_argument("--output-timeout", type=float, metavar="SECONDS", help="treat it as a "
                         "hang if no rank prints for so long; for programs that do not use mpitrain")
     parser.add_argument("--print", action="store_true", help="print the command line, run nothing")
@@ -113,6 +116,8 @@ def _check(options):
         raise UsageError(f"--max-restarts={options.max_restarts}: give a number of at least 0")
     if options.max_restarts:
         config.timeout_or(config.TIMEOUT)  # the launcher needs it too
+    if options.stage_env is not None:
+        options.stage_env = stage_env.check_directory(options.stage_env)
     if options.standby is not None:
         standby.check_modules(options.standby)
         if not options.max_restarts or options.by or options.program[:1] == ["--"]:

@@ -8,11 +8,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from mpitrain import config
 from mpitrain.cli.launcher import command, exclude, hosts, node_cleanup, remote, slurm_nodes
+from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.job import Job
 from mpitrain.cli.launcher.layout import Layout, Request, abbreviate, describe_change
 from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.slurm_nodes import SlurmNodes
+from mpitrain.cli.launcher.stage_env import step as stage_env
 from mpitrain.errors import UsageError
 from mpitrain.runtime import cleanup, launch, records
 
@@ -29,6 +32,7 @@ class Placement:
         _check_node_options(options, allocation)
         self._srun = "" if slots else _srun(options, allocation)
         self._nodes: SlurmNodes | None = None  # if lost nodes are replaced
+        self._copy: Path | None = None  # of the Python environment, on each node
         self.obstacle = ""  # why not even the first attempt can start
         if self._srun and allocation.nodelist and options.max_restarts:
             self._nodes = SlurmNodes(allocation, options.exclude)
@@ -42,12 +46,37 @@ class Placement:
         self._hosts = hosts.fill(slots, self.ranks) if slots else {}
         self.has_remote_hosts = bool(self._hosts.keys() - {os.uname().nodename})
 
-    def command(self, program: Sequence[str], wrapped: Sequence[str]) -> command.Command:
+    def command(self, program: Sequence[str], wrapped: Sequence[str]) -> Command:
         """Return the command that starts the ranks of the next attempt.
 
         `wrapped` is `program` behind `mpitrain.start`, which mpiexec's ranks need for Slurm's
         variables and the terminal. The two differ only for a program after `--`.
         """
+        if self._copy:
+            program = wrapped = stage_env.from_copy(self._copy, wrapped)
+        return self._command(program, wrapped)
+
+    def stage_environment(self, interrupted: Callable[[], bool]) -> None:
+        """Copy the Python environment to the nodes, for all later commands. May set `obstacle`."""
+        self._copy = stage_env.stage(self._options.stage_env, self._staging_step, interrupted)
+        if self._nodes and not self._copy and not interrupted():  # a node may have been lost
+            self._layout = self._first_layout(self._nodes)
+            self.ranks = self._layout.ranks
+
+    def _staging_step(self, program: Sequence[str]) -> remote.Step:
+        """Return the step that runs an MPI program on every node that may get a rank."""
+        if self._srun and self._allocation.nodelist:
+            names = (self._nodes or SlurmNodes(self._allocation, self._options.exclude)).usable()
+            one_each = Layout(tuple(names), len(names))
+            chosen = command.slurm_on(
+                self._srun, command.find_mpi(), one_each, program, self._allocation, True
+            )
+            return _step(chosen, {}, without=slurm_nodes.OF_THE_RANKS)
+        if self.has_remote_hosts:
+            return _step(self._once_on_hosts(program, list(self._hosts)), {})
+        return _step(self._command(program, program), {})  # only that launcher knows the nodes
+
+    def _command(self, program: Sequence[str], wrapped: Sequence[str]) -> Command:
         options, allocation, ranks = self._options, self._allocation, self.ranks
         if options.by:
             return command.given(_launcher(options.by), program)
@@ -74,7 +103,8 @@ class Placement:
     def recover(self, job: Job, interrupted: Callable[[], bool]) -> str:
         """Prepare for the attempt after the failed `job`; return why there can be none, or ''."""
         ranks = _ranks_by_host(job)
-        program = node_cleanup.command_line(str(job.run_dir), job.id, "", ranks)
+        cleaner = node_cleanup.command_line(str(job.run_dir), job.id, "", ranks)
+        program = stage_env.from_copy(self._copy, cleaner)
         if self._nodes:
             self._nodes.leave_out(list(job.lost_nodes), slurm_nodes.TAKEN_OUT)
             return self._replace_nodes(self._nodes, program, interrupted)
@@ -177,20 +207,24 @@ class Placement:
         if not set(used) - {os.uname().nodename}:
             return [], remote.NOTHING
         announced = remote.announced(program, "$(uname -n)")
-        step = _step(self.command(announced, announced), {name: name for name in used})
+        step = _step(self._command(announced, announced), {name: name for name in used})
         return used, remote.run(used, lambda _: step, limits, interrupted)
 
     def _step_on_hosts(self, program: Sequence[str], names: Sequence[str]) -> remote.Step:
-        library = command.find_mpi()
-        mpiexec = command.own_mpiexec(library, self._options.mpi)
         announced = remote.announced(program, "${OMPI_COMM_WORLD_RANK:-$PMI_RANK}")
-        one_each = dict.fromkeys(names, 1)
-        chosen = command.on_hosts(mpiexec, library, one_each, announced, root=os.geteuid() == 0)
+        chosen = self._once_on_hosts(announced, names)
         return _step(chosen, {str(rank): name for rank, name in enumerate(names)})
 
+    def _once_on_hosts(self, program: Sequence[str], names: Sequence[str]) -> Command:
+        library = command.find_mpi()
+        mpiexec = command.own_mpiexec(library, self._options.mpi)
+        one_each = dict.fromkeys(names, 1)
+        return command.on_hosts(mpiexec, library, one_each, program, root=os.geteuid() == 0)
 
-def _step(chosen: command.Command, nodes: dict[str, str]) -> remote.Step:
-    environ = launch.rank_environment(chosen.settings | {"SLURM_OVERLAP": "1"})
+
+def _step(chosen: Command, nodes: dict[str, str], without: Sequence[str] = ()) -> remote.Step:
+    inherited = config.child_environment(without)
+    environ = launch.rank_environment(chosen.settings | {"SLURM_OVERLAP": "1"}, inherited)
     return remote.Step(chosen.words(environ), environ, nodes)
 
 

@@ -28,6 +28,7 @@ MAX_GROUPS = 32  # commands in one round
 TICK = 0.05
 MAX_GAP = 1.0  # a longer wait counts as this much: the launcher itself was stopped or starved
 _ANSWER = re.compile(r"mpitrain-node (\S+) (?:started|exit (\d+))")
+_ERROR = re.compile(r"error\b|signal \d", re.IGNORECASE)  # mpiexec's last line is general advice
 
 
 class Limits(NamedTuple):
@@ -98,13 +99,30 @@ def run(
     return Result(steps.codes, steps.started, steps.message, steps.have_succeeded())
 
 
+def follow(
+    step: Step, read: Callable[[str], bool], seconds: float, interrupted: Callable[[], bool]
+) -> str:
+    """Run one step to its end; return a message that explains it if it has failed.
+
+    `read` gets each line, and returns whether that is news. `seconds` without news end the step.
+    """
+    with contextlib.closing(_Steps(read)) as steps:
+        steps.start(step)
+        while steps.are_running() and not interrupted():
+            if steps.quiet > seconds:
+                return f"no progress for {seconds:g} s"
+            steps.read()
+    return steps.first_error or steps.message or f"{step.argv[0]} ended without a message"
+
+
 class _Steps:
     """The commands that have been started, and what they have printed."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_news: Callable[[str], bool] = lambda _: False) -> None:
+        self._is_news = is_news
         self.codes: dict[str, int] = {}
         self.started: set[str] = set()
-        self.message = ""
+        self.message = self.first_error = ""
         self.quiet = 0.0  # seconds since the last news
         self._processes: dict[subprocess.Popen[bytes], Step] = {}
         self._partial_lines: dict[int, bytes] = {}
@@ -147,7 +165,11 @@ class _Steps:
 
     def _note(self, line: str, step: Step) -> None:
         match = _ANSWER.search(line)
-        if not match:
+        if self._is_news(line):
+            self.quiet = 0.0
+        elif not match:
+            if not self.first_error and _ERROR.search(line):
+                self.first_error = line
             self.message = line if re.search(r"\w", line) else self.message
         elif node := step.nodes.get(match[1]):
             if node not in (self.codes if match[2] else self.started):

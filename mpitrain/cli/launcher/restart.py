@@ -54,12 +54,33 @@ class Launch:
             return _not_started(run_dir, obstacle)
         variables = {**variables, "MPITRAIN_JOB_ID": self._job_id}
         with _deferring(self._signals):
+            if self._options.stage_env and (code := self._stage_environment(run_dir)):
+                return code
             try:
                 return self._run_attempts(run_dir, variables, shortage)
             finally:
                 if self._standby:
                     self._standby.discard()
                 self._placement.finish(run_dir, self._job_id, self._failed)
+
+    def _stage_environment(self, run_dir: Path) -> int:
+        """Stage the Python environment; return 0, or the exit code if no ranks are to start."""
+
+        def interrupted() -> bool:
+            return bool(self._signals or self._has_timed_out() or outcome.asked(run_dir))
+
+        if timeout := self._options.timeout:
+            self._deadline = time.monotonic() + timeout
+        self._placement.stage_environment(interrupted)
+        self.command = self._placement.command(self._program, self._wrapped)
+        if self._has_timed_out():
+            say(text := f"not started: --timeout {timeout:g} s have passed")
+            outcome.write(run_dir, Outcome(outcome.STOP, text))
+            return TIMED_OUT
+        if obstacle := "asked to stop" if interrupted() else self._placement.obstacle:
+            self._note_interruption(run_dir)
+            return _not_started(run_dir, obstacle)
+        return 0
 
     def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
         number = 0
@@ -189,13 +210,17 @@ class Launch:
     def _has_timed_out(self) -> bool:
         return 0 < self._deadline < time.monotonic()
 
-    def _give_up(self, job: Job, code: int, obstacle: str) -> int:
-        """Leave the outcome of a launch that `obstacle` keeps from restarting; return its code."""
-        timed_out = self._has_timed_out()
+    def _note_interruption(self, run_dir: Path) -> None:
+        """Turn a signal that came while no ranks ran into a request to stop."""
         interrupted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP} & set(self._signals)
         if interrupted:
             reason = outcome.TERMINATED if interrupted == {signal.SIGTERM} else ""
-            outcome.ask(job.run_dir, outcome.STOP, reason)
+            outcome.ask(run_dir, outcome.STOP, reason)
+
+    def _give_up(self, job: Job, code: int, obstacle: str) -> int:
+        """Leave the outcome of a launch that `obstacle` keeps from restarting; return its code."""
+        timed_out = self._has_timed_out()
+        self._note_interruption(job.run_dir)
         text = f"{verdict.describe(job, code)}; not restarted: {obstacle}"
         outcome.write(job.run_dir, Outcome(outcome.STOP if timed_out else REQUEUE, text))
         return verdict.settle(job, TIMED_OUT if timed_out else code, restarted=True)

@@ -79,6 +79,7 @@ class Run:
     max_restarts: int = 0    # of the ranks, inside one job
     min_nodes: int = 0       # on which restarted ranks may go on; 0: as many as `nodes`
     standby: str = ""        # modules that the next attempt's ranks import ahead
+    stage_env: str = ""      # node-local directory for the environment; expanded like run_dir
 
 
 class Quoted(str):
@@ -117,13 +118,17 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         raise UsageError(f"name={run.name!r}: it becomes part of paths; give letters and digits")
     if array and (site.scheduler != "slurm" or kind != "train"):
         raise UsageError(f"--array={array}: only of training jobs under Slurm")
-    if not array and any("{task}" in str(word) for word in [*run.program, run.run_dir]):
+    with_places = [*run.program, run.run_dir, run.stage_env]
+    if not array and any("{task}" in str(word) for word in with_places):
         raise UsageError("the program's {task} is a task of an array: give --array, as 0-9")
     if "{run_dir}" in run.run_dir:
         raise UsageError(f"run_dir={run.run_dir!r} refers to itself; give a path")
     if array and run.run_dir and "{task}" not in run.run_dir:
         raise UsageError(f"run_dir={run.run_dir!r}: the tasks of an array would overwrite each "
                          "other; put {task} in it")
+    if run.stage_env and kind == "apptainer":
+        raise UsageError(f"stage_env={run.stage_env!r}: an image is a single file, which needs no "
+                         "staging; leave it out")
     directives = [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives]
     _check_text(run, site, site_name, directives)
     env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
@@ -138,12 +143,14 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "env": {**site.env, **env}, "python": quote(run.python, run.expand),
         "own_run_dir": run.run_dir and quote(run.run_dir, True),
         "program": words(run.program, run.expand), "preflight": run.preflight,
+        "stage_option": run.stage_env and f" --stage-env={quote(run.stage_env, True)}",
         "has_colon": ":" in run.program,
         "max_requeues": run.max_requeues, "warn_seconds": run.warn_seconds,
         **restarts.values(run, site, site_name, nodes, kind),
     }
     found.update({old: found[new] for old, new in RENAMED.items()})  # for copies of old templates
-    found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"])
+    found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"],
+                                   found["stage_option"])
     return KINDS[kind] or TEMPLATES[site.scheduler][0], found
 
 
@@ -159,7 +166,7 @@ def _check_text(run, site, site_name, directives):
                              "give one line of text" + " for each" * (key == "directives"))
     texts = {"program": run.program, "python": [run.python], "run_dir": [run.run_dir],
              "setup": [*site.setup, *run.setup], "env": [*site.env.values(), *run.env.values()],
-             "launch_by": [site.launch_by]}
+             "launch_by": [site.launch_by], "stage_env": [run.stage_env]}
     for key, given in texts.items():
         if text := next((text for text in map(str, given) if "\0" in text), None):
             raise UsageError(f"{key}: {text!r} has a NUL character, which no program can be "
@@ -185,9 +192,9 @@ def _queue(site, run, nodes):
     return [f"-q {site.queues[str(max(fitting))]}"]
 
 
-def _launch_line(site, kind, per_node, cpus):
+def _launch_line(site, kind, per_node, cpus, stage_option):
     """Return the one line that starts the ranks."""
-    line = '"$python" -m mpitrain launch -n "$ranks"'
+    line = '"$python" -m mpitrain launch -n "$ranks"' + stage_option
     if site.launch_by:
         by = site.launch_by.replace("{ranks}", "$ranks").replace("{ranks_per_node}", str(per_node))
         line += f' --by "{by.replace("{cpus_per_rank}", str(cpus))}"'

@@ -202,7 +202,8 @@ def main(run_dir, local):
     plan, size = json.loads(Path("plan.json").read_text()), int(os.environ["WORLD_SIZE"])
     fault = next_fault(plan["faults"])
     os.environ["MPITRAIN_TIMEOUT"] = str(fault.get("timeout") or 600)
-    log("start", size=size, requeues=int(os.environ.get("SLURM_RESTART_COUNT", 0)))
+    requeues = int(os.environ.get("SLURM_RESTART_COUNT", 0))
+    log("start", size=size, requeues=requeues, prefix=sys.prefix)
     victim = bool(fault) and fault["rank"] % size == int(os.environ["RANK"])
     if victim and fault["moment"] == "start-up":
         inject(fault["kind"], os.getpid())
