@@ -122,7 +122,7 @@ $(VENV)/.created .venv-docs/.created:
 $(VENV)/.packages: $(VENV)/.created constraints.txt
 	@echo "installing the packages of constraints.txt into $(VENV)"
 	@$(PIP) install -c constraints.txt setuptools numpy mpi4py $(MPI) h5py pytest pytest-mpi ruff mypy \
-		cloudpickle filelock fsspec jinja2 matplotlib networkx sympy tqdm typing_extensions
+		cloudpickle filelock fsspec jinja2 matplotlib netCDF4 networkx sympy tqdm typing_extensions
 	@set -- $(TORCH_ARGS); echo "installing torch, the largest: minutes $${1:+($$*)}"; \
 		$(PIP) install -c constraints.txt "$$@" torch
 	@$(PIP) install -c constraints.txt lightning rich torchdata \
