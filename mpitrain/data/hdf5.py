@@ -7,7 +7,7 @@ import glob
 import operator
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 from zlib import crc32
@@ -17,6 +17,7 @@ import torch
 
 from mpitrain.comm.process_group import comm_of
 from mpitrain.data import staging
+from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding, compare_encodings
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
 from mpitrain.errors import UsageError
 from mpitrain.utils.protocols import Group
@@ -25,8 +26,8 @@ from mpitrain.utils.user_code import warn
 Path = str | os.PathLike[str]
 CACHE_NBYTES = 8 << 20  # of decoded chunks, for each key over all files
 NOT_SELF_CONTAINED = (
-    "a key is an external link, a virtual dataset or in external storage; pass the files that hold "
-    "the data"
+    "a key is an external link, a virtual dataset or in external storage, or the file is open for "
+    "writing; pass the files that hold the data, closed"
 )
 
 
@@ -49,14 +50,17 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             checks every file.
         stage: A directory on each node's own disk. The files are copied there, once per node, and
             read from there. A file that cannot be copied is read in place, with a warning.
+        decode: True unpacks numbers by each file's netCDF (CF) attributes, such as `scale_factor`
+            and `_FillValue`, with NaN for missing values. False gives the stored values. So does
+            the default, but it warns if the file's own library would give others.
 
     Attributes:
         paths: The absolute paths of the files.
         chunks: `(samples, samples per chunk)` of each file, for `Sampler(chunks=...)`.
 
     Raises:
-        UsageError: A file cannot be opened, lacks a key, or differs from the first in dtype or
-            sample shape. With `comm`, on all ranks.
+        UsageError: A file cannot be opened, is being written, lacks a key or a source, or differs
+            from another in dtype, sample shape, units or packing. With `comm`, on all ranks.
 
     Example:
         ```python
@@ -64,6 +68,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         image, label = dataset[0]
         ```
     """
+
+    # The defaults are for older pickles.
+    _wants_raw = False
+    _decoded_dtypes: Mapping[str, numpy.dtype[Any]] = {}  # by key
 
     def __init__(
         self,
@@ -73,6 +81,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         *,
         comm: Group | None = None,
         stage: Path | None = None,
+        decode: bool | None = None,
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
         names = [keys] if isinstance(keys, str) else keys
@@ -82,6 +91,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             raise UsageError(f"keys={keys!r:.80}: give the name of an array, or a list of names")
         if transform is not None and not callable(transform):
             raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
+        if not isinstance(decode, bool | None):
+            raise UsageError(f"decode={decode!r:.80}: give True or False")
+        self._wants_raw = decode is False
         self.keys, self.transform = tuple(names), transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
@@ -89,7 +101,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             comm = comm_of(comm)
         self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
         self._layouts = [layout for layout, _ in checked]
-        _check_layouts(self.paths, self.keys, self._layouts)
+        self._decoded_dtypes = _check_encodings(self.paths, self.keys, self._layouts, decode)
+        _check_layouts(self.paths, self.keys, self._layouts, self._decoded_dtypes)
         self._copies: list[staging.Copy | None] = [None] * len(checked)
         if directory is not None:
             sources = [source for _, source in checked if source]
@@ -148,12 +161,32 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             number = bisect_right(self._starts, indices[done]) - 1
             end = bisect_left(indices, self._starts[number + 1], done)
             rows = [index - self._starts[number] for index in indices[done:end]]
+            file = OPEN_FILES.get(self._owner, number, self._open)
+            arrays = zip(self.keys, file.datasets, file.layout.encodings, strict=True)
             columns = [
-                [value for piece in read(dataset, rows) for value in _rows(piece)]
-                for dataset in OPEN_FILES.get(self._owner, number, self._open).datasets
+                [row for piece in read(data, rows) for row in self._rows_of(piece, key, encoding)]
+                for key, data, encoding in arrays
             ]
             yield from zip(*columns, strict=True)
             done = end
+
+    def _rows_of(self, array: Any, key: str, encoding: Encoding | None) -> list[Any]:
+        """Decode and split an array; warn of what no attribute told the constructor."""
+        if self._wants_raw:
+            return _rows(array, "surrogateescape")
+        if encoding and key in self._decoded_dtypes:
+            array = encoding.decode(array, self._decoded_dtypes[key])
+        if encoding and encoding.prefilled and (array == encoding.default_fill).any():
+            advice = "replace them in `transform`" if array.dtype.kind != "f" else DECODE_ADVICE
+            warn(f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}; {advice}")
+        try:
+            return _rows(array, "strict")
+        except UnicodeDecodeError:
+            warn(
+                f"{key!r} has strings that are not UTF-8; pass decode=False, and a transform such "
+                "as `text.encode(errors='surrogateescape').decode('latin-1')`"
+            )
+            return _rows(array, "surrogateescape")
 
     def _open(self, number: int) -> OpenFile:
         file, expected = self._open_copy_or_source(number), self._layouts[number]
@@ -164,6 +197,14 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"{expected.length} samples of {expected.types}, and has {found.length} of "
                 f"{found.types}"
             )
+        for old, new in zip(expected.encodings, found.encodings, strict=False):
+            if old and new and (old.units, old.describe()) != (new.units, new.describe()):
+                raise OSError(
+                    f"the units, packing or fill values of {self.paths[number]!r} changed after "
+                    "the dataset was created; create it again"
+                )
+        if found.gaps and not expected.gaps:
+            warn(found.gaps[0])
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
@@ -180,11 +221,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return open_file(self.paths[number], self.keys, cache_nbytes)
 
 
-def _rows(array: Any) -> list[Any]:
+def _rows(array: Any, errors: str) -> list[Any]:
     """Split an array along its first axis into values that torch's default collate takes."""
     if array.dtype.names:
         # Copied, because torch refuses the strides of a field in a packed record.
-        columns = [_rows(array[name].copy()) for name in array.dtype.names]
+        columns = [_rows(array[name].copy(), errors) for name in array.dtype.names]
         return [
             dict(zip(array.dtype.names, row, strict=True)) for row in zip(*columns, strict=True)
         ]
@@ -192,14 +233,14 @@ def _rows(array: Any) -> list[Any]:
         if not array.dtype.isnative:
             array = array.astype(array.dtype.newbyteorder("="))
         return [torch.from_numpy(array[row, ...]) for row in range(len(array))]
-    return [_rows(row) if array.ndim > 1 else _element(row) for row in array]
+    return [_rows(row, errors) if array.ndim > 1 else _element(row, errors) for row in array]
 
 
-def _element(value: Any) -> Any:
+def _element(value: Any, errors: str) -> Any:
     """Convert a string, a variable-length array or an opaque value."""
     if isinstance(value, bytes):
-        return value.decode(errors="surrogateescape")
-    return _rows(value[None])[0] if isinstance(value, numpy.ndarray) else value.tobytes()
+        return value.decode(errors=errors)
+    return _rows(value[None], errors)[0] if isinstance(value, numpy.ndarray) else value.tobytes()
 
 
 def _as_list(paths: Path | Iterable[Path]) -> list[str]:
@@ -275,17 +316,42 @@ def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:
     return results
 
 
-def _check_layouts(paths: list[str], keys: Sequence[str], layouts: list[Layout]) -> None:
-    """Raise if the files hold different kinds of samples; warn of chunks too large to cache."""
+def _check_encodings(
+    paths: list[str], keys: Sequence[str], layouts: list[Layout], decode: bool | None
+) -> dict[str, numpy.dtype[Any]]:
+    """Compare the files' attributes and warn once; return the dtype of each key to decode."""
+    filled = {path: layout for path, layout in zip(paths, layouts, strict=True) if layout.length}
+    dtypes = {}
+    notes: list[str] = []
+    for index, key in enumerate(keys):
+        files = {path: each for path, layout in filled.items() if (each := layout.encodings[index])}
+        notes += list(compare_encodings(key, files, decode))[:1]
+        if decode and files and len(files) == len(filled):
+            dtypes[key] = numpy.result_type(*{encoding.dtype for encoding in files.values()})
+    if decode is not False:
+        conventions = next((layout.conventions for layout in layouts if layout.conventions), ())
+        notes += [f"{text}, or pass decode=False to accept this" for text in conventions]
+    if notes:
+        warn("\n".join(notes))
+    return dtypes
+
+
+def _check_layouts(
+    paths: list[str], keys: Sequence[str], layouts: list[Layout], decoded: Container[str]
+) -> None:
+    """Raise if the files hold different kinds of samples; warn of gaps and oversized chunks."""
     filled = [(path, layout) for path, layout in zip(paths, layouts, strict=True) if layout.length]
     for path, layout in filled[1:]:
         for key, first, other in zip(keys, filled[0][1].types, layout.types, strict=True):
-            if other != first:
+            same_shape = other.partition(" ")[2] == first.partition(" ")[2]
+            if other != first and not (key in decoded and same_shape):
                 raise UsageError(
                     f"samples of {key!r} are {first:.200} in {filled[0][0]!r} but {other:.200} in "
                     f"{path!r}; convert the file, or give it a dataset and transform of its own "
                     "and join the datasets with ConcatDataset"
                 )
+    if gaps := [text for layout in layouts for text in layout.gaps]:
+        warn(gaps[0] + (f" (the first of {len(gaps)} files with a warning)" if gaps[1:] else ""))
     if slow := next((path for path, layout in filled if not layout.cacheable), None):
         warn(
             f"reading one sample of {slow!r} decodes more than {MAX_CACHE_NBYTES >> 20} MiB of "

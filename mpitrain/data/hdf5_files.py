@@ -7,10 +7,10 @@ file, and frees its chunk caches, when the last reference to it is dropped.
 
 from __future__ import annotations
 
+import functools
 import glob
 import math
 import os
-import resource
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -20,6 +20,8 @@ import h5py
 import numpy
 from h5py._objects import phil
 
+from mpitrain.data import hdf5_storage as storage
+from mpitrain.data.hdf5_attributes import Encoding, check_convention, find_encoding, read_attributes
 from mpitrain.errors import UsageError
 
 MAX_OPEN_FILES = 128
@@ -37,7 +39,11 @@ class Layout(NamedTuple):
     chunk_length: int  # samples per chunk, of the key with the largest samples
     types: tuple[str, ...]  # dtype and shape of a sample, for each key
     cacheable: bool  # whether the chunks that one sample lies in fit in the cache
-    self_contained: bool  # whether the samples are stored in this very file
+    self_contained: bool  # whether a copy of this one file would hold all samples
+    # The defaults are for older pickles.
+    encodings: tuple[Encoding | None, ...] = ()  # for each key
+    gaps: tuple[str, ...] = ()  # warnings of data that may be missing
+    conventions: tuple[str, ...] = ()  # warnings of values that their own library would convert
 
 
 class OpenFile(NamedTuple):
@@ -115,6 +121,8 @@ def _open_failure(path: str, error: OSError) -> str:
         return f"it is a directory; give files, or a pattern such as {os.path.join(path, '*.h5')!r}"
     if error.errno:
         return os.strerror(error.errno)
+    if storage.is_locked(path):
+        return storage.BEING_WRITTEN
     if "truncated file" in str(error):
         return f"it is truncated; copy it again ({error})"
     if "signature not found" not in str(error):
@@ -130,77 +138,87 @@ def _inspect(
     file: h5py.File, keys: Sequence[str], cache_nbytes: int
 ) -> tuple[Layout, list[tuple[int, int]]]:
     """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
+    gaps = list(storage.check_closed(file))
     datasets = [_find(file, key) for key in keys]
+    attributed = [(dataset, read_attributes(dataset)) for dataset in datasets]
+    conventions = tuple(text for pair in attributed for text in check_convention(*pair))
     lengths = {key: dataset.shape[0] for key, dataset in zip(keys, datasets, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
-    stored = [_first_source(dataset) if dataset.is_virtual else dataset for dataset in datasets]
+    linked = [dataset.file for dataset in datasets if dataset.id.fileno != file.id.fileno]
+    gaps += [text for other in linked for text in storage.check_closed(other)]
+    stored = [_check_storage(dataset, gaps) for dataset in datasets]
+    indirect = any(dataset.is_virtual or dataset.external for dataset in datasets)
     largest = max(stored, key=lambda dataset: math.prod(dataset.shape[1:]) * dataset.dtype.itemsize)
     layout = Layout(
         length=datasets[0].shape[0],
         chunk_length=largest.chunks[0] if largest.chunks else 1,
         types=tuple(f"{_type_name(dataset.dtype)} {dataset.shape[1:]}" for dataset in datasets),
         cacheable=all(math.prod(_chunks_of_sample(data)) <= MAX_CACHE_NBYTES for data in stored),
-        self_contained=not any(
-            data.is_virtual or data.external or data.id.fileno != file.id.fileno
-            for data in datasets
-        ),
+        self_contained=not (linked or indirect) and file.mode == "r",
+        encodings=tuple(find_encoding(*pair) for pair in attributed),
+        gaps=tuple(gaps[:1]),
+        conventions=conventions,
     )
     if any(dataset.is_virtual for dataset in datasets):
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
     return layout, [_cache_size(dataset, cache_nbytes) for dataset in stored]
 
 
-def _find(file: h5py.File, key: str) -> h5py.Dataset:
+def _find(file: h5py.File, key: str, scalar_ok: bool = False) -> h5py.Dataset:
     """Return the dataset `key`, if its first axis can be read as samples."""
     try:
-        found = file[key]
-    except (KeyError, RuntimeError) as error:
-        if key not in file:
-            hint = "; keys take no pattern, so join one dataset per key with ConcatDataset"
-            raise _refusal(file, f"there is no key {key!r}{hint * glob.has_magic(key)}") from None
-        raise _refusal(file, f"{key!r} is {_describe(file, key)} ({error})") from None
-    if not isinstance(found, h5py.Dataset):
-        group = found if isinstance(found, h5py.Group) else file
-        raise _refusal(group, f"{key!r} is a {type(found).__name__.lower()}, not a dataset")
-    if not found.shape:
+        found = h5py.Dataset(h5py.h5d.open(file.id, key.encode()), readonly=True)
+    except (KeyError, OSError, RuntimeError, ValueError):
+        raise _key_refusal(file, key) from None
+    if not (found.shape or scalar_ok and found.size):
         raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
     if "unsupported " in (name := _stored_type_name(found)):
         raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
-    if len(found) and _missing_filters(found):
+    if _missing_filters(found) and len(found):
         _read_piece(found, [0])  # may succeed: a writer skips an optional filter that it lacks
     return found
 
 
-def _first_source(virtual: h5py.Dataset) -> h5py.Dataset:
-    """Check the sources of a virtual dataset, since HDF5 reads a missing one as fill values."""
-    first, path = None, virtual.file.filename
-    plist = virtual.id.get_create_plist()
-    sources = [
-        (plist.get_virtual_filename(number), plist.get_virtual_dsetname(number))
-        for number in range(plist.get_virtual_count())
-    ]
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if 0 < limit < 2 * (count := len({name for name, _ in sources})):
-        raise UsageError(
-            f"{virtual.name!r} in {path!r} has {count} source files, which HDF5 keeps open, and "
-            f"`ulimit -n` is {limit}; give the source files as paths, or raise it to {2 * count}"
-        )
-    for name, key in dict.fromkeys(sources):
-        if "%" in name + key:  # a pattern, which has as many sources as exist
-            continue
-        beside = os.path.join(os.path.dirname(path), os.path.basename(name))
-        places = [
-            os.path.join(os.path.dirname(path), name),
-            beside if os.path.isabs(name) else name,
-        ]
-        place = path if name == "." else next(filter(os.path.exists, places), places[0])
-        try:
-            source = _find(_open(place), key)
-        except UsageError as error:
-            raise UsageError(f"a source of {virtual.name!r} in {path!r}: {error}") from None
-        first = source if first is None else first
-    return first if first is not None and first.ndim == virtual.ndim else virtual
+def _key_refusal(file: h5py.File, key: str) -> UsageError:
+    """Return why `key` is not a dataset."""
+    try:
+        found = file[key]
+    except (KeyError, RuntimeError) as error:
+        if key in file:
+            return _refusal(file, f"{key!r} is {_describe(file, key)} ({error})")
+        hint = "; keys take no pattern, so join one dataset per key with ConcatDataset"
+        return _refusal(file, f"there is no key {key!r}{hint if glob.has_magic(key) else ''}")
+    group = found if isinstance(found, h5py.Group) else file
+    return _refusal(group, f"{key!r} is a {type(found).__name__.lower()}, not a dataset")
+
+
+def _check_storage(
+    dataset: h5py.Dataset, gaps: list[str], parents: tuple[h5py.Dataset, ...] = ()
+) -> h5py.Dataset:
+    """Add warnings of missing data to `gaps`; return the dataset whose chunks a read decodes."""
+    if not dataset.is_virtual:
+        gaps += storage.check_stored(dataset)
+        return dataset
+    if dataset in parents:  # reading it would crash HDF5
+        raise UsageError(f"{storage.locate(dataset)} is its own source; remove the cycle")
+    stored, own = [], find_encoding(dataset, read_attributes(dataset))
+
+    @functools.cache
+    def open_source(path: str, key: str) -> h5py.Dataset:
+        source = _find(_open(path), key, scalar_ok=True)
+        gaps.extend(storage.check_closed(source.file))
+        stored.append(_check_storage(source, gaps, (*parents, dataset)))
+        found = find_encoding(source, read_attributes(source))
+        if own and found and found.attributes and found.describe() != own.describe():
+            gaps.append(
+                f"{storage.locate(source)} has {found.describe():.200}, unlike the virtual dataset "
+                "that maps it; give the source files as paths, with decode=True"
+            )
+        return source
+
+    gaps += storage.check_virtual(dataset, open_source)
+    return stored[0] if stored and stored[0].ndim == dataset.ndim else dataset
 
 
 def _stored_type_name(dataset: h5py.Dataset) -> str:
@@ -296,6 +314,9 @@ def _describe(group: h5py.Group, name: str) -> str:
     except (KeyError, OSError, RuntimeError, TypeError):
         link = group.get(name, getlink=True)
     if isinstance(link, h5py.ExternalLink):
+        target = os.path.join(os.path.dirname(group.file.filename), link.filename)
+        if storage.is_locked(target):
+            return f"a link to {target!r}: {storage.BEING_WRITTEN}"
         return f"a broken link to {link.path!r} in {link.filename!r}"
     return f"a broken link to {link.path!r}" if isinstance(link, h5py.SoftLink) else "unreadable"
 

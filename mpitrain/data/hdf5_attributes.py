@@ -1,0 +1,173 @@
+"""Reads the attributes that change what stored values mean, and applies those of netCDF.
+
+Packing and missing values follow the CF conventions as the netCDF4 library applies them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import h5py
+import numpy
+
+from mpitrain.data.hdf5_storage import has_fill_value, locate
+from mpitrain.errors import UsageError
+
+PACKING = {"scale_factor": 1, "add_offset": 0}  # with the values that change nothing
+MASKING = ("_FillValue", "missing_value", "valid_range", "valid_min", "valid_max")
+CONVENTIONS = ("NAME", "MATLAB_class", "MATLAB_empty", "PSEUDOATOM", "shape", "value_type")
+KNOWN = {*PACKING, *MASKING, *CONVENTIONS, "_Unsigned", "units"}
+DEFAULT_FILLS = {  # of netCDF; bytes have no value to spare
+    "i2": 1 - 2**15,
+    "i4": 1 - 2**31,
+    "i8": 2 - 2**63,
+    "u2": 2**16 - 1,
+    "u4": 2**32 - 1,
+    "u8": 2**64 - 2,
+    "f4": 1.875 * 2**122,
+    "f8": 1.875 * 2**122,
+}
+DECODE_ADVICE = "pass decode=True for the values that netCDF gives, or decode=False for stored ones"
+
+
+class Encoding(NamedTuple):
+    """How the numbers of one array are stored."""
+
+    attributes: dict[str, list[Any]]  # those of CF that change values
+    units: str
+    dtype: numpy.dtype[Any]  # that holds the decoded values
+    default_fill: float | None  # marks missing values where there is no _FillValue
+    unusable: list[str]  # names of attributes that cannot be applied
+    prefilled: bool  # whether netCDF wrote it with `default_fill`, and no attribute tells of that
+
+    def describe(self) -> str:
+        """Return a text that is the same for equal attributes, whatever their dtypes."""
+        text = ", ".join(f"{name}={values}" for name, values in self.attributes.items())
+        return re.sub(r"\.0\b", "", text) or "no packing or fill value"
+
+    def decode(self, stored: Any, dtype: numpy.dtype[Any]) -> Any:
+        """Return the array `stored` unpacked as `dtype`, with NaN for missing values."""
+        values = stored
+        if "_Unsigned" in self.attributes:
+            values = stored.view(stored.dtype.str.replace("i", "u"))
+        decoded = values.astype(dtype)
+        if dtype.kind != "f":
+            return decoded
+        marks = {
+            name: numpy.array(value, stored.dtype).view(values.dtype)
+            for name, value in self.attributes.items()
+            if name in MASKING and name not in self.unusable
+        }
+        if self.default_fill is not None:
+            numpy.putmask(decoded, stored == self.default_fill, numpy.nan)
+        for fill in (*marks.get("_FillValue", ()), *marks.get("missing_value", ())):
+            numpy.putmask(decoded, values == fill, numpy.nan)
+        low, high = marks.get("valid_range", (marks.get("valid_min"), marks.get("valid_max")))
+        for limit, exceeds in (low, numpy.less), (high, numpy.greater):
+            if limit is not None:
+                numpy.putmask(decoded, exceeds(values, limit), numpy.nan)
+        if "scale_factor" in self.attributes:
+            decoded *= self.attributes["scale_factor"][0]
+        if "add_offset" in self.attributes:
+            decoded += self.attributes["add_offset"][0]
+        return decoded
+
+
+def read_attributes(dataset: h5py.Dataset) -> dict[str, Any]:
+    """Return the attributes that this module knows, as flat arrays."""
+    if not h5py.h5a.get_num_attrs(dataset.id):
+        return {}
+    names: list[bytes] = []
+    h5py.h5a.iterate(dataset.id, names.append)
+    return {
+        name: numpy.ravel(dataset.attrs[name])
+        for name in (name.decode(errors="replace") for name in names)
+        if name in KNOWN or name.startswith("values_") and name.endswith("_meta")
+    }
+
+
+def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | None:
+    """Return the encoding of a dataset with the attributes `found`, if it holds real numbers."""
+    stored = dataset.dtype
+    if stored.kind not in "iuf":
+        return None
+    code, attributes = stored.str[1:], {}
+    for name in sorted(found.keys() & {*PACKING, *MASKING}):
+        values = found[name].tolist() if found[name].dtype.kind in "iuf" else [_text(found, name)]
+        is_nan = name in MASKING and all(value != value for value in values)  # needs no decoding
+        if values and not is_nan and values != [PACKING.get(name)]:
+            attributes[name] = values
+    unusable = [name for name in attributes if not _is_usable(name, found[name], stored)]
+    dtype = numpy.dtype(code)
+    if attributes:
+        factors = [found[name] for name in PACKING if name in attributes and name not in unusable]
+        dtype = numpy.result_type(dtype, numpy.float32, *factors)
+    if stored.kind == "i" and _text(found, "_Unsigned") in ("true", "True"):
+        attributes["_Unsigned"] = ["true"]
+        dtype = numpy.dtype(dtype.str.replace("i", "u"))
+    has_own = "_FillValue" in found and "_FillValue" not in unusable
+    default_fill = None if has_own else DEFAULT_FILLS.get(code)
+    is_plain = not h5py.h5a.get_num_attrs(dataset.id) or not has_fill_value(dataset)
+    prefilled = not (is_plain or attributes) and dataset.fillvalue == default_fill
+    units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
+    return Encoding(attributes, units, dtype, default_fill, unusable, prefilled)
+
+
+def check_convention(dataset: h5py.Dataset, found: dict[str, Any]) -> Iterator[str]:
+    """Refuse placeholders; yield a warning if the file's own library would convert the values."""
+    if _text(found, "NAME").startswith("This is a netCDF dimension but not"):
+        renamed = "/_nc4_non_coord_".join(dataset.name.rsplit("/", 1))  # a variable of that name
+        key = repr(renamed) if renamed in dataset.file else "a variable"
+        raise UsageError(f"{locate(dataset)} is a netCDF dimension without values; give {key}")
+    if "MATLAB_empty" in found or {"shape", "value_type"} <= found.keys():
+        raise UsageError(f"{locate(dataset)} is an empty array of MATLAB or pandas; leave it out")
+    if "MATLAB_class" in found:
+        yield (
+            f"{locate(dataset)} is a MATLAB {_text(found, 'MATLAB_class')} array of size "
+            f"{dataset.shape[::-1]}, read with its axes reversed; save samples along its last axis"
+        )
+    if kind := _text(found, "PSEUDOATOM"):
+        content = "pickled objects" if kind == "object" else "strings"
+        yield (
+            f"{locate(dataset)} holds {content} of pandas or PyTables, which are read as numbers; "
+            "save them as a table (format='table')"
+        )
+    if any(_text(found, name) == "category" for name in found if name.endswith("_meta")):
+        yield f"{locate(dataset)} holds the codes of pandas categories; save their values instead"
+
+
+def compare_encodings(key: str, files: dict[str, Encoding], decode: bool | None) -> Iterator[str]:
+    """Refuse files whose values of `key` would differ in meaning; yield warnings."""
+    meanings = {f"units {each.units!r}": path for path, each in files.items() if each.units}
+    remedy = "give each a dataset and transform of its own, and join them with ConcatDataset"
+    if len(meanings) < 2 and not decode:
+        meanings = {each.describe(): path for path, each in files.items()}
+        remedy = f"pass decode=True, or {remedy}"
+    if len(meanings) > 1:
+        first, other, *_ = (f"{text:.200} in {path!r}" for text, path in meanings.items())
+        raise UsageError(f"{key!r} has {first} but {other}; {remedy}")
+    for path, encoding in files.items():
+        if decode is None and encoding.attributes:
+            yield f"{key!r} in {path!r} has {encoding.describe():.200}; {DECODE_ADVICE}"
+        for name in encoding.unusable if decode else ():
+            problem = f"{key!r} in {path!r} has {name}={encoding.attributes[name]!r:.80}"
+            if name in PACKING:
+                raise UsageError(f"{problem}, not one number; pass decode=False and a transform")
+            yield f"{problem}, which does not fit its dtype and is ignored; apply it in `transform`"
+
+
+def _text(found: dict[str, Any], name: str) -> str:
+    value = next(iter(found.get(name, ())), "")
+    if isinstance(value, h5py.Empty):
+        return ""
+    return (value.decode(errors="replace") if isinstance(value, bytes) else str(value)).strip()
+
+
+def _is_usable(name: str, value: Any, stored: numpy.dtype[Any]) -> bool:
+    count = {"valid_range": 2, "missing_value": value.size}.get(name, 1)
+    if value.dtype.kind not in "iuf" or value.size != count:
+        return False
+    with numpy.errstate(all="ignore"):
+        return name in PACKING or numpy.array_equal(value.astype(stored), value, equal_nan=True)

@@ -1,0 +1,181 @@
+"""HDF5Dataset gives the values that a file's own library gives, or says why it does not."""
+
+import os
+import pickle
+from unittest.mock import patch
+
+import h5py
+import numpy
+import pytest
+import torch
+from packaging.version import Version
+from torch.utils.data import DataLoader
+
+import mpitrain as mt
+from mpitrain.comm import threaded
+from mpitrain.data.hdf5_files import Layout
+from mpitrain.errors import UsageError
+
+with patch.dict(os.environ):  # it sets HDF5_PLUGIN_PATH, which would give other tests its filters
+    import netCDF4
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+
+def write(path, values, dtype="i2", **attributes):
+    with h5py.File(path, "w") as file:
+        file.create_dataset("x", data=numpy.array(values, dtype)).attrs.update(attributes)
+    return path
+
+
+def read(paths, key="x", **options):
+    dataset = mt.HDF5Dataset(paths, key, **options)
+    return torch.stack(dataset.__getitems__(range(len(dataset)))).numpy()
+
+
+def add_random_variable(file, name, rng):
+    code = rng.choice(["i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8", "f4", "f8"])
+    values = rng.integers(-100, 100, 12).astype(code)
+    values[0] = netCDF4.default_fillvals[code]
+    real = rng.choice([numpy.float32, numpy.float64])
+    fill = [None, False, values[1], numpy.nan if "f" in code else 0][rng.integers(4)]
+    if fill is None and "1" in code and Version(netCDF4.__version__) < Version("1.7.6"):
+        fill = False  # older versions mask a default fill in bytes too
+    order, endian = [("<", "little"), (">", "big")][rng.integers(2)]
+    variable = file.createVariable(name, order + code, "n", fill_value=fill, endian=endian)
+    variable[:] = values
+    choices = {
+        "scale_factor": real(rng.uniform(-2, 2)),
+        "add_offset": real(rng.uniform(-300, 300)),
+        "missing_value": values[2 : rng.integers(3, 6)],
+        "valid_min": values[6],
+        "valid_max": values[7],
+        "valid_range": numpy.sort(values[8:10]),
+    }
+    names = rng.choice(list(choices), rng.integers(1, 5), replace=False)
+    variable.setncatts({name: choices[name] for name in names})
+    if "_FillValue" in variable.ncattrs():  # versions of netCDF4 differ on an unsigned default
+        variable.setncattr("_Unsigned", rng.choice(["true", "false"]))
+
+
+def test_decoding_agrees_with_netcdf4_on_random_variables(tmp_path):
+    rng, path = numpy.random.default_rng(0), tmp_path / "a.nc"
+    with netCDF4.Dataset(path, "w") as file:
+        file.createDimension("n", 12)
+        for number in range(100):
+            add_random_variable(file, f"v{number}", rng)
+    with netCDF4.Dataset(path) as file:
+        for name, variable in file.variables.items():
+            found, expected = read(path, name, decode=True), variable[:]
+            expected = expected.astype(expected.dtype if expected.dtype.kind == "f" else "f8")
+            numpy.testing.assert_array_equal(found, expected.filled(numpy.nan), str(variable))
+
+
+def test_default_fills_and_bare_dimensions_of_netcdf(tmp_path):
+    with netCDF4.Dataset(path := tmp_path / "a.nc", "w") as file:
+        file.createDimension("n", 2)
+        file.createVariable("x", "f4", "n")[0] = 1
+        file.createVariable("label", "i4", "n")[0] = 1
+        file.createVariable("pixel", "u1", "n")[:] = 255
+    numpy.testing.assert_array_equal(read(path, decode=True), [1, numpy.nan])
+    assert read(path, "pixel", decode=True).tolist() == [255, 255]
+    assert read(path, decode=False)[1] == netCDF4.default_fillvals["f4"]
+    with pytest.warns(UserWarning, match="'x' has missing values.*decode=True"):
+        read(path)
+    with pytest.warns(UserWarning, match="'label' has missing values.*-2147483647"):
+        assert read(path, "label", decode=True).dtype == "i4"
+    with pytest.raises(UsageError, match="netCDF dimension without values"):
+        read(path, "n")
+
+
+def test_each_file_is_decoded_by_its_own_attributes(tmp_path):
+    paths = [
+        write(tmp_path / "a", [10], scale_factor=0.5, add_offset=280, units="K"),
+        write(tmp_path / "b", [-56], "i1", _Unsigned="true", add_offset=numpy.float32(85)),
+        write(tmp_path / "c", [285], "f4", units=numpy.bytes_("K")),
+    ]
+    options = {"decode": True, "stage": tmp_path / "local"}
+    dataset = threaded.run(2, lambda comm: mt.HDF5Dataset(paths, "x", comm=comm, **options))[1]
+    copy = pickle.loads(pickle.dumps(dataset))
+    (found,) = DataLoader(copy, 3, num_workers=1, multiprocessing_context="fork", timeout=60)
+    assert found.tolist() == [285] * 3
+    assert {sample.dtype for sample in dataset} == {torch.float64}
+    with pytest.raises(UsageError, match=r"but int16 \(2,\)"):
+        read([*paths, write(tmp_path / "d", [[1, 2]])], decode=True)
+
+
+@pytest.mark.parametrize("name", ["scale_factor", "add_offset", "_FillValue", "valid_max"])
+def test_raw_values_come_with_one_warning_and_must_agree(tmp_path, name):
+    paths = [write(tmp_path / f"{value}", [7], **{name: value}) for value in (2, 2.0, 2.05)]
+    with pytest.warns(UserWarning, match=f"{name}.*decode=True") as caught:
+        assert read(paths[:2]).tolist() == read(paths[:2], decode=False).tolist() == [7, 7]
+    assert len(caught) == 1
+    for decode in None, False:
+        with pytest.raises(UsageError, match=rf"{name}=\[2\] in .* but {name}=\[2.05\]"):
+            read(paths, decode=decode)
+
+
+def test_attributes_that_change_nothing_are_accepted(tmp_path):
+    same = [{}, {"_FillValue": numpy.nan}, {"_FillValue": [numpy.nan], "scale_factor": 1.0}]
+    paths = [write(tmp_path / f"{n}", [7], "f4", **each) for n, each in enumerate(same)]
+    assert read(paths).tolist() == [7] * 3
+
+
+@pytest.mark.parametrize("decode", [None, True])
+@pytest.mark.parametrize("name", ["units", "value_type"])
+def test_different_units_are_refused(tmp_path, decode, name):
+    units = "datetime64[s]", "datetime64[ns]"
+    paths = [write(tmp_path / unit, [7], **{name: unit}) for unit in units]
+    with pytest.raises(UsageError, match=r"has units .*\[s\]' in .* but units .*\[ns\]'"):
+        read(paths, decode=decode)
+
+
+def test_what_cannot_be_decoded_is_named(tmp_path):
+    with pytest.warns(UserWarning, match="missing_value.*ignored"):
+        assert read(write(tmp_path / "a", [7], missing_value=7.5), decode=True) == 7
+    for scale in "2", [2, 3]:
+        with pytest.raises(UsageError, match="scale_factor.*not one number"):
+            read(write(tmp_path / "b", [7], scale_factor=scale), decode=True)
+    with pytest.raises(UsageError, match="decode='no': give"):
+        read(tmp_path / "a", decode="no")
+    for placeholder in {"MATLAB_empty": 1}, {"shape": "(I0", "value_type": "int64"}:
+        with pytest.raises(UsageError, match="an empty array"):
+            read(write(tmp_path / "c", [0, 3], **placeholder))
+
+
+@pytest.mark.parametrize(
+    "attributes, message",
+    [
+        ({"MATLAB_class": numpy.bytes_("int16")}, r"MATLAB int16 array of size \(2, 1\)"),
+        ({"PSEUDOATOM": "object"}, "pickled objects"),
+        ({"values_block_0_meta": "category"}, "pandas categories"),
+    ],
+)
+def test_conventions_of_other_libraries_get_a_warning(tmp_path, attributes, message):
+    path = write(tmp_path / "a", [[1, 2]], **attributes)
+    assert read(path, decode=False).tolist() == [[1, 2]]
+    for decode in None, True:
+        with pytest.warns(UserWarning, match=message):
+            read(path, decode=decode)
+
+
+def test_the_advice_for_latin_1_works(tmp_path):
+    path = write(tmp_path / "a", [b"caf\xe9"], "S4")
+    with pytest.warns(UserWarning, match="not UTF-8") as caught:
+        mt.HDF5Dataset(path, "x")[0]
+    transform = eval("lambda text: " + str(caught[0].message).split("`")[1])
+    assert mt.HDF5Dataset(path, "x", transform, decode=False)[0] == "café"
+
+
+def test_packing_that_changes_later_is_refused(tmp_path):
+    dataset = mt.HDF5Dataset(write(tmp_path / "a", [7]), "x")
+    write(tmp_path / "a", [7], scale_factor=2)
+    with pytest.raises(OSError, match="packing .* changed after"):
+        dataset[0]
+
+
+def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
+    dataset = mt.HDF5Dataset(write(tmp_path / "a", [7], scale_factor=2), "x", decode=False)
+    del dataset._wants_raw, dataset._decoded_dtypes
+    dataset._layouts = [Layout(*dataset._layouts[0][:5])]
+    assert pickle.loads(pickle.dumps(dataset))[0] == 7
