@@ -62,7 +62,7 @@ def test_one_full_disk_keeps_all_nodes_on_the_original_environment(cluster, tmp_
     on_node(3, "mount", "--mkdir", "-t", "tmpfs", "-o", "size=16k", "full", local)
     start("node1")
     full = start("node1,node2:2,node3")
-    left = on_node(2, "find", local, "-mindepth", "3")
+    left = on_node(2, "find", local, "-mindepth", "2")
     on_node(3, "umount", local)
     staged = start("node1,node2:2,node3")
 

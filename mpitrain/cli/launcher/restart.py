@@ -77,7 +77,7 @@ class Launch:
             say(text := f"not started: --timeout {timeout:g} s have passed")
             outcome.write(run_dir, Outcome(outcome.STOP, text))
             return TIMED_OUT
-        if obstacle := "asked to stop" if interrupted() else self._placement.obstacle:
+        if obstacle := "staging was interrupted" if interrupted() else self._placement.obstacle:
             self._note_interruption(run_dir)
             return _not_started(run_dir, obstacle)
         return 0

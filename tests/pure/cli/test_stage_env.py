@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import small_venv
 
 from mpitrain.cli.launcher import remote
 from mpitrain.cli.launcher.stage_env import archive, copies, step
@@ -35,10 +36,10 @@ def stage(env):
     copies.prepare(copy)
     with copies.partial(copy, 0) as partial:
         unpacker = archive.Unpacker(str(partial))
-        for batch in archive.pack(str(env), archive.scan(str(env))):
+        for batch in archive.pack(str(env), archive.scan(str(env)), str(copy)):
             assert sum(len(data) for _, data in batch) <= 2 * archive.BATCH_NBYTES
             unpacker.write(batch)
-        copies.commit(partial, copy)
+        copies.commit(partial, unpacker.files, copy)
     return copy
 
 
@@ -74,13 +75,13 @@ def test_no_member_is_written_outside(tmp_path, name):
 def test_only_bytecode_may_change_during_and_after_the_copy(env):
     members = list(archive.scan(str(env)))
     (env / "lib/__pycache__/a.pyc").write_bytes(b"newer")
-    (batch,) = archive.pack(str(env), members)
+    (batch,) = archive.pack(str(env), members, "/copy")
     assert b"".join(data for _, data in batch) == b"newer" + LARGE
     assert version(env) == archive.digest(members)
     (env / "lib/large").write_bytes(b"other")
     assert version(env) != archive.digest(members)
     with pytest.raises(OSError, match="is being changed"):
-        list(archive.pack(str(env), members))
+        list(archive.pack(str(env), members, "/copy"))
 
 
 @pytest.mark.parametrize("damage", ["removed", "truncated", "rebooted"])
@@ -100,16 +101,54 @@ def test_a_damaged_copy_is_replaced(env, monkeypatch, damage):
 def test_a_faster_job_keeps_its_copy_and_a_killed_one_leaves_nothing(env):
     copy = stage(env)
     inode = copy.stat().st_ino
-    copy.with_name("partial-killed").mkdir()
+    copy.parent.with_name("other-partial-killed").mkdir()
+    (copy / "lib/cache").touch()
     assert stage(env).stat().st_ino == inode
     assert not copies.remove_unused(copy)
-    assert list(copy.parent.iterdir()) == [copy]
+    assert list(copy.parents[1].iterdir()) == [copy.parent]
 
 
-def test_a_rank_whose_copy_has_vanished_says_so_and_runs(tmp_path):
-    argv = step.from_copy(tmp_path / "a" / "b", ["echo", "$it's"])
-    done = subprocess.run(argv, capture_output=True, text=True, check=True)
-    assert done.stdout == "$it's\n" and "no staged environment" in done.stderr
+def test_unused_copies_of_other_environments_go_only_if_space_is_short(env):
+    unused, used = stage(env), stage(env / "lib")
+    copies.hold(used)
+    new = unused.parents[1] / "new-version" / "env"
+    copies.remove_unused(new)
+    assert unused.exists()
+    with pytest.raises(OSError, match="no space left"), copies.partial(new, 1 << 60):
+        pass
+    assert [path.exists() for path in (unused, used)] == [False, True]
+
+
+def test_scripts_and_pth_files_refer_to_the_copy_or_keep_their_outside_target(env, tmp_path):
+    (env / "bin").mkdir()
+    (env / "lib/site-packages").mkdir()
+    (tmp_path / "python").symlink_to(env / "bin/python")  # as in a venv based on this one
+    cases = {
+        "bin/own": (f"#!{env}/bin/python3 -u\nx", "#!/copy/bin/python3 -u\nx"),
+        "bin/other": (f"#!{tmp_path}/python\nx", f"#!{tmp_path}/python\nx"),
+        "lib/site-packages/a.pth": (
+            f"import a\n# b\n{env}/src\r\n../../../c d",
+            f"import a\n# b\n../../src\r\n{tmp_path}/c d",
+        ),
+    }
+    for name, (text, _) in cases.items():
+        (env / name).write_text(text)
+    (batch,) = archive.pack(str(env), archive.scan(str(env)), "/copy")
+    found = {member.name: data.decode() for member, data in batch if member.name in cases}
+    assert found == {name: expected for name, (_, expected) in cases.items()}
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["vanished", "damaged"])
+def test_a_rank_whose_copy_is_lost_says_so_and_runs_with_its_variables(tmp_path, is_damaged):
+    copy = tmp_path / "version" / "env"
+    if is_damaged:
+        small_venv.create(copy)
+    variables = {"a.b": "$it's", "BASH_FUNC_module%%": "() { :; }"}
+    program = [sys.executable, "-m", "mpitrain.start", "--", "printenv", *variables]
+    argv = step.from_copy(copy, program)
+    done = subprocess.run(argv, env=os.environ | variables, capture_output=True, text=True)
+    assert done.stdout.splitlines() == list(variables.values())
+    assert "is lost; using" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,10 @@ BATCH_NBYTES = 4 << 20
 BLOCK_NBYTES = 4096  # what a member is taken to need beyond its data
 NO_VERSION = Version(0, 0, 0, 0)
 # The two ways in which pip names a script's interpreter; the second is for long paths.
-SHEBANG = re.compile(rb"#!(?:/bin/sh\n'''exec' [\"']?(/.*?)[\"']? \"\$0\".*\n' '''|(/\S+))\n")
+SHEBANG = re.compile(rb"#!(?:/bin/sh\n'''exec' [\"']?(/.*?)[\"']? \"\$0\".*\n' '''|(/\S+)(.*))\n")
 RELATIVE_SHEBANG = b"#!/bin/sh\n'''exec' \"${0%/*}/python\" \"$0\" \"$@\"\n' '''\n"
+MAX_SHEBANG = 127  # bytes, before Linux 5.1
+PTH_PATH = re.compile(r"^(?!import[ \t])[\w./][^\0\n]*(?<!\s)", re.MULTILINE)
 
 
 class Member(NamedTuple):
@@ -42,16 +44,23 @@ Batch = list[tuple[Member, bytes]]  # a large file has several consecutive parts
 
 def name_in(prefix: str, path: str) -> str | None:
     """Return `path` relative to the real path `prefix`, or None if it is outside."""
-    # A venv's bin/python is inside, though it links to a file outside.
-    for real in (_resolve_parent(path), os.path.realpath(path)):
-        if f"{real}/".startswith(f"{prefix}/"):
-            return os.path.relpath(real, prefix)
-    return None
+    real = _resolve(path)
+    return os.path.relpath(real, prefix) if f"{real}/".startswith(f"{prefix}/") else None
 
 
-def _resolve_parent(path: str) -> str:
+def _resolve(path: str) -> str:
+    """Follow the links to directories. The place of the link bin/python selects the venv."""
     parent, name = os.path.split(path)
-    return os.path.normpath(os.path.join(os.path.realpath(parent), name))
+    if os.path.isdir(path):
+        return os.path.realpath(path)
+    return os.path.join(os.path.realpath(parent), name)
+
+
+def _relocate_path(prefix: str, folder: str, path: str) -> str:
+    """Return a `path` that starts at `folder` as the copy needs it: absolute only if outside."""
+    path = _resolve(os.path.join(prefix, folder, path))
+    inside = name_in(prefix, path)
+    return os.path.relpath(f"/{inside}", f"/{folder}") if inside else path
 
 
 def scan(prefix: str, folder: str = "") -> Iterator[Member]:
@@ -61,9 +70,7 @@ def scan(prefix: str, folder: str = "") -> Iterator[Member]:
             status = entry.stat(follow_symlinks=False)
             member = Member(os.path.join(folder, entry.name), status.st_mode)
             if entry.is_symlink():
-                target = _resolve_parent(os.path.join(prefix, folder, os.readlink(entry.path)))
-                if inside := name_in(prefix, target):
-                    target = os.path.relpath(f"/{inside}", f"/{folder}")
+                target = _relocate_path(prefix, folder, os.readlink(entry.path))
                 yield member._replace(target=target)
             elif entry.is_dir():
                 yield member
@@ -83,12 +90,12 @@ def digest(members: Iterable[Member]) -> str:
     return result.hexdigest()[:16]
 
 
-def pack(prefix: str, members: Iterable[Member]) -> Iterator[Batch]:
-    """Yield the members with their data. Raises OSError if one has changed since `scan`."""
+def pack(prefix: str, members: Iterable[Member], copy: str) -> Iterator[Batch]:
+    """Yield the members' data for `copy`. Raises OSError if one has changed since `scan`."""
     batch: Batch = []
     nbytes = 0
     for member in members:
-        for data in _read(prefix, member) if stat.S_ISREG(member.mode) else [b""]:
+        for data in _read(prefix, member, copy) if stat.S_ISREG(member.mode) else [b""]:
             batch.append((member, data))
             nbytes += len(data) + BLOCK_NBYTES
             if nbytes >= BATCH_NBYTES:
@@ -98,31 +105,44 @@ def pack(prefix: str, members: Iterable[Member]) -> Iterator[Batch]:
         yield batch
 
 
-def _read(prefix: str, member: Member) -> Iterator[bytes]:
+def _read(prefix: str, member: Member, copy: str) -> Iterator[bytes]:
     path = os.path.join(prefix, member.name)
     harmless = (FileNotFoundError, PermissionError) if member.is_cache else ()
     with contextlib.suppress(*harmless), open(path, "rb") as file:
         data = file.read(min(BATCH_NBYTES, member.version.nbytes))
-        yield _relocate_script(prefix, data) if os.path.dirname(member.name) == "bin" else data
+        folder = os.path.dirname(member.name)
+        if folder == "bin":
+            data = _relocate_script(prefix, copy, data)
+        elif folder.endswith("/site-packages") and member.name.endswith(".pth"):
+            text = PTH_PATH.sub(
+                lambda line: _relocate_path(prefix, folder, line[0]), os.fsdecode(data)
+            )
+            data = os.fsencode(text)
+        yield data
         while file.peek(1):
             yield file.read(BATCH_NBYTES)
         if not member.is_cache and Version.of_open(file) != member.version:
             raise OSError(errno.ESTALE, "the environment is being changed", path)
 
 
-def _relocate_script(prefix: str, data: bytes) -> bytes:
-    """Make a script of the environment's Python use the Python beside it."""
+def _relocate_script(prefix: str, copy: str, data: bytes) -> bytes:
+    """Make a script of the environment's Python use that of the copy."""
     match = SHEBANG.match(data)
-    if not match or b"from __future__" in data:  # which must not follow a second string
+    python = name_in(prefix, os.fsdecode(match[1] or match[2])) if match else None
+    if not (match and python and python.startswith("bin/python")):
         return data
-    interpreter = name_in(prefix, os.fsdecode(match[1] or match[2])) or ""
-    return RELATIVE_SHEBANG + data[match.end() :] if interpreter.startswith("bin/python") else data
+    line = os.fsencode(f"#!{copy}/{python}") + (match[3] or b"") + b"\n"
+    if " " in copy or len(line) > MAX_SHEBANG:
+        fits = not match[3] and b"from __future__" not in data  # which allows one string before it
+        line = RELATIVE_SHEBANG if fits else match[0]
+    return line + data[match.end() :]
 
 
 class Unpacker:
     """Writes batches to the empty directory `root`, and nowhere else."""
 
     def __init__(self, root: str) -> None:
+        self.files: list[str] = []  # and links, without the bytecode
         self._root = root
         self._directories = {""}  # made here, so no member is written through a link
         self._last_file = ""
@@ -134,6 +154,8 @@ class Unpacker:
             if parent not in self._directories or name in ("", ".", ".."):
                 raise OSError(errno.EINVAL, "not a path inside the environment", member.name)
             path = os.path.join(self._root, member.name)
+            if not (stat.S_ISDIR(member.mode) or member.is_cache or member.name == self._last_file):
+                self.files.append(member.name)
             if stat.S_ISDIR(member.mode):
                 os.mkdir(path, 0o700)
                 self._directories.add(member.name)

@@ -59,9 +59,10 @@ def _stage(comm: Comm, prefix: str, directory: str) -> None:
                 _report(comm)
     copy = comm.bcast(copies.place(directory, prefix, archive.digest(members)))
     _await_other_jobs(comm, copy)
+    copies.hold(copy)
     is_missing = not copies.is_valid(copy)
     if missing := comm.allreduce(int(is_missing)):
-        _transfer(comm, prefix, members, copy if is_missing else None)
+        _transfer(comm, prefix, members, copy, is_missing)
     links = [member.name for member in members if os.path.isabs(member.target)]
     links = [name for name in links if not name.startswith("bin/python")]
     _report(comm, copy=str(copy), nodes=comm.size, reused=comm.size - missing, link=links[:1])
@@ -79,29 +80,32 @@ def _await_other_jobs(comm: Comm, copy: Path) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _transfer(comm: Comm, prefix: str, members: list[archive.Member], copy: Path | None) -> None:
-    """Broadcast rank 0's `members`; the nodes that give a `copy` write them."""
+def _transfer(
+    comm: Comm, prefix: str, members: list[archive.Member], copy: Path, is_missing: bool
+) -> None:
+    """Broadcast rank 0's `members`; the nodes where `copy` is missing write them."""
     done, total = 0, sum(member.version.nbytes for member in members)
     needed = comm.bcast(total + len(members) * archive.BLOCK_NBYTES)
     with contextlib.ExitStack() as stack:
         with _on_all_nodes(comm):
-            if copy:
+            if is_missing:
                 partial = stack.enter_context(copies.partial(copy, needed))
                 unpacker = archive.Unpacker(str(partial))
         # Until then a write could leave the version as it is, and the copy outdated for good.
+        # One time stamp with a fraction shows that the file system has fine ones.
         time.sleep(min((member.version.tick_seconds for member in members), default=0))
-        batches = archive.pack(prefix, members)
+        batches = archive.pack(prefix, members, str(copy))
         batch: archive.Batch | None = []
         while (batch := comm.bcast(batch)) is not None:
             done += sum(len(data) for _, data in batch)
             _report(comm, done=min(done, total), total=total)
             with _on_all_nodes(comm):
-                if copy:
+                if is_missing:
                     unpacker.write(batch)
                 batch = next(batches, None)
         with _on_all_nodes(comm):
-            if copy:
-                copies.commit(partial, copy)
+            if is_missing:
+                copies.commit(partial, unpacker.files, copy)
 
 
 @contextlib.contextmanager

@@ -1,89 +1,109 @@
-"""Keeps the copies of one Python environment on a node.
+"""Keeps the copies of Python environments on a node.
 
     DIR/mpitrain-env-UID/       private to the user, and the same path on all nodes
-        PATH_DIGEST/            one environment
-            partial-RANDOM/     being written and locked by its writer, or being removed
-            VERSION/            a complete copy; each rank that uses it holds a shared lock
+        NAME-partial-RANDOM/    being written and locked by its writer, or being removed
+        NAME-VERSION/           each launcher and rank that uses the copy holds a shared lock
+            env/                the complete copy; replaced if it is damaged
 
-VERSION is the digest of the original's listing. The file STAMP in a copy holds the digest of the
-copy's own listing, since cleaners of /tmp remove single files, and the node's boot ID, since a
-crash loses what was not flushed. No process waits while it holds a lock: two jobs that lock the
-same nodes in a different order would deadlock.
+NAME is a digest of the original's path, and VERSION of its listing. The file STAMP in a copy lists
+its members, since cleaners of /tmp remove single files, and the node's boot ID, since a crash loses
+what was not flushed. No process waits while it holds a lock: two jobs that lock the same nodes in a
+different order would deadlock.
 """
 
 import contextlib
 import errno
 import fcntl
 import hashlib
+import json
 import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from mpitrain.cli.launcher.stage_env import archive
 from mpitrain.utils import local_disk
 
-PARTIAL, STAMP = "partial-", ".mpitrain-staged"
+PARTIAL, STAMP = "-partial-", ".mpitrain-staged"
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def place(directory: str, prefix: str, version: str) -> Path:
     """Return the path of the copy of one version of the environment `prefix`."""
-    folder = hashlib.sha256(os.fsencode(prefix)).hexdigest()[:16]
-    return Path(directory, f"mpitrain-env-{os.geteuid()}", folder, version)
+    name = hashlib.sha256(os.fsencode(prefix)).hexdigest()[:16]
+    return Path(directory, f"mpitrain-env-{os.geteuid()}", f"{name}-{version}", "env")
 
 
 def prepare(copy: Path) -> None:
-    """Create the directories above `copy`. Raises OSError if they are unfit."""
+    """Create the user's directory. Raises OSError if it is unfit."""
     local_disk.make_root(copy.parents[1])
-    copy.parent.mkdir(0o700, exist_ok=True)
-    if os.statvfs(copy.parent).f_flag & getattr(os, "ST_NOEXEC", 0):
+    if os.statvfs(copy.parents[1]).f_flag & getattr(os, "ST_NOEXEC", 0):
         raise OSError(errno.EACCES, "the directory is mounted with noexec")
 
 
-def is_valid(copy: Path) -> bool:
-    """Return whether `copy` is still as it was written."""
+def hold(copy: Path) -> None:
+    """Keep other jobs from removing `copy`, if it exists, until this process ends."""
     with contextlib.suppress(OSError):
-        return (copy / STAMP).read_bytes() == _stamp(copy)
+        descriptor = os.open(copy.parent, os.O_RDONLY | os.O_DIRECTORY)
+        os.set_inheritable(descriptor, True)
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+
+def is_valid(copy: Path) -> bool:
+    """Return whether all that was written to `copy` is unchanged. Programs may add caches."""
+    with contextlib.suppress(OSError, ValueError):
+        names, state = json.loads((copy / STAMP).read_bytes())
+        return state == _state(copy, names)
     return False
 
 
-def _stamp(copy: Path) -> bytes:
-    members = (member for member in archive.scan(os.path.realpath(copy)) if member.name != STAMP)
-    return archive.digest(members).encode() + (BOOT_ID.read_bytes() if BOOT_ID.exists() else b"")
+def _state(copy: Path, names: list[str]) -> str:
+    state = hashlib.sha256(BOOT_ID.read_bytes() if BOOT_ID.exists() else b"")
+    with _opened(copy) as folder:
+        for name in names:
+            status = os.lstat(name, dir_fd=folder)
+            state.update(b"%d %d " % (status.st_size, status.st_mtime_ns))
+    return state.hexdigest()
 
 
-def remove_unused(copy: Path) -> bool:
-    """Remove the other copies that nobody holds; return whether one is being written."""
+def remove_unused(copy: Path, of_all_environments: bool = False) -> bool:
+    """Remove partial and outdated copies that nobody holds; return whether one is being written."""
     is_writing = False
-    for path in set(copy.parent.iterdir()) - {copy}:
-        with contextlib.suppress(FileNotFoundError), _opened(path) as descriptor:
-            if local_disk.try_lock(descriptor):
-                _remove(path)
-            else:
-                is_writing |= path.name.startswith(PARTIAL)
+    for path in set(copy.parents[1].iterdir()) - {copy.parent}:
+        is_same, is_partial = _name(path) == _name(copy.parent), PARTIAL in path.name
+        if is_same or is_partial or of_all_environments:
+            with contextlib.suppress(FileNotFoundError), _opened(path) as descriptor:
+                if local_disk.try_lock(descriptor):  # renamed, so that no rank starts from a part
+                    shutil.rmtree(path.rename(_partial_name(path)), ignore_errors=True)
+                else:
+                    is_writing |= is_same and is_partial
     return is_writing
 
 
 @contextlib.contextmanager
 def partial(copy: Path, nbytes: int) -> Iterator[Path]:
     """Yield a locked directory with room for `nbytes`, which is removed unless committed."""
-    path = _partial_name(copy)
+    path = _partial_name(copy.parent)
     path.mkdir(0o700)
     with _opened(path) as descriptor:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            local_disk.check_space(descriptor, nbytes)
+            try:
+                local_disk.check_space(descriptor, nbytes)
+            except OSError:
+                remove_unused(copy, of_all_environments=True)
+                local_disk.check_space(descriptor, nbytes)
             yield path
         finally:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def commit(path: Path, copy: Path) -> None:
-    """Make the partial copy `path` the valid `copy`, unless another job was faster."""
-    (path / STAMP).write_bytes(_stamp(path))
+def commit(path: Path, names: list[str], copy: Path) -> None:
+    """Make the partial copy `path`, with these files, `copy`, unless another job was faster."""
+    names = [name for name in names if name != STAMP]  # the original may be a copy
+    (path / STAMP).write_text(json.dumps([names, _state(path, names)]))
+    copy.parent.mkdir(0o700, exist_ok=True)
     # A damaged copy may have users, so its name must be missing only for a moment.
-    damaged = _partial_name(copy)
+    damaged = _partial_name(path)
     if copy.exists() and not is_valid(copy):
         copy.rename(damaged)
     try:
@@ -94,13 +114,12 @@ def commit(path: Path, copy: Path) -> None:
     shutil.rmtree(damaged, ignore_errors=True)
 
 
-def _remove(path: Path) -> None:
-    """Rename first, so that no rank starts from a part."""
-    shutil.rmtree(path.rename(_partial_name(path)), ignore_errors=True)
+def _name(path: Path) -> str:
+    return path.name.partition("-")[0]
 
 
 def _partial_name(beside: Path) -> Path:
-    return beside.with_name(PARTIAL + os.urandom(8).hex())
+    return beside.with_name(_name(beside) + PARTIAL + os.urandom(8).hex())
 
 
 @contextlib.contextmanager

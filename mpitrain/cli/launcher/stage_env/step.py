@@ -12,7 +12,7 @@ from typing import Any
 
 from mpitrain.cli.launcher import remote
 from mpitrain.cli.launcher.output import say
-from mpitrain.cli.launcher.stage_env import broadcast, enter
+from mpitrain.cli.launcher.stage_env import broadcast, copies, enter
 from mpitrain.cli.launcher.stage_env.archive import name_in
 from mpitrain.errors import UsageError
 from mpitrain.runtime import arguments
@@ -20,12 +20,11 @@ from mpitrain.runtime.staging_progress import Progress
 from mpitrain.utils import local_disk
 
 # A copy can vanish from an idle spare node, and a launcher of --by may choose other nodes.
-FROM_COPY = (
-    "root=$1 python=$2 original=$3; shift 3; "
-    'if [ -O "$root" ] && [ ! -h "$root" ] && [ -x "$python" ]; '
-    f'then shift; exec "$python" -m {enter.__name__} "$original" "$@"; fi; '
-    'echo "mpitrain: no staged environment on $(uname -n); using $original" >&2; exec "$@"'
+FROM_COPY = (  # $1: the user's directory; $2: the copy's Python; $3: the original; then a command
+    f'[[ -O $1 && ! -h $1 && -x $2 ]] && exec "$2" -m {enter.__name__} "${{@:3}}"; '
+    f'echo "{enter.LOST.format("$(uname -n)", "$3")}" >&2; exec "${{@:4}}"'
 )
+BASH = ("/bin/bash", "--norc", "-p")  # reads no start-up file; dash would drop some variables
 
 
 def check_directory(text: str) -> str:
@@ -63,8 +62,7 @@ def stage(
     if "copy" not in facts:
         say(
             f"warning: all ranks run from {sys.prefix}, since staging to {directory!r} failed: "
-            f"{facts.get('problem', message)}; give --stage-env a local directory with enough "
-            "space, or leave it out"
+            f"{facts.get('problem', message)}; correct that, or leave out --stage-env"
         )
         return None
     say(
@@ -73,6 +71,7 @@ def stage(
     )
     if rest := [*_not_staged(), *(f"targets of links such as {name}" for name in facts["link"])]:
         say(f"not staged, so still read in place: {'; '.join(rest)}")
+    copies.hold(Path(facts["copy"]))  # also between two attempts
     return Path(facts["copy"])
 
 
@@ -81,7 +80,7 @@ def from_copy(copy: Path | None, program: Sequence[str]) -> Sequence[str]:
     if copy is None:
         return program
     paths = [copy.parents[1], copy / "bin" / "python", os.path.realpath(sys.prefix)]
-    return ["/bin/sh", "-c", FROM_COPY, "sh", *map(str, paths), *program]
+    return [*BASH, "-c", FROM_COPY, "bash", *map(str, paths), *program]
 
 
 def _not_staged() -> list[str]:
