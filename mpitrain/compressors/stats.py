@@ -1,59 +1,8 @@
 """Counts the bytes that an optimizer sends, and what dense gradients would have needed."""
 
-from typing import NamedTuple
+from mpitrain.utils.traffic import Traffic
 
-
-class Traffic(NamedTuple):
-    """Communication statistics of one rank since the optimizer was created.
-
-    On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
-
-    Attributes:
-        sent: Bytes sent for gradients or parameters. Uncompressed local SGD also broadcasts the
-            model in its first round and after each `synchronize()`, which is not counted.
-        dense: Bytes that an uncompressed all-reduce in every step would have sent.
-        encoding: Seconds spent compressing and decompressing.
-        residual: L2 norm of all error-feedback residuals.
-        drift: Distance of this rank's last parameter delta from the average delta, relative to the
-            average's norm. With gossip, the distance to the peer's model relative to its norm.
-        gain: Measured speedup of a compressed 1 MiB exchange over a dense one; 0 if unknown.
-        late: Number of this rank's gradients that were too late for their step.
-        within_node: The part of `sent` that hierarchical compression kept inside the node, where
-            it is not compressed.
-        skipped: Number of uploads that this rank has skipped under `LASG`.
-    """
-
-    sent: int
-    dense: int
-    encoding: float
-    residual: float
-    drift: float
-    gain: float
-    late: int = 0
-    within_node: int = 0
-    skipped: int = 0
-
-    def __str__(self) -> str:
-        share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
-        parts = [f"sent {self.sent / 1e6:.1f} MB{share}"]
-        if self.within_node:
-            parts.append(f"all but {(self.sent - self.within_node) / 1e6:.1f} MB within the node")
-        if self.encoding:
-            parts.append(f"{self.encoding:.1f} s compressing")
-        if self.residual:
-            parts.append(f"residual norm {self.residual:.3g}")
-        if self.drift:
-            parts.append(f"relative replica drift {self.drift:.2g}")
-        if self.gain >= 1:
-            parts.append(f"compressed exchange {self.gain:.1f} times as fast as dense")
-        elif self.gain:
-            parts.append(f"compressed exchange {1 / self.gain:.1f} times as slow as dense")
-            parts.append("compression does not help here")
-        if self.late:
-            parts.append(f"{self.late} times too late for a step")
-        if self.skipped:
-            parts.append(f"{self.skipped} uploads skipped")
-        return "; ".join(parts)
+__all__ = ["Meter", "Traffic"]
 
 
 class Meter:
