@@ -10,13 +10,13 @@ LOG_RATIO = 20.0  # of the highest to the lowest value, above which the scale is
 
 def draw(name: str, values: Mapping[int, float]) -> list[str]:
     """Plot the finite `values` by step, averaged per column. Return [] for fewer than two."""
-    points = {step: value for step, value in values.items() if math.isfinite(value)}
-    if len(points) < 2:
+    steps = [step for step, value in values.items() if math.isfinite(value)]
+    if len(steps) < 2:
         return []
-    first, last = min(points), max(points)
+    first, last = min(steps), max(steps)
     columns: dict[int, list[float]] = {}
-    for step, value in points.items():
-        columns.setdefault((step - first) * (WIDTH - 1) // (last - first), []).append(value)
+    for step in steps:
+        columns.setdefault((step - first) * (WIDTH - 1) // (last - first), []).append(values[step])
     means = {x: fmean(column) for x, column in columns.items()}
     low, high = min(means.values()), max(means.values())
     logarithmic = low > 0 and high > LOG_RATIO * low

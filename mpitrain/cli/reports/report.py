@@ -7,10 +7,10 @@ RUN is the directory with metrics.jsonl, or with a trace alone, or the run direc
 Nothing is asked of the ranks.
 """
 
-import json
 import os
 import statistics
 import time
+from itertools import compress
 from pathlib import Path
 
 from mpitrain.cli.common.args import Parser
@@ -18,13 +18,14 @@ from mpitrain.cli.common.format import format_table
 from mpitrain.cli.launcher import history, why
 from mpitrain.cli.reports import curve, read, repeats, restarts
 from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
+from mpitrain.cli.reports.summary import Summary, stream
 from mpitrain.cli.reports.traffic import traffic
-from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.executors.watchdog import arrivals
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.progress import duration, metric
+from mpitrain.utils.traffic import Traffic
 
 SHOWN = 6   # rows of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
@@ -50,8 +51,9 @@ def main(argv):
     chosen = parser.parse(argv)
     if not os.path.isdir(chosen.run):
         raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
-    rows = metrics(Path(chosen.run, "metrics.jsonl"))
-    rows, run_dir = repeats.drop(rows), chosen.run_dir or chosen.run
+    path = Path(chosen.run, "metrics.jsonl")
+    summary = Summary(compress(stream(path), repeats.mask(stream(path))))
+    rows, run_dir = summary.rows, chosen.run_dir or chosen.run
     directory = chosen.trace or trace_directory(chosen.run, rows)
     ranks = read.ranks(directory) if directory else []
     attempts, starts = history.read(run_dir, live=True), outcome.starts(run_dir)
@@ -66,8 +68,8 @@ def main(argv):
     if not (rows or ranks or attempts):
         restarted = [f"started {len(starts)} time{'s' * (len(starts) > 1)}; no metrics.jsonl, no "
                      "trace, and no attempts, which `mpitrain launch --max-restarts` records"]
-    lines = [*progress(rows), *sent(rows), *curves(rows), *ddp(ranks),
-             *(time_of_steps(ranks) if ranks else exposed(rows)), *layout(ranks), *moved(ranks),
+    lines = [*progress(summary), *sent(rows), *curves(summary), *ddp(ranks),
+             *(time_of_steps(ranks) if ranks else exposed(summary)), *layout(ranks), *moved(ranks),
              *slowest(ranks), *restarted, *ended, *next_command(rows, directory, well)]
     print("\n".join(lines).lstrip("\n"))
     return 0
@@ -75,15 +77,7 @@ def main(argv):
 
 def metrics(path):
     """Return the objects in metrics.jsonl, [] without it; torn and others' lines are left out."""
-    rows = []
-    for line in path.read_text(errors="replace").splitlines() if path.is_file() else ():
-        try:
-            row = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(row, dict) and "kind" in row:
-            rows.append(row)
-    return rows
+    return list(stream(path))
 
 
 def trace_directory(run, rows):
@@ -95,10 +89,10 @@ def trace_directory(run, rows):
     return ""
 
 
-def progress(rows):
+def progress(summary):
     """Say how far it came and how fast."""
-    starts = [row for row in rows if row["kind"] == "start"]
-    steps = [row for row in rows if row["kind"] == "step"]
+    starts = [row for row in summary.rows if row["kind"] == "start"]
+    steps = [row for row in summary.rows if row["kind"] == "step"]
     lines = []
     if starts:
         last = starts[-1]
@@ -110,11 +104,11 @@ def progress(rows):
         if "loss" in steps[-1]:
             last += f", loss {_number(steps[-1]['loss'])}"
         told = []
-        seconds = _values(steps, "seconds_per_step")
+        seconds = [value for value, in summary.select("seconds_per_step")]
         if seconds:
             told.append(f"{1e3 * statistics.median(seconds):.1f} ms a step")
         unit = next((key for key in steps[-1] if key.endswith("_per_second")), "")
-        rates = _values(steps, unit)
+        rates = [value for value, in summary.select(unit)]
         if rates:
             told.append(f"{metric(statistics.median(rates))} {unit.removesuffix('_per_second')}/s")
         if told:
@@ -130,24 +124,23 @@ def sent(rows):
     return [str(Traffic(*(told.get(name) or 0 for name in Traffic._fields)))] if told else []
 
 
-def curves(rows):
+def curves(summary):
     """Return a drawing of the loss, and of whatever else the program has recorded by step."""
-    found = {}
-    for row in rows:
-        if row["kind"] in ("step", "validation"):
-            for name, value in row.items():
-                if type(value) in (int, float) and not name.endswith(TIMES):
-                    found.setdefault(name, {})[row["step"]] = value
-    return [line for name, values in found.items() for line in ("", *curve.draw(name, values))]
+    lines = []
+    for name in summary.names:
+        if not name.endswith(TIMES):
+            points = summary.select("step", name, kinds=repeats.BY_STEP)
+            lines += ["", *curve.draw(name, dict(points))]
+    return lines
 
 
-def exposed(rows):
+def exposed(summary):
     """Say what metrics.jsonl alone tells of waiting."""
-    steps = [row for row in rows if row["kind"] == "step" and _values([row], "exposed_per_step")
-             and any(_values([row], "seconds_per_step"))]
-    if not steps:
+    steps = summary.select("exposed_per_step", "seconds_per_step")
+    shares = [waited / seconds for waited, seconds in steps if seconds]
+    if not shares:
         return []
-    share = statistics.median(row["exposed_per_step"] / row["seconds_per_step"] for row in steps)
+    share = statistics.median(shares)
     return ["", f"exposed communication {100 * share:.1f} % of a step on rank 0; for a full "
             "breakdown, record a trace (MPITRAIN_TRACE=DIR)"]
 
@@ -280,11 +273,6 @@ def next_command(rows, directory, well):
     if directory:
         return [f"for a timeline: mpitrain trace merge {directory}"]
     return []
-
-
-def _values(rows, name):
-    """Return the numbers of that name, from the rows that have one."""
-    return [row[name] for row in rows if type(row.get(name)) in (int, float)]
 
 
 def _number(value):

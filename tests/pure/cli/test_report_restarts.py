@@ -2,6 +2,8 @@
 
 import json
 import os
+import tracemalloc
+from itertools import compress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -118,7 +120,7 @@ def test_repeated_steps_count_once(written, kept):
         words = [word.rpartition("=") for word in text.split()]
         return [{"kind": kind or "step", "step": int(w[0]), "launch": w[1]} for kind, _, w in words]
 
-    assert repeats.drop(rows(written)) == rows(kept)
+    assert list(compress(rows(written), repeats.mask(rows(written)))) == rows(kept)
 
 
 def test_a_torn_line_does_not_spoil_the_next_record(tmp_path):
@@ -131,4 +133,16 @@ def test_a_torn_line_does_not_spoil_the_next_record(tmp_path):
 
 def test_a_metric_named_launch_is_not_taken_for_an_attempt():
     rows = [{"kind": "step", "step": step, "launch": step % 2} for step in (1, 2, 3)]
-    assert repeats.drop(rows) == rows
+    assert list(repeats.mask(rows)) == [1, 1, 1]
+
+
+def test_a_report_takes_less_than_250_bytes_for_a_record(tmp_path, capsys):
+    rows = ({"kind": "step", "time": 1.5, "step": step, "loss": step / 7} for step in range(2500))
+    (tmp_path / "metrics.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    assert "over steps 0 to 2499" in printed(tmp_path, capsys)
+    tracemalloc.start()
+    try:
+        report.main([str(tmp_path)])
+        assert tracemalloc.get_traced_memory()[1] < 250 * 2500
+    finally:
+        tracemalloc.stop()

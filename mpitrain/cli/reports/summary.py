@@ -1,0 +1,59 @@
+"""Reads metrics.jsonl as a stream, and keeps a few whole rows and 8 bytes for each number."""
+
+import heapq
+import json
+from array import array
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from mpitrain.cli.reports.repeats import BY_STEP, Row
+
+
+def stream(path: Path) -> Iterator[Row]:
+    """Yield the rows of the file, if it exists, without torn lines and those of other programs."""
+    if not path.is_file():
+        return
+    with path.open(errors="replace") as file:
+        for line in file:
+            try:
+                row = json.loads(line)
+            except ValueError:
+                continue
+            if isinstance(row, dict) and "kind" in row:
+                yield row
+
+
+class Summary:
+    """The numbers recorded by step. `rows` has the starts, and the last step, traffic and row."""
+
+    def __init__(self, rows: Iterable[Row]) -> None:
+        # By kind, type of the step and names: each row's index, followed by its numbers.
+        self._tables: dict[tuple[Any, ...], array[float]] = defaultdict(lambda: array("d"))
+        whole: dict[object, tuple[int, Row]] = {}
+        for index, row in enumerate(rows):
+            whole[index if row["kind"] == "start" else "last"] = index, row
+            if row["kind"] == "step":
+                whole["step"] = index, row
+            if row.get("traffic") and isinstance(row["traffic"], dict):
+                whole["traffic"] = index, row
+            if row["kind"] in BY_STEP:
+                numbers = {key: value for key, value in row.items() if type(value) in (int, float)}
+                table = self._tables[row["kind"], type(row.get("step")), tuple(numbers)]
+                table.fromlist([index, *numbers.values()])
+        self.rows = [row for _, row in sorted(dict(whole.values()).items())]
+        self.names = list(dict.fromkeys(name for _, _, names in self._tables for name in names))
+
+    def select(self, *wanted: str, kinds: tuple[str, ...] = ("step",)) -> Iterator[tuple[Any, ...]]:
+        """Yield the `wanted` numbers of each row that has them all, in the order of the file."""
+        parts = []
+        for (kind, step_type, names), table in self._tables.items():
+            if kind in kinds and set(wanted) <= set(names):
+                view, width = memoryview(table), 1 + len(names)
+                columns: list[Iterable[float]] = []
+                for name in wanted:
+                    column = view[1 + names.index(name) :: width]
+                    columns.append(map(step_type, column) if name == "step" else column)
+                parts.append(zip(view[::width], *columns, strict=True))
+        return (row[1:] for row in heapq.merge(*parts))
