@@ -12,7 +12,8 @@ _ENTRY = re.compile(r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)([0-9]+))?(?:\s+max[-_
 
 def parse(text: str) -> Hosts:
     """Return the hosts of `-H node1:4,node2:4`. Raises UsageError."""
-    return _collect([(f"-H {text!r}", entry) for entry in text.split(",")], "HOST:SLOTS,...")
+    where = f"-H {text!r}"  # once: a copy for each host would take quadratic memory
+    return _collect([(where, entry) for entry in text.split(",")], "HOST:SLOTS,...")
 
 
 def read(path: str) -> Hosts:
@@ -34,6 +35,8 @@ def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
     hosts: Hosts = {}
     for where, entry in entries:
         match = _ENTRY.fullmatch(entry.strip())
+        if match and len(match[2] or "") > textfile.MAX_DIGITS:
+            raise UsageError(f"{where}: {textfile.TOO_LONG}; give {notation}")
         if not match or int(match[2] or 1) < 1:
             raise UsageError(
                 f"{where}: {entry.strip()!r} is not a host with at least one slot; give {notation}"

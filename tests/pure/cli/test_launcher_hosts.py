@@ -38,3 +38,20 @@ def test_a_wrong_hostfile_is_named(tmp_path, text, said):
         (tmp_path / "hosts").write_text(text)
     with pytest.raises(UsageError, match=said):
         hosts.read(tmp_path / "hosts")
+
+
+def test_an_endless_number_of_slots_is_refused():
+    with pytest.raises(UsageError, match="more than 100 digits"):
+        hosts.parse("a:" + "9" * 5000)
+
+
+def test_filling_adds_up_each_host_once():
+    additions = []
+
+    class Slots(int):
+        def __radd__(self, other):
+            additions.append(other)
+            return int(self) + other
+
+    assert len(hosts.fill({f"node{number}": Slots(2) for number in range(100)}, 200)) == 100
+    assert len(additions) <= 100
