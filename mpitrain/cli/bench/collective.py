@@ -31,7 +31,7 @@ def main(argv):
         raise UsageError("--device=gpu: torch sees no GPU on this node; leave it out")
     sheet = report.Sheet(chosen.benchmark, chosen.dtype,
                          provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)]),
-                         report.baseline(chosen.baseline) if chosen.baseline else {})
+                         chosen.before)
     printer = report.FORMATS[chosen.format](sheet) if comm.rank == 0 else None
     gauges = limits.gauges(comm)
     for nbytes in chosen.sizes:

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from mpitrain import config
 from mpitrain.cli.bench.contenders import BOUND, MAPPED, REPRODUCIBLE
+from mpitrain.cli.bench.report import baseline
 from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
 from mpitrain.collectives import TABLE
 from mpitrain.errors import UsageError
@@ -56,4 +57,5 @@ def _checked(options):
         config.check_choice("--executor", options.executor, ("auto", "native", "python"))
     if options.baseline and not Path(options.baseline).is_file():
         raise UsageError(f"--baseline={options.baseline!r}: no such file")
+    options.before = baseline(options.baseline) if options.baseline else {}
     return options

@@ -69,6 +69,7 @@ def test_a_wrong_size_is_refused(text):
         (["all_reduce", "--formt", "csv"], "--format"),
         (["all_reduce", "--peers", "glo"], "gloo"),
         (["all_reduce", "--baseline", "nowhere.json"], "nowhere.json"),
+        (["all_reduce", "--baseline", __file__], "not what --format json prints"),
         (["all_reduce", "--device", "gpus"], "gpu"),
         (["p2p", "--device", "gpu"], "host memory"),
         (["all_reduce", "--dtype", "float8"], "float"),
