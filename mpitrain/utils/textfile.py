@@ -98,17 +98,20 @@ def shorten(message: str) -> str:
 
 def decode(data: bytes) -> str | None:
     """Return `data` as text with "\\n" line endings, or None if it is binary."""
-    mark, encoding = next((pair for pair in MARKS if data.startswith(pair[0])), (b"", ""))
-    encoding = encoding or _detect_encoding(data[:LOOK])
+    encoding = encoding_of(data)
     if not encoding:
         return None
     errors = "surrogateescape" if encoding == "utf-8" else "replace"
-    return data[len(mark) :].decode(encoding, errors).replace("\r\n", "\n").replace("\r", "\n")
+    text = data.decode(encoding, errors).removeprefix("\ufeff")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _detect_encoding(start: bytes) -> str:
-    """Return the encoding of a file without a mark, or '' if it is binary."""
-    columns = [start[offset::4] for offset in range(4)]
+def encoding_of(data: bytes) -> str:
+    """Return the Unicode encoding that the start of a file suggests, or '' if it is binary."""
+    for mark, encoding in MARKS:
+        if data.startswith(mark):
+            return encoding
+    columns = [data[offset:LOOK:4] for offset in range(4)]
     zeros = [column.count(0) / max(len(column), 1) for column in columns]
     if not any(zeros):
         return "utf-8"
