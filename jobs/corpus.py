@@ -1,26 +1,24 @@
 """Reads the file or folder of --data as one text, and reports which files were skipped.
 
-A file that is named is read, whatever it holds. Of a folder, the text files below it are read, by
-name: nothing hidden, no pictures or archives, and nothing twice, whichever links lead to it. Texts
-come as UTF-8 with lines that end in "\\n", however they were saved. What an older encoding meant is
-not guessed: without --encoding its bytes are taken as they are, and the first line says so.
+Of a folder, the text files below it are read, by name: nothing hidden, no pictures or archives, and
+nothing twice, whichever links lead to it. Texts come as UTF-8 with lines that end in "\\n", however
+they were saved, and JSON Lines gives its field "text". What an older encoding meant is not guessed:
+without --encoding its bytes are taken as they are, like those of a binary file that is named, and
+the first line says so.
 """
 
 from __future__ import annotations
 
-import codecs
 import os
 import stat
 from pathlib import Path
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
-from mpitrain.utils import textfile
+from mpitrain.utils import textfile, training_text
 
 SHOWN = 3  # file names per reason in the summary
-CONTROLS = bytes([*range(7), *range(14, 26), *range(28, 32), 127])  # no text has many of these
-BINARY_RATIO = 100  # a file is binary if more than one byte in 100 is a control character
-NOT_UTF8 = "in an older encoding than UTF-8, taken byte for byte: name it with --encoding"
+MAX_NOTES = 6  # in the summary; one with a line number is new for every file
 
 
 class Corpus(NamedTuple):
@@ -30,8 +28,8 @@ class Corpus(NamedTuple):
     summary: str
 
 
-def read_text(path: str, encoding: str = "") -> Corpus:
-    """Return the Corpus of a file or folder. Raises UsageError."""
+def read_text(path: str, encoding: str = "", strict: bool = False) -> Corpus:
+    """Return the Corpus of a file or folder. Raises UsageError; if `strict`, for bad UTF-8 too."""
     _check(path, encoding)
     folder, notes, texts = os.path.isdir(path), Notes(), []
     for file in _files(path, notes) if folder else [path]:
@@ -41,10 +39,18 @@ def read_text(path: str, encoding: str = "") -> Corpus:
                 f"--data {path!r}: {why}; give a file or folder that every rank can read"
             )
         data = b"" if why else Path(file).read_bytes()
-        text = _to_utf8(data, file, encoding, notes)
+        try:
+            text, note = training_text.extract(data, file, encoding, strict)
+        except training_text.NoText as error:
+            if not folder:
+                raise
+            text, note, why = None, "", str(error.__cause__)
         if text is None and not folder:
-            text = data
-            notes.note("no text, taken byte for byte", file)
+            if strict:
+                raise UsageError(f"--data {path!r} {training_text.NOT_TEXT}")
+            text, note = data, "no text, taken byte for byte"
+        if note and text:
+            notes.note(note, file)
         if why or not text:
             notes.skip(why or ("empty" if text == b"" else "no text"), file)
         else:
@@ -86,9 +92,10 @@ class Notes:
             f"{len(names)} {why} ({_format_names(names)})" for why, names in self._skipped.items()
         ]
         count = sum(map(len, self._skipped.values()))
-        return (f", {count} left out: {', '.join(kinds)}" if count else "") + "".join(
-            f"; {_format_names(names)}: {what}" for what, names in self._notes.items()
-        )
+        notes = [f"; {_format_names(names)}: {what}" for what, names in self._notes.items()]
+        if len(notes) > MAX_NOTES:
+            notes[MAX_NOTES:] = [f"; and {len(notes) - MAX_NOTES} more notes"]
+        return (f", {count} left out: {', '.join(kinds)}" if count else "") + "".join(notes)
 
 
 def _format_names(names: list[str]) -> str:
@@ -101,13 +108,7 @@ def _check(path: str, encoding: str) -> None:
             f"--data {path!r}: no such file or folder; leave it out to train on "
             "Python's language reference"
         )
-    try:
-        codecs.lookup(encoding or "utf-8")
-    except LookupError:
-        raise UsageError(
-            f"--encoding={encoding!r}: no such encoding; that of older files from "
-            "Western Europe is cp1252"
-        ) from None
+    training_text.check_encoding(encoding)
 
 
 def _files(path: str, notes: Notes) -> list[str]:
@@ -152,32 +153,3 @@ def _why_unreadable(path: str) -> str:
     except OSError as error:
         return (error.strerror or "unreadable").lower()
     return "a pipe, which only one can read" if stat.S_ISFIFO(mode) else "no file"
-
-
-def _to_utf8(data: bytes, path: str, encoding: str, notes: Notes) -> bytes | None:
-    """Return what a file holds as UTF-8, None if it is no text."""
-    text = textfile.decode(data)
-    if (
-        text is None and data.count(0) <= len(data) // BINARY_RATIO
-    ):  # fixed-width exports leave some
-        data = data.replace(b"\0", b"")
-        text = textfile.decode(data)
-    known = (text or "").encode("utf-8", "surrogateescape")
-    if (
-        text is None
-        or len(known) - len(known.translate(None, CONTROLS)) > len(known) // BINARY_RATIO
-    ):
-        return None
-    try:
-        return text.encode()
-    except UnicodeEncodeError:  # letters that are not in UTF-8
-        if not encoding:
-            notes.note(NOT_UTF8, path)
-            return known
-    try:
-        return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n").encode()
-    except UnicodeDecodeError as error:
-        raise UsageError(
-            f"--encoding={encoding!r}: {path!r} is in another one, for it has no byte "
-            f"{data[error.start]:#x}, which is at {error.start}"
-        ) from None

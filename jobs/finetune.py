@@ -67,8 +67,8 @@ def parse_options(argv: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     add = parser.add_argument
     add("model", help="a causal language model: its name on the Hugging Face Hub, or a folder")
-    add("--data", help="a text file or folder (default: Python's language reference)")
-    add("--encoding", default="", help="of files that are not Unicode, such as cp1252")
+    add("--data", help="a text or JSONL file, or a folder (default: Python's language reference)")
+    add("--encoding", default="", help="of files that are not UTF-8, such as cp1252")
     add("--out", default="runs/finetune", help="for checkpoints and the model (%(default)s)")
     add("--compressor", help="such as int8 or 'top_k(0.01)'")
     add("--synchronizer", help="such as diloco or 'local_sgd(every=16)'")
@@ -145,18 +145,7 @@ def load_text(path: str | None, encoding: str) -> Corpus:
     """Return the text of --data, which is valid UTF-8."""
     if path is None:
         return Corpus(language_reference(), "no --data: using Python's language reference")
-    corpus = read_text(path, encoding)
-    if b"\0" in corpus.text:
-        raise UsageError(f"--data {path!r} is not text; save it as plain text in UTF-8")
-    try:
-        corpus.text.decode()
-    except UnicodeDecodeError as error:
-        near = corpus.text[max(error.start - 20, 0) : error.end + 20].decode(errors="replace")
-        raise UsageError(
-            f"--data {path!r} is not UTF-8 near {near!r}; save it as plain text in UTF-8, or name "
-            "its encoding, such as --encoding cp1252"
-        ) from None
-    return corpus
+    return read_text(path, encoding, strict=True)
 
 
 def load_model(name: str, context: int) -> tuple[Any, Any]:

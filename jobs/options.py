@@ -23,9 +23,9 @@ def parser():
     options = Parser(prog="train_text.py", allow_abbrev=False, description="Train a byte-level GPT "
                      "on text. Every default is right for a first run.")
     add = options.add_argument
-    add("--data", default="", metavar="PATH", help="a file, or a folder whose files are all read; "
+    add("--data", default="", metavar="PATH", help="a text or JSON Lines file, or a folder; "
         "default: the language reference inside this Python")
-    add("--encoding", default="", help="encoding of files that are not Unicode, such as cp1252; "
+    add("--encoding", default="", help="encoding of files that are not UTF-8, such as cp1252; "
         "default: use their bytes")
     add("--out", default="", metavar="DIR", help="directory for checkpoints and metrics.jsonl; "
         "resumes if it holds a checkpoint; default: a new one in runs/")

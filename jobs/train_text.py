@@ -49,6 +49,7 @@ def main():
                                  local=args.snapshot_dir if args.snapshot_every else None)
     if (begun := text_of(checkpoints, text, args, comm)) is not text:
         train, held_out = split(text := begun, args.context, args.batch * comm.size)
+        told = f"{args.data}: taken byte for byte, as at the start of this run"
     sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
     state = {"model": model, "optimizer": opt, "scheduler": scheduler, "data": sampler}
     first = checkpoints.load(**state)

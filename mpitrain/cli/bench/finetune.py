@@ -46,7 +46,8 @@ def check(argv: list[str]) -> Namespace:
         "hook:METHOD is DDP with any method of mpitrain; optimizer:METHOD is DistributedOptimizer",
     )
     add("--model", "distilbert/distilgpt2", "name or folder of a causal language model")
-    add("--data", "", "a UTF-8 text file; by default Python's language reference")
+    add("--data", "", "a text or JSON Lines file; by default Python's language reference")
+    add("--encoding", "", "of a file that is not UTF-8, such as cp1252")
     add("--target", 3.52, "held-out loss at which a run ends, in nats per token; 0 for none")
     add("--steps", 24, "steps after which a run ends without reaching the target")
     add("--batch", 2, "sequences per rank and step")

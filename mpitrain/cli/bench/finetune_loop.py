@@ -23,6 +23,7 @@ import mpitrain
 from mpitrain.cli.common import method_spec
 from mpitrain.compressors import PowerSGD
 from mpitrain.errors import UsageError
+from mpitrain.utils import training_text
 from mpitrain.utils.protocols import Comm
 
 
@@ -149,10 +150,7 @@ def _load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:
 
     transformers.logging.disable_progress_bar()
     transformers.logging.set_verbosity_error()
-    try:
-        text = Path(options.data).read_text("utf-8") if options.data else _language_reference()
-    except (OSError, UnicodeError) as error:
-        raise UsageError(f"--data={options.data!r}: give a text file in UTF-8; {error}") from None
+    text = _read_text(options.data, options.encoding) if options.data else _language_reference()
     try:
         tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
         model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype="float32")
@@ -162,6 +160,17 @@ def _load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:
     if options.context > longest:
         raise UsageError(f"--context={options.context}: this model takes at most {longest}")
     return model, torch.tensor(tokenizer(text)["input_ids"])
+
+
+def _read_text(path: str, encoding: str) -> str:
+    training_text.check_encoding(encoding)
+    try:
+        text, _ = training_text.extract(Path(path).read_bytes(), path, encoding, strict=True)
+    except OSError as error:
+        raise UsageError(f"--data={path!r}: {error.strerror}") from None
+    if text is None:
+        raise UsageError(f"--data={path!r} {training_text.NOT_TEXT}")
+    return text.decode()
 
 
 def _language_reference() -> str:

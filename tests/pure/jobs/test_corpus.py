@@ -1,6 +1,7 @@
 """What `--data` reads: texts as people save them, folders as they are, and nothing in silence."""
 
 import codecs
+import json
 import os
 import sys
 from pathlib import Path
@@ -146,3 +147,68 @@ def test_byte_for_byte_a_folder_is_every_file_in_it(folder):
     kept = [path for path in sorted(folder.rglob("*")) if path.is_file()]
     assert read_bytes(str(folder)) == b"\n".join(path.read_bytes() for path in kept)
     assert b"ref" in read_bytes(str(folder)) and b"third" not in read_bytes(str(folder))
+
+
+RUSSIAN, CHINESE = "Утром приносят газету.\n", "早上有人送来今天的报纸。\n"
+RECORDS = "".join(json.dumps({"id": 1, "text": line}) + "\r\n" for line in TEXT.splitlines())
+POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n"
+
+
+def read_saved(path, data, *options):
+    path.write_bytes(data)
+    return read_text(str(path), *options)
+
+
+@pytest.mark.parametrize("name, encoding", [("a.jsonl", "utf-8-sig"), ("a.json", "utf-16")])
+def test_json_lines_gives_its_text_field(tmp_path, name, encoding):
+    assert read_saved(tmp_path / name, 2 * f"{RECORDS}\n".encode(encoding)).text == 2 * CLEAN
+
+
+@pytest.mark.parametrize(
+    "text, encodings",
+    [
+        (RUSSIAN, "utf-16-le utf-16-be utf-32-le cp1251 cp866 iso2022_jp shift_jis"),
+        (CHINESE, "utf-16-le utf-16-be gbk utf-7"),
+        ("Grüße\n", "cp500 mac_roman"),
+    ],
+    ids=range(3),
+)
+def test_a_named_encoding_is_obeyed(tmp_path, text, encodings):
+    for encoding in encodings.split():
+        assert read_saved(tmp_path / "a", text.encode(encoding), encoding).text == text.encode()
+
+
+@pytest.mark.parametrize(
+    "data, encoding, said",
+    [
+        (RECORDS.encode()[:-9], "", "line 2 is not JSON Lines"),
+        (RECORDS.encode() + b'{"text": null}', "", "no string 'text' .* line 3"),
+        (2 * b'{"prompt": "a"}\n', "", "no string 'text' .*'prompt'"),
+        (9 * CLEAN + b"\xc3", "cp1252", "line 19.*the rest is UTF-8"),
+        (CLEAN + TEXT.encode("cp1252"), "cp1252", "line 3.*the rest is UTF-8"),
+        (POINTER, "", "Git LFS pointer"),
+        (200 * CLEAN + TEXT.encode("utf-16"), "", f"UTF-16 follows .* {200 * len(CLEAN)};"),
+        (CLEAN + RUSSIAN.encode("utf-16-le"), "", f"UTF-16 follows .* {len(CLEAN)};"),
+        (TEXT.encode("utf-16") + CLEAN, "", "UTF-8 follows utf-16"),
+        (TEXT.encode("utf-16")[:-1], "", "damaged: .* offset 62"),
+        (RUSSIAN.encode("utf-16-be"), "utf-16-le", "byte order"),
+    ],
+    ids=range(11),
+)
+def test_a_file_that_would_be_garbled_is_refused_with_the_cause(tmp_path, data, encoding, said):
+    with pytest.raises(UsageError, match=f"a.txt.*{said}"):
+        read_saved(tmp_path / "a.txt", data, encoding)
+
+
+def test_a_few_bad_bytes_are_located_and_not_blamed_on_the_encoding(tmp_path):
+    text, told = read_saved(tmp_path / "a.txt", CLEAN + b"caf\xe9")
+    assert text == CLEAN + b"caf\xe9" and "line 3" in told and "--encoding" not in told
+    with pytest.raises(UsageError, match="a.txt.*line 3"):
+        read_text(str(tmp_path), strict=True)
+
+
+def test_a_folder_is_read_without_pointers_and_records_that_have_no_text(tmp_path):
+    for name, data in {"a": CLEAN, "b": POINTER, "metrics.jsonl": b'{"loss": 1}'}.items():
+        (tmp_path / name).write_bytes(data)
+    text, told = read_text(str(tmp_path))
+    assert text == CLEAN and "2 left out: 1 Git LFS pointer" in told and "['loss']" in told
