@@ -22,6 +22,8 @@ from mpitrain.checkpoint.read_errors import DAMAGE, error_number
 from mpitrain.errors import Damaged, Mismatch
 
 NUMBERS = ("format_version", "min_reader", "step", "world_size", "block_bytes", "shards")
+# How an object header of version 2 begins if its length follows, and the bytes of that length.
+HEADER_STARTS = {b"OHDR\2\0": 1, b"OHDR\2\1": 2}
 
 
 def create(path, datasets, attributes=None, integrity=None):
@@ -120,17 +122,18 @@ def index(path):
     `layout` describes, Mismatch for a newer format; errors of the environment pass through.
     """
     try:
-        with h5py.File(path, "r", locking=False) as file:
+        with h5py.File(path, "r", locking=False) as file, open(path, "rb") as raw:
             head = _head(file, path)
+            finder = _Finder(file, raw)
             names = ["tensors", "pieces"] if head["shards"] else ["tensors"]
-            tables = [_table(file, f"integrity/{name}") for name in names]
-            rows = [(row["path"].decode(), row["dtype"].decode(), row["shape"].decode(),
-                     int(row["nbytes"]), int(row["row_nbytes"]), int(row["first_block"]))
-                    for row in tables[0][()]]
+            tables = [_table(finder, f"integrity/{name}") for name in names]
+            columns = ["path", "dtype", "shape", "nbytes", "row_nbytes", "first_block"]
+            rows = [(name.decode(), dtype.decode(), shape.decode(), *map(int, numbers))
+                    for name, dtype, shape, *numbers in tables[0][()][columns].tolist()]
             pieces = ([[int(value) for value in row] for row in tables[1][()]] if head["shards"]
-                      else [[number, 0, row[3], 0, _offset(file, row)]
+                      else [[number, 0, row[3], 0, finder.offset(*row[:3])]
                             for number, row in enumerate(rows)])
-            sums, seal = _plain(file, "integrity/crc32"), _plain(file, "integrity/seal")
+            sums, seal = finder.plain("integrity/crc32"), finder.plain("integrity/seal")
             return {**head, "tensors": rows, "pieces": pieces,
                     "sealed": [[table.id.get_offset() or 0, table.size * table.dtype.itemsize]
                                for table in tables],
@@ -156,9 +159,9 @@ def _head(file, path):
     return {**versions, **{key: int(file.attrs[key]) for key in NUMBERS[2:]}}
 
 
-def _table(file, path):
+def _table(finder, path):
     """Return a table of /integrity, in one dimension and without anything HDF5 would follow."""
-    table = _plain(file, path)
+    table = finder.plain(path)
     if table.ndim != 1 or any(field.hasobject for field, *_ in table.dtype.fields.values()):
         raise Damaged(f"/{path} is not a plain table")
     if table.size > MOST_DATASETS:
@@ -166,33 +169,66 @@ def _table(file, path):
     return table
 
 
-def _offset(file, row):
-    """Return where the dataset of a row of /integrity/tensors is, after comparing the two."""
-    path, dtype, shape, *_ = row
-    dataset = _plain(file, path)
-    kind = dataset.id.get_type()
+class _Finder:
+    """Opens and checks the datasets of `file`. raw: the same file, opened as bytes."""
+
+    def __init__(self, file, raw):
+        self.file, self.raw, self.base = file.id, raw, file.userblock_size
+        self.addresses = {}    # path -> where its object header is
+        self.compared = set()  # (dtype, shape, header before the offset, header after it)
+
+    def plain(self, path):
+        """Return the dataset at `path` if its bytes lie in one run in this file only."""
+        dataset, _ = self._open(path)
+        _check_contiguous(dataset, path)
+        return h5py.Dataset(dataset)
+
+    def offset(self, path, dtype, shape):
+        """Return where the dataset of a row of /integrity/tensors is, after comparing the two.
+
+        That is slow through h5py. But shape, type, layout and attributes follow from the object
+        header, so one comparison holds for all headers that differ only in the offset.
+        """
+        dataset, address = self._open(path)  # HDF5 verifies the header's checksum
+        offset = dataset.get_offset() or 0
+        self.raw.seek(self.base + address)
+        width = HEADER_STARTS.get(self.raw.read(6), 0)
+        header = self.raw.read(int.from_bytes(self.raw.read(width), "little"))
+        key = dtype, shape, *header.split(offset.to_bytes(8, "little"), 1)
+        if not header or key not in self.compared:
+            _check_contiguous(dataset, path)
+            _compare(dataset, path, dtype, shape)
+            self.compared.add(key)
+        return offset
+
+    def _open(self, path):
+        prefix = b""
+        for component in path.encode().strip(b"/").split(b"/"):  # a link can replace a group, too
+            prefix += b"/" + component
+            if prefix not in self.addresses:
+                link = self.file.links.get_info(prefix)
+                if link.type != h5py.h5l.TYPE_HARD:
+                    raise Damaged(f"{prefix.decode()} is a soft or external link, which is not "
+                                  "followed")
+                self.addresses[prefix] = link.u
+        return h5py.h5d.open(self.file, prefix), self.addresses[prefix]
+
+
+def _compare(dataset, path, dtype, shape):
+    """Raise Damaged unless a DatasetID is what its row of /integrity/tensors says."""
+    kind, label = dataset.get_type(), h5py.Dataset(dataset).attrs["dtype"]
     if ",".join(map(str, dataset.shape)) != shape:
         raise Damaged(f"{path} is {dataset.shape}, the table of tensors says ({shape})")
-    if bytes(dataset.attrs["dtype"]).decode() != dtype:
-        raise Damaged(f"{path} is {dataset.attrs['dtype']}, the table of tensors says {dtype}")
+    if bytes(label).decode() != dtype:
+        raise Damaged(f"{path} is {label}, the table of tensors says {dtype}")
     if dtype != "text" and dtype not in DTYPES:
         raise Damaged(f"{path} has the unknown dtype {dtype!r}")
     if not kind.equal(hdf5_type(dtype, kind.get_size())):
         raise Damaged(f"{path} says it holds {dtype}, but its HDF5 type differs")
-    return dataset.id.get_offset() or 0
 
 
-def _plain(file, path):
-    """Return the dataset at `path` if its bytes lie in one run in this file, and nowhere else."""
-    prefix = b""
-    for component in path.encode().strip(b"/").split(b"/"):  # a link can replace a group, too
-        prefix += b"/" + component
-        if file.id.links.get_info(prefix).type != h5py.h5l.TYPE_HARD:
-            raise Damaged(f"{prefix.decode()} is a soft or external link, which is not followed")
-    dataset = file[path]
-    if isinstance(dataset, h5py.Dataset):
-        creation = dataset.id.get_create_plist()
-        if (creation.get_layout() == h5py.h5d.CONTIGUOUS and creation.get_nfilters() == 0
-                and creation.get_external_count() == 0):
-            return dataset
-    raise Damaged(f"{dataset.name} is not a contiguous dataset in the file itself")
+def _check_contiguous(dataset, path):
+    creation = dataset.get_create_plist()
+    if (creation.get_layout() != h5py.h5d.CONTIGUOUS or creation.get_nfilters()
+            or creation.get_external_count()):
+        raise Damaged(f"{path} is not a contiguous dataset in the file itself")

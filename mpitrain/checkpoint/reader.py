@@ -9,6 +9,7 @@ from mpitrain.checkpoint import files
 from mpitrain.errors import Damaged
 
 OPEN_FILES = 8  # that stay open; beyond them each thread keeps only the one it used last
+READ_AHEAD = 1 << 17  # bytes of the shortest read with O_DIRECT
 
 
 class Reader:
@@ -18,6 +19,7 @@ class Reader:
         self.index = index
         self._open = {}  # path, or id of a thread -> (path, descriptor)
         self._lock = threading.Lock()
+        self._ahead = None, 0, b""  # the last direct read: (descriptor, offset, bytes)
 
     def __enter__(self):
         return self
@@ -50,6 +52,17 @@ class Reader:
             if lo <= at < hi:  # a snapshot has gaps
                 return self._descriptor(self.index.files[file]), offset + at - lo, hi
         raise Damaged(f"{self.index.name}: byte {at} of {stored.path} is nowhere")
+
+    def read_direct(self, descriptor, offset, nbytes):
+        """Like `files.read_direct`, but small neighbours share one read. For one thread only."""
+        if nbytes >= READ_AHEAD:
+            return files.read_direct(descriptor, offset, nbytes)
+        source, start, data = self._ahead
+        if source != descriptor or not start <= offset <= start + len(data) - nbytes:
+            length = max(nbytes, min(READ_AHEAD, os.fstat(descriptor).st_size - offset))
+            start, data = offset, files.read_direct(descriptor, offset, length) or b""
+            self._ahead = descriptor, start, data
+        return data[offset - start:offset - start + nbytes] or None
 
     def checksums(self):
         """Return the bytes of /integrity/crc32."""
@@ -116,6 +129,7 @@ class Reader:
             key = path if stays else threading.get_ident()
             if key in self._open and self._open[key][0] != path:
                 os.close(self._open.pop(key)[1])
+                self._ahead = None, 0, b""  # the next file may get the same descriptor
             if key not in self._open:
                 self._open[key] = path, os.open(path, os.O_RDONLY)
             return self._open[key][1]

@@ -67,7 +67,7 @@ def _sums(reader, stored, lo, hi, block, direct):
     while at < hi:
         descriptor, offset, end = reader.place(stored, at)
         stop = hi if end >= hi else end - (end - at) % block
-        if stop > at and direct and (data := files.read_direct(descriptor, offset, stop - at)):
+        if stop > at and direct and (data := reader.read_direct(descriptor, offset, stop - at)):
             found += sums(data, block)
         elif stop > at:
             found += sums_of_file(descriptor, offset, stop - at, block)
