@@ -326,6 +326,12 @@ def _check_encodings(
     for index, key in enumerate(keys):
         files = {path: each for path, layout in filled.items() if (each := layout.encodings[index])}
         notes += list(compare_encodings(key, files, decode))[:1]
+        named = {each.columns[index]: path for path, each in filled.items() if each.columns[index]}
+        if len(named) > 1:
+            raise UsageError(
+                f"the pandas columns of {key!r} differ between {list(named.values())[:2]}; save "
+                "all frames with the same columns in the same order"
+            )
         if decode and files and len(files) == len(filled):
             dtypes[key] = numpy.result_type(*{encoding.dtype for encoding in files.values()})
     if decode is not False:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import h5py
 import numpy
@@ -18,7 +19,7 @@ from mpitrain.errors import UsageError
 PACKING = {"scale_factor": 1, "add_offset": 0}  # with the values that change nothing
 MASKING = ("_FillValue", "missing_value", "valid_range", "valid_min", "valid_max")
 CONVENTIONS = ("NAME", "MATLAB_class", "MATLAB_empty", "PSEUDOATOM", "shape", "value_type")
-KNOWN = {*PACKING, *MASKING, *CONVENTIONS, "_Unsigned", "units"}
+KNOWN = {*PACKING, *MASKING, *CONVENTIONS, "_Unsigned", "units", "transposed"}
 DEFAULT_FILLS = {  # of netCDF; bytes have no value to spare
     "i2": 1 - 2**15,
     "i4": 1 - 2**31,
@@ -84,7 +85,7 @@ def read_attributes(dataset: h5py.Dataset) -> dict[str, Any]:
     return {
         name: numpy.ravel(dataset.attrs[name])
         for name in (name.decode(errors="replace") for name in names)
-        if name in KNOWN or name.startswith("values_") and name.endswith("_meta")
+        if name in KNOWN or name.startswith("values_") and name.endswith(("_meta", "_kind"))
     }
 
 
@@ -113,6 +114,14 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
     prefilled = not (is_plain or attributes) and dataset.fillvalue == default_fill
     units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
     return Encoding(attributes, units, dtype, default_fill, unusable, prefilled)
+
+
+def find_columns(dataset: h5py.Dataset, found: dict[str, Any]) -> str:
+    """Return a digest of the column names of a pandas block or table; '' for other data."""
+    names = [found[name].tolist() for name in sorted(found) if name.endswith("_kind")]
+    if block := "transposed" in found and re.fullmatch(r"(.*/block\d+)_values", dataset.name):
+        names = numpy.ravel(dataset.file.get(f"{block[1]}_items")).tolist()
+    return f"{crc32(repr(names).encode()):x}" if names else ""
 
 
 def check_convention(dataset: h5py.Dataset, found: dict[str, Any]) -> Iterator[str]:

@@ -21,7 +21,13 @@ import numpy
 from h5py._objects import phil
 
 from mpitrain.data import hdf5_storage as storage
-from mpitrain.data.hdf5_attributes import Encoding, check_convention, find_encoding, read_attributes
+from mpitrain.data.hdf5_attributes import (
+    Encoding,
+    check_convention,
+    find_columns,
+    find_encoding,
+    read_attributes,
+)
 from mpitrain.errors import UsageError
 
 MAX_OPEN_FILES = 128
@@ -44,6 +50,7 @@ class Layout(NamedTuple):
     encodings: tuple[Encoding | None, ...] = ()  # for each key
     gaps: tuple[str, ...] = ()  # warnings of data that may be missing
     conventions: tuple[str, ...] = ()  # warnings of values that their own library would convert
+    columns: tuple[str, ...] = ()  # for each key: see `find_columns`
 
 
 class OpenFile(NamedTuple):
@@ -159,6 +166,7 @@ def _inspect(
         encodings=tuple(find_encoding(*pair) for pair in attributed),
         gaps=tuple(gaps[:1]),
         conventions=conventions,
+        columns=tuple(find_columns(*pair) for pair in attributed),
     )
     if any(dataset.is_virtual for dataset in datasets):
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
@@ -203,6 +211,7 @@ def _check_storage(
     if dataset in parents:  # reading it would crash HDF5
         raise UsageError(f"{storage.locate(dataset)} is its own source; remove the cycle")
     stored, own = [], find_encoding(dataset, read_attributes(dataset))
+    units: set[str] = set()
 
     @functools.cache
     def open_source(path: str, key: str) -> h5py.Dataset:
@@ -215,9 +224,13 @@ def _check_storage(
                 f"{storage.locate(source)} has {found.describe():.200}, unlike the virtual dataset "
                 "that maps it; give the source files as paths, with decode=True"
             )
+        if found and found.units:
+            units.add(found.units)
         return source
 
     gaps += storage.check_virtual(dataset, open_source)
+    if len(units) > 1:
+        gaps.append(f"{storage.locate(dataset)} mixes units {sorted(units)}; convert its sources")
     return stored[0] if stored and stored[0].ndim == dataset.ndim else dataset
 
 

@@ -130,6 +130,26 @@ def test_different_units_are_refused(tmp_path, decode, name):
         read(paths, decode=decode)
 
 
+def test_pandas_frames_must_have_the_same_columns(tmp_path):
+    for name, columns in {"a": [b"u", b"v"], "b": [b"u", b"v"], "c": [b"v", b"u"]}.items():
+        with h5py.File(tmp_path / name, "w") as file:
+            file["block0_items"], file["block0_values"] = columns, [[1, 2]]
+            file["block0_values"].attrs["transposed"] = True
+    assert len(read(tmp_path / "[ab]", "block0_values")) == 2
+    with pytest.raises(UsageError, match="pandas columns of 'block0_values' differ"):
+        read(tmp_path / "*", "block0_values")
+
+
+def test_a_virtual_dataset_that_mixes_units_gets_a_warning(tmp_path):
+    layout = h5py.VirtualLayout((2,), "i2")
+    for row, units in enumerate(["K", "degC"]):
+        layout[row] = h5py.VirtualSource(write(tmp_path / units, [7], units=units), "x", (1,))
+    with h5py.File(tmp_path / "all", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    with pytest.warns(UserWarning, match=r"mixes units \['K', 'degC'\]"):
+        read(tmp_path / "all")
+
+
 def test_what_cannot_be_decoded_is_named(tmp_path):
     with pytest.warns(UserWarning, match="missing_value.*ignored"):
         assert read(write(tmp_path / "a", [7], missing_value=7.5), decode=True) == 7
