@@ -18,7 +18,7 @@ from mpitrain.cli.common.format import format_table
 from mpitrain.cli.launcher import history, why
 from mpitrain.cli.reports import curve, read, repeats, restarts
 from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
-from mpitrain.cli.reports.summary import Summary, stream
+from mpitrain.cli.reports.summary import stream, summarize
 from mpitrain.cli.reports.traffic import traffic
 from mpitrain.errors import UsageError
 from mpitrain.executors.watchdog import arrivals
@@ -52,7 +52,7 @@ def main(argv):
     if not os.path.isdir(chosen.run):
         raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
     path = Path(chosen.run, "metrics.jsonl")
-    summary = Summary(compress(stream(path), repeats.mask(stream(path))))
+    summary = summarize(compress(stream(path), repeats.mask(stream(path))))
     rows, run_dir = summary.rows, chosen.run_dir or chosen.run
     directory = chosen.trace or trace_directory(chosen.run, rows)
     ranks = read.ranks(directory) if directory else []
@@ -89,8 +89,9 @@ def trace_directory(run, rows):
     return ""
 
 
-def progress(summary):
+def progress(rows):
     """Say how far it came and how fast."""
+    summary = summarize(rows)
     starts = [row for row in summary.rows if row["kind"] == "start"]
     steps = [row for row in summary.rows if row["kind"] == "step"]
     lines = []
@@ -124,8 +125,9 @@ def sent(rows):
     return [str(Traffic(*(told.get(name) or 0 for name in Traffic._fields)))] if told else []
 
 
-def curves(summary):
+def curves(rows):
     """Return a drawing of the loss, and of whatever else the program has recorded by step."""
+    summary = summarize(rows)
     lines = []
     for name in summary.names:
         if not name.endswith(TIMES):
@@ -134,8 +136,9 @@ def curves(summary):
     return lines
 
 
-def exposed(summary):
+def exposed(rows):
     """Say what metrics.jsonl alone tells of waiting."""
+    summary = summarize(rows)
     steps = summary.select("exposed_per_step", "seconds_per_step")
     shares = [waited / seconds for waited, seconds in steps if seconds]
     if not shares:

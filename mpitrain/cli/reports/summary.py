@@ -57,3 +57,8 @@ class Summary:
                     columns.append(map(step_type, column) if name == "step" else column)
                 parts.append(zip(view[::width], *columns, strict=True))
         return (row[1:] for row in heapq.merge(*parts))
+
+
+def summarize(rows: Summary | Iterable[Row]) -> Summary:
+    """Return `rows` as a Summary, unless it is one."""
+    return rows if isinstance(rows, Summary) else Summary(rows)
