@@ -82,6 +82,9 @@ def _sums(reader, stored, lo, hi, block, direct):
 
 def _share(datasets, rank, size, block):
     """Return the Spans of the datasets that `rank` verifies; rank 0 takes what is kept in rows."""
+    if size == 1:  # as in the read-back of a save
+        return [Span(number, lo, lo + stored.row_nbytes) for number, stored in enumerate(datasets)
+                for lo in range(0, stored.nbytes, stored.row_nbytes or 1)]
     whole = [stored.nbytes == stored.row_nbytes for stored in datasets]
     mine = spans([Entry(stored.path, stored.dtype, (stored.nbytes if one else 0,), 1)
                   for stored, one in zip(datasets, whole, strict=True)], size, block)[rank]
