@@ -15,11 +15,11 @@ import plans
 import pytest
 from small_venv import PACKAGES
 
-INSTALLED = ("torch", "numpy", "mpi4py", "mpich", "typing_extensions")
-UNUSED = re.compile(r"/(include|tests?|torch/bin|share)/")  # the nodes' /tmp has 1 GB
+INSTALLED = ("torch", "numpy", "mpi4py", "mpich", "typing_extensions", "sympy", "mpmath")
+UNUSED = re.compile(r"/(include|tests?|share)/|torch/bin/(?!torch_shm)")  # /tmp has 1 GB there
 LAUNCH = (
-    "cd /tmp; HYDRA_LAUNCHER_EXEC=/tools/ssh /tmp/shared/env/bin/python -m mpitrain launch "
-    "-H node1,node2 --run-dir /tmp/shared/started {} /tmp/shared/imports.py"
+    "cd /tmp; HYDRA_LAUNCHER_EXEC=/tools/ssh /export/start/env/bin/python -m mpitrain launch "
+    "-H node1,node2 --run-dir /export/start/started {} /export/start/imports.py"
 )
 
 
@@ -50,15 +50,13 @@ def test_a_further_node_costs_the_server_a_tenth_and_restarts_from_its_copy(bed,
     install(tmp_path / "env")
     shutil.copy(plans.ROOT / "tests" / "rdma" / "programs" / "imports.py", tmp_path)
     shutil.make_archive(bed.out / "env", "tar", tmp_path)
-    bed.run(
-        "mkdir /export/start && tar -xf /out/env.tar -C /export/start && "
-        "ln -s /export/start /tmp/shared && ssh node2 ln -s /nfs4/start /tmp/shared"
-    )
+    bed.run("mkdir /export/start && tar -xf /out/env.tar -C /export/start")
+    bed.run("ssh root@node2 mount --bind /nfs4 /export")
 
     plain, _ = count_calls(bed, "")
     staged, _ = count_calls(bed, "--stage-env /tmp/local")
     restarted, output = count_calls(bed, "--stage-env /tmp/local --max-restarts 1")
-    bed.run("rm -r /tmp/local; ssh node2 rm -r /tmp/local")
+    bed.run("rm -r /tmp/local; ssh root@node2 'rm -r /tmp/local; umount /export'")
 
     print(f"NFS calls of node2: {plain} plain, {staged} staged, {restarted} with a restart")
     assert staged * 10 <= plain
