@@ -17,6 +17,7 @@ from small_venv import PACKAGES
 
 INSTALLED = ("torch", "numpy", "mpi4py", "mpich", "typing_extensions", "sympy", "mpmath")
 UNUSED = re.compile(r"/(include|tests?|share)/|torch/bin/(?!torch_shm)")  # /tmp has 1 GB there
+LOCAL = "/tmp"  # of the virtual nodes, in their memory
 LAUNCH = (
     "cd /tmp; HYDRA_LAUNCHER_EXEC=/tools/ssh /export/start/env/bin/python -m mpitrain launch "
     "-H node1,node2 --run-dir /export/start/started {} /export/start/imports.py"
@@ -45,7 +46,7 @@ def count_calls(bed, options):
     return after - before, output
 
 
-@pytest.mark.rare  # a measurement with all of torch; the suites system and slurm test the option
+@pytest.mark.rare  # 15 minutes of emulation; CI tests the option, but does not count NFS calls
 def test_a_further_node_costs_the_server_a_tenth_and_restarts_from_its_copy(bed, tmp_path):
     install(tmp_path / "env")
     shutil.copy(plans.ROOT / "tests" / "rdma" / "programs" / "imports.py", tmp_path)
@@ -54,10 +55,11 @@ def test_a_further_node_costs_the_server_a_tenth_and_restarts_from_its_copy(bed,
     bed.run("ssh root@node2 mount --bind /nfs4 /export")
 
     plain, _ = count_calls(bed, "")
-    staged, _ = count_calls(bed, "--stage-env /tmp/local")
-    restarted, output = count_calls(bed, "--stage-env /tmp/local --max-restarts 1")
-    bed.run("rm -r /tmp/local; ssh root@node2 'rm -r /tmp/local; umount /export'")
+    staged, _ = count_calls(bed, f"--stage-env {LOCAL}")
+    restarted, output = count_calls(bed, f"--stage-env {LOCAL} --max-restarts 1")
+    remove = f"rm -r {LOCAL}/mpitrain-env-*"
+    bed.run(f"{remove}; ssh root@node2 '{remove}; umount /export'")
 
     print(f"NFS calls of node2: {plain} plain, {staged} staged, {restarted} with a restart")
     assert staged * 10 <= plain
-    assert output.count("attempt 1: 2.0 by /tmp/local/") == 2
+    assert output.count(f"attempt 1: 2.0 by {LOCAL}/mpitrain-env-") == 2
