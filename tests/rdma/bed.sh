@@ -19,7 +19,10 @@ GUEST=$(dirname "$(realpath "$0")")/guest
 
 fail() { echo "bed.sh: $*" >&2; exit 2; }
 unpacked() { LD_LIBRARY_PATH=$tree/usr/lib/x86_64-linux-gnu PATH=$tree/usr/bin:$tree/usr/sbin:$PATH:/usr/sbin "$@"; }
-alive() { [[ -f $dir/node$1.pid ]] && grep -qsF "$dir/initrd" "/proc/$(< "$dir/node$1.pid")/cmdline"; }
+# QEMU removes the file while it exits, and a failed $(< FILE) would end this script.
+pid_of() { cat "$dir/node$1.pid" 2> /dev/null || true; }
+is_qemu() { [[ $1 ]] && grep -qsF "$dir/initrd" "/proc/$1/cmdline"; }
+alive() { is_qemu "$(pid_of "$1")"; }
 
 prepare() {
     local kernel missing deb top
@@ -147,10 +150,10 @@ run() {
 }
 
 down() {
-    local node
-    for node in 2 1; do
-        if alive $node; then kill "$(< "$dir/node$node.pid")"; fi
-        while alive $node; do sleep 0.2; done
+    local pid
+    for pid in $(pid_of 2) $(pid_of 1); do
+        if is_qemu "$pid"; then kill "$pid"; fi
+        while is_qemu "$pid"; do sleep 0.2; done
     done
 }
 
