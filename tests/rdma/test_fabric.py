@@ -8,11 +8,13 @@ import pytest
 
 INIT = Path(__file__).resolve().parent / "programs" / "init.py"
 TCP = ["OMPI_MCA_pml=ob1", "OMPI_MCA_btl=self,tcp"]
+# On a busy host a 4 MiB read outlasts UCX's default of 1 s, and all its packets are sent again.
+NO_RETRANSMISSIONS = ["UCX_RC_TIMEOUT=60s"]
 
 
 @pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
 def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
-    output = bed.launch("all_reduce.py", f"/out/{mpi}.json", mpi=mpi, ppn=2)
+    output = bed.launch("all_reduce.py", f"/out/{mpi}.json", mpi=mpi, ppn=2, env=NO_RETRANSMISSIONS)
     packets = json.loads((bed.out / f"{mpi}.json").read_text())
 
     size, nodes, message = 4, 2, (4 << 20) / 4096

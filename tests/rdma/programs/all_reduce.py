@@ -31,10 +31,9 @@ def packets_of(algorithm, count):
 comm = mt.init()
 packets = {}
 for algorithm in ("ring", "recursive_doubling", "hierarchical"):
-    for count in (1, 1001):
+    for count in (1, 1001):  # these also set up the connections
         packets_of(algorithm, count)
-    # Connection setup and retransmissions only add packets.
-    packets[algorithm] = min(packets_of(algorithm, 1 << 20) for _ in range(3))
+    packets[algorithm] = packets_of(algorithm, 1 << 20)
 if comm.rank == 0:
     Path(sys.argv[1]).write_text(json.dumps(packets))
     print(packets)
