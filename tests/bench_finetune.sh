@@ -4,7 +4,7 @@
 #   tests/bench_finetune.sh FOLDER [options of mpitrain bench finetune]
 #
 # FOLDER gets a log and a JSON file of each series. SERIES names those to run, by default all, which
-# takes 45 minutes. A series that fails keeps its finished contenders.
+# takes 70 minutes. A series that fails keeps its finished contenders.
 set -euo pipefail
 folder=$(realpath -m "${1:?give a folder for the results}")
 shift
@@ -15,20 +15,21 @@ unset PYTHONDONTWRITEBYTECODE
 export MPITRAIN_CLUSTER=${MPITRAIN_CLUSTER:-finetune} OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0
 export HF_HUB_OFFLINE=1  # the nodes reach only each other
 CLUSTER=tests/cluster/cluster.sh
-METHOD='power_sgd(rank=16,warmup=0)'
+POWER_SGD='optimizer:power_sgd(rank=16,warmup=0)'
+CANDIDATES="optimizer:int8,optimizer:bf16,optimizer:local_sgd(every=4)+int8,$POWER_SGD"
 PEER='gloo:power_sgd(rank=16)'
 status=0
 
-# series NAME RATE SECONDS CONTENDERS
+# series NAME RATE SEED CONTENDERS
 series() {
-    local name=$1 rate=$2 limit=$3 contenders=$4
+    local name=$1 rate=$2 seed=$3 contenders=$4
     [[ " ${SERIES:-$name} " == *" $name "* ]] || return 0
     printf '\n== %s, after %d s\n' "$name" $SECONDS
     $CLUSTER shape "$rate"
-    $CLUSTER exec 1 timeout -k 5 "$limit" .venv/bin/mpiexec -n 2 \
+    $CLUSTER exec 1 timeout -k 5 2400 .venv/bin/mpiexec -n 2 \
         -launcher ssh -launcher-exec "$PWD/tests/cluster/agent" -hosts node1,node2 \
-        "$PWD/.venv/bin/python" -m mpi4py -m mpitrain.cli.bench finetune "${options[@]}" \
-        --contenders "$contenders" --json "$folder/$name.json" < /dev/null 2>&1 |
+        "$PWD/.venv/bin/python" -m mpi4py -m mpitrain.cli.bench finetune --steps 40 --seed "$seed" \
+        "${options[@]}" --contenders "$contenders" --json "$folder/$name.json" < /dev/null 2>&1 |
         tee "$folder/$name.log" || { status=1; $CLUSTER kill 1; $CLUSTER kill 2; }
 }
 
@@ -42,8 +43,6 @@ $CLUSTER up 2
 trap '$CLUSTER down' EXIT
 trap 'exit 143' INT TERM
 
-series 1gbit 1gbit 900 "hook:$METHOD,$PEER,gloo:fp16,gloo:dense"
-series 100mbit 100mbit 2000 "hook:$METHOD,$PEER,gloo:dense,gloo:fp16"
-series unlimited none 500 "hook:$METHOD,gloo:dense"
-series hook 1gbit 1000 "hook:int8,gloo:fp16,optimizer:int8,optimizer:$METHOD,hook:$METHOD"
+series pilot-1gbit 1gbit 0 "$CANDIDATES,optimizer:local_sgd(every=4),hook:int8"
+series pilot-100mbit 100mbit 0 "$CANDIDATES"
 exit $status

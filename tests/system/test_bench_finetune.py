@@ -12,7 +12,7 @@ from mpitrain.cli.bench.finetune_loop import split_tokens
 TEXT = " ".join(f"the square of {n} is {n * n}." for n in range(300))
 SETTINGS = {"steps": 8, "batch": 2, "context": 32, "held_out": 4, "seed": 1, "lr": 0.01}
 EXACT = ["gloo:dense", "hook:dense", "optimizer:dense"]
-LOSSY = ["gloo:fp16", "gloo:power_sgd(rank=4)", "hook:int8", "hook:local_sgd(every=3)+int8"]
+LOSSY = ["gloo:fp16", "gloo:power_sgd(rank=4)", "hook:int8", "hook:local_sgd(every=4)+int8"]
 
 
 def tiny_model(folder):
@@ -64,6 +64,7 @@ def test_contenders_train_alike_and_stop_at_the_target(environ, tmp_path):
         measured = {entry["step"]: entry["loss"] for entry in row["evaluations"]}
         assert name not in EXACT or measured == expected
         assert name not in LOSSY or measured[4] != rows["gloo:dense"]["evaluations"][1]["loss"]
+    assert rows[LOSSY[-1]]["evaluations"][0]["step"] == 4  # not within its round
     dense = 4 * 2 * (2 / 3) * 4 * sum(param.numel() for param in model.parameters())
     assert rows["optimizer:dense"]["sent"] == pytest.approx(dense, rel=0.02)
     assert 0.25 * dense < rows["hook:int8"]["sent"] < 0.3 * dense

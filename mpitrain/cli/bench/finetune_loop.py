@@ -2,6 +2,7 @@
 
 They start from the same weights, and get the same batches, dropout masks, optimizer and clipping.
 The clock runs from the first forward. It stops for an evaluation once all ranks have synchronized.
+That would cut a round of local steps short, so those methods are evaluated only where one ends.
 """
 
 import copy
@@ -56,7 +57,10 @@ class FineTune:
         """Train a copy of the model until it reaches the target, or for all steps."""
         gc.collect()  # the last contender's model and buffers
         options, model = self._options, copy.deepcopy(self._model)
-        forward, optimizer, state = self._distribute(contender, model)
+        kind, _, method = contender.partition(":")
+        chosen = method_spec.options(method)
+        period = getattr(chosen.get("synchronizer"), "every", 1)
+        forward, optimizer, state = self._distribute(model, kind, chosen)
         torch.manual_seed(options.seed * self._comm.size + self._comm.rank)
         evaluations: list[dict[str, float]] = []
         step_seconds = []
@@ -64,7 +68,7 @@ class FineTune:
         before = transmitted_bytes()
         for step, batch in enumerate(self._batches, 1):
             due = step >= options.eval_from and (step - options.eval_from) % options.eval_every == 0
-            evaluate = due or step == options.steps
+            evaluate = (due and step % period == 0) or step == options.steps
             start = time.perf_counter()
             _loss(forward, batch).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -87,10 +91,10 @@ class FineTune:
             optimizer.close()
         return Result(contender, loss <= options.target, evaluations, step_seconds, sent, interface)
 
-    def _distribute(self, contender: str, model: torch.nn.Module) -> tuple[Any, Any, Any]:
+    def _distribute(
+        self, model: torch.nn.Module, kind: str, chosen: method_spec.Options
+    ) -> tuple[Any, Any, Any]:
         """Return the module to call, the optimizer, and the object that has `traffic`, if any."""
-        kind, _, method = contender.partition(":")
-        chosen = method_spec.options(method)
         optimizer = torch.optim.AdamW(
             model.parameters(), self._options.lr, weight_decay=0.0, fused=True
         )
