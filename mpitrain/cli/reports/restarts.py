@@ -1,4 +1,4 @@
-"""Describes the attempts of a run, and divides its time as docs/recovery.md defines."""
+"""Describes the attempts of a run, and divides its time as docs/stopping.md defines."""
 
 import time
 from collections.abc import Sequence
