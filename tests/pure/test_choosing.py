@@ -1,8 +1,11 @@
 """docs/choosing.md and the figures behind it: its cases are what the command recommends."""
 
+import csv
 import re
+import runpy
 import shlex
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -65,3 +68,27 @@ def test_what_must_be_saved_is_as_the_page_says():
     every = constants.SCHEDULES | constants.COMPRESSORS | constants.SYNCHRONIZERS
     assert len(told) > 10
     assert told == {name: every[name].min_speedup for name in told}
+
+
+def measured_rows():
+    return list(csv.DictReader((DOCS / "figures/methods.csv").read_text().splitlines()))
+
+
+def test_the_conclusions_of_the_page_follow_from_the_measured_rows():
+    loss = {row["method"]: float(row["loss"]) for row in measured_rows()}
+    sent = {row["method"]: float(row["percent_of_dense_bytes"]) for row in measured_rows()}
+    noise = 0.1
+    for method in "int8", "int4", "one_bit_adam(start=40)":
+        assert abs(loss[method] - loss["dense"]) < noise
+    assert abs(loss["fast_sgd"] - loss["top_k"]) < noise
+    assert sent["fast_sgd"] <= sent["top_k"] / 4
+    for method in filter(re.compile("random_k|dgc|lasg").search, loss):
+        assert any(loss[other] < loss[method] and sent[other] < sent[method] for other in loss)
+
+
+def test_the_committed_picture_labels_the_measured_rows():
+    pytest.importorskip("matplotlib")
+    figure = runpy.run_path(str(DOCS / "figures/methods.py"))["draw"](measured_rows())
+    labels = [label.get_text() for label in figure.axes[0].texts]
+    assert len(set(", ".join(labels).split(", "))) == len(measured_rows())
+    assert set(labels) <= set(ElementTree.parse(DOCS / "figures/methods.svg").getroot().itertext())
