@@ -184,7 +184,7 @@ def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp
         folder = tmp_path / f"{name}-{stop}"
         folder.mkdir()
         program = RESUME.replace("runs/mine", str(tmp_path / name))
-        program = program.replace("optimizer.stop_requested", f"step == {stop}")
+        program = program.replace("mt.should_stop()", f"step == {stop}")
         (folder / "train.py").write_text("import torch\ntorch.manual_seed(0)\n" + program)
         with Launch(3, [str(folder / "train.py")], (), (), environ, folder) as running:
             ended = running.finish()
