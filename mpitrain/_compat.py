@@ -81,6 +81,7 @@ MOVED = {
     "alone": "comm.alone",
     "announcing": "comm.announcing",
     "chooser": "comm.algorithm_selector",
+    "cli.common.ranks": "cli.launcher.ranks",
     "communicator": "comm.communicator",
     "differentiable": "comm.autograd",
     "lanes": "comm.lanes",
@@ -274,7 +275,7 @@ RENAMED = {
     "Seen=TracedStep profile=from_trace",
     "advise.unequal": "slowed=slow_down step=with_straggler",
     "bench.codes": "LATE=STEP measured=measure talked=time_exchange",
-    "bench.main": "in_ranks=cli.common.ranks:in_ranks",
+    "bench.main": "in_ranks=cli.launcher.ranks:in_ranks",
     "bench.options": "UNITS=cli.common.args:UNITS listed=cli.common.args:split_commas "
     "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
     "bench.pauses": "expected=expected_seconds late=with_pauses read=parse_pauses "

@@ -26,8 +26,8 @@ LAYERS = [
     {"__main__"},
 ]
 CLI_LAYERS = [  # the same rule within cli/
-    {"launcher", "submit"},
     {"common"},
+    {"launcher", "submit"},
     {"perfmodel", "reports"},
     {"bench", "preflight", "describe"},
     {"doctor", "advise"},

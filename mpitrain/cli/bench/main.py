@@ -3,7 +3,7 @@
 import importlib
 
 from mpitrain import config
-from mpitrain.cli.common.ranks import with_ranks
+from mpitrain.cli.launcher.ranks import with_ranks
 
 COLLECTIVE = "mpitrain.cli.bench.collective"
 # benchmark: the module that times it, and what that is. Its check(arguments) raises UsageError,

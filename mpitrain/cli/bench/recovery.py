@@ -22,9 +22,9 @@ from mpitrain.cli.bench import recovery_jobs
 from mpitrain.cli.bench.provenance import local_provenance
 from mpitrain.cli.bench.recovery_jobs import CONTENDERS, PHASES, Job, JobFailed, Kill
 from mpitrain.cli.common.args import Parser, parse_names
-from mpitrain.cli.common.ranks import in_ranks
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.launcher.command import find_mpi
+from mpitrain.cli.launcher.ranks import in_ranks
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import resources

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from mpitrain import config
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher import command, history, limit, standby, why
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.cli.launcher.restart import Launch
@@ -52,16 +53,11 @@ def _check_shared_memory(ranks):
     return warning
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message):
-        raise UsageError(message)
-
-
 def _options(argv):
-    parser = _Parser(prog="mpitrain launch", allow_abbrev=False, description="Start a program on "
-                     "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
-                     usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "
-                     "...")
+    parser = Parser(prog="mpitrain launch", allow_abbrev=False, description="Start a program on "
+                    "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
+                    usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "
+                    "...")
     parser.add_argument("-n", "-np", "--ranks", help="number of ranks; default: the hosts' slots, "
                         "or the Slurm job's tasks")
     parser.add_argument("-H", "--hosts", metavar="HOST:SLOTS,...", help="hosts that mpiexec "
@@ -100,10 +96,8 @@ def _options(argv):
     parser.add_argument("program", nargs=argparse.REMAINDER, help="script and its arguments; "
                         "after '--' any program")
     start = _arguments_start(argv, parser)  # argparse would act on '--' and '-h...' among them
-    options, unknown = parser.parse_known_args(argv[:start])
+    options = parser.parse(argv[:start])
     (options.module or options.program).extend(argv[start:])
-    known = [name for action in parser._actions for name in action.option_strings]
-    config.check_names(unknown, known)
     _check(options)
     return options
 

@@ -1,20 +1,14 @@
 """The command `mpitrain preflight`: measure, tell, write the list of nodes to leave out."""
 
-import argparse
-
 from mpitrain import config
-from mpitrain.cli.common.ranks import with_ranks
+from mpitrain.cli.common.args import Parser
+from mpitrain.cli.launcher.ranks import with_ranks
 from mpitrain.cli.preflight.judge import best, judge
 from mpitrain.errors import UsageError
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
 MEASUREMENTS = 3  # a node is bad if it is slow in each: one that something disturbed is good
-
-
-class _Parser(argparse.ArgumentParser):
-    def error(self, message):
-        raise UsageError(message)
 
 
 def main(argv):
@@ -24,8 +18,8 @@ def main(argv):
 
 def check(argv):
     """Return the options; raises UsageError."""
-    parser = _Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
-                     "of a job with each other, in under a minute, and list the slow ones.")
+    parser = Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
+                    "of a job with each other, in under a minute, and list the slow ones.")
     parser.add_argument("-n", "--ranks", help="ranks to launch when not inside a job; default 2")
     parser.add_argument("--exclude", metavar="FILE", help="list the bad nodes in this file, "
                         "for mpitrain launch --exclude and sbatch --exclude")

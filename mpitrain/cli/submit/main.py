@@ -1,6 +1,5 @@
 """The command `mpitrain submit`: render a batch script and submit it, or only show it."""
 
-import argparse
 import io
 import os
 import re
@@ -11,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mpitrain import config
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.submit import plan, render, restarts
 from mpitrain.cli.submit.toml import read
 from mpitrain.errors import UsageError
@@ -21,11 +21,6 @@ AFTER = "--dependency=afterany:{}"
 ARRAY = r"\d+(-\d+(:\d+)?)?(,\d+(-\d+(:\d+)?)?)*(%\d+)?"  # Slurm's own notation
 SUBMIT_SECONDS = 60
 CLOSED = {"summit": "generic-lsf"}  # systems that are gone: the profile for others of their kind
-
-
-class _Parser(argparse.ArgumentParser):
-    def error(self, message):
-        raise UsageError(message)
 
 
 def main(argv):
@@ -136,9 +131,9 @@ def submit(command, script, scheduler, chain):
 
 
 def _options(argv):
-    parser = _Parser(prog="mpitrain submit", allow_abbrev=False,
-                     description="Render a batch script for a site and submit it: mpitrain submit "
-                     "jobs/train_text.toml --site perlmutter --nodes 2 --time 4:00:00")
+    parser = Parser(prog="mpitrain submit", allow_abbrev=False,
+                    description="Render a batch script for a site and submit it: mpitrain submit "
+                    "jobs/train_text.toml --site perlmutter --nodes 2 --time 4:00:00")
     add = parser.add_argument
     add("config", metavar="CONFIG", help="what to run, a TOML file: see jobs/train_text.toml")
     add("--site", required=True, help="the name of a profile in jobs/sites/, or a TOML file")

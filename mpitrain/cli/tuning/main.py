@@ -6,8 +6,8 @@ from pathlib import Path
 from mpitrain import config
 from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
-from mpitrain.cli.common.ranks import in_ranks, with_ranks
 from mpitrain.cli.doctor import gates, mapping, pointers
+from mpitrain.cli.launcher.ranks import in_ranks, with_ranks
 from mpitrain.cli.tuning import openmpi
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.measured import LINKS
