@@ -2,7 +2,6 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from math import inf
 from typing import Any
 
 import torch
@@ -10,8 +9,7 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, ParamsT
 
 from mpitrain.errors import UsageError
-
-Group = dict[str, Any]  # a parameter group
+from mpitrain.optim.layerwise import Group, is_number
 
 
 class SignOptimizer(Optimizer, ABC):
@@ -28,7 +26,7 @@ class SignOptimizer(Optimizer, ABC):
     def add_param_group(self, param_group: Group) -> None:
         group = self.defaults | param_group
         for option in ("lr", "weight_decay"):
-            if not _in_range(group[option], inf):
+            if not is_number(group[option]):
                 raise self._error(group, option, "a number, at least 0")
         self._check_betas(group)
         super().add_param_group(param_group)
@@ -106,7 +104,7 @@ class Lion(SignOptimizer):
     def _check_betas(self, group: Group) -> None:
         betas = group["betas"]
         is_pair = isinstance(betas, tuple | list) and len(betas) == 2
-        if not (is_pair and all(_in_range(beta, 1) for beta in betas)):
+        if not (is_pair and all(is_number(beta, 1) for beta in betas)):
             raise self._error(group, "betas", "two numbers from 0 to below 1")
 
 
@@ -138,11 +136,5 @@ class Signum(SignOptimizer):
         return group["momentum"], group["momentum"]
 
     def _check_betas(self, group: Group) -> None:
-        if not _in_range(group["momentum"], 1):
+        if not is_number(group["momentum"], 1):
             raise self._error(group, "momentum", "a number from 0 to below 1")
-
-
-def _in_range(value: object, limit: float) -> bool:
-    if isinstance(value, Tensor) and value.numel() == 1:
-        value = value.item()
-    return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < limit
