@@ -23,6 +23,7 @@ from mpitrain.cli.common import method_spec
 from mpitrain.errors import CheckpointError, Mismatch, UsageError
 from mpitrain.transformers import train
 from mpitrain.utils.filesystem import replace_file
+from mpitrain.utils.traffic import megabytes
 from text import digest, language_reference
 
 HELD_OUT_BLOCKS = 256  # the last tenth of the text is held out, but no more than this
@@ -59,7 +60,7 @@ def main(argv: list[str] | None = None) -> None:
         tokenizer.save_pretrained(folder)
     if dense := metrics.get("dense_bytes"):
         sent = metrics["sent_bytes"]  # since this start
-        say(f"rank 0 sent {sent / 1e6:.1f} MB, {100 * sent / dense:.1f} % of dense gradients")
+        say(f"rank 0 sent {megabytes(sent)} MB, {100 * sent / dense:.1f} % of dense gradients")
     say(f"held-out loss {before:.4f} before, {after:.4f} after; the model is in {folder}")
 
 

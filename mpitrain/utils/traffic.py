@@ -3,6 +3,12 @@
 from typing import NamedTuple
 
 
+def megabytes(nbytes: float, decimals: int = 1) -> str:
+    """Format bytes as MB, with more decimals where two significant digits need them."""
+    needed = 8 - len(str(int(nbytes))) if nbytes >= 1 else 0
+    return f"{nbytes / 1e6:.{max(decimals, needed)}f}"
+
+
 class Traffic(NamedTuple):
     """Communication statistics of one rank since the optimizer was created.
 
@@ -35,9 +41,9 @@ class Traffic(NamedTuple):
 
     def __str__(self) -> str:
         share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
-        parts = [f"sent {self.sent / 1e6:.1f} MB{share}"]
+        parts = [f"sent {megabytes(self.sent)} MB{share}"]
         if self.within_node:
-            parts.append(f"all but {(self.sent - self.within_node) / 1e6:.1f} MB within the node")
+            parts.append(f"all but {megabytes(self.sent - self.within_node)} MB within the node")
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:

@@ -38,7 +38,7 @@ def test_a_traced_run_is_merged_and_reported(environ, tmp_path):
     assert {event["pid"] for event in merged} == {0, 1}
     page = mpitrain("report", tmp_path / "out", environ=environ, code=0).stdout
     assert "rank 0" in page and "rank 1" in page and "ended: done, 14 steps" in page
-    assert "world buckets" in page and "all_reduce" in page
+    assert "\ngradients  " in page and "all_reduce" in page
 
 
 def await_steps(path):

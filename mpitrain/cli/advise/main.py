@@ -14,6 +14,7 @@ from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import constants, links, network, profiles
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.utils.traffic import megabytes
 
 METHODS = (
     "bf16,int8,int4,power_sgd,top_k,gtop_k,local_sgd,local_sgd+int8,diloco,diloco+int8,"
@@ -106,7 +107,7 @@ def heading(args: Namespace) -> list[str]:
         ranks = f"{args.per_node} rank{'s' * (args.per_node > 1)}"
         where = f"{args.links or args.machine} between nodes of {ranks}"
     compute = f"computes {1e3 * (step.forward + step.backward):.0f} ms per step"
-    lines = [f"{step.name}: {step.nbytes / 1e6:.1f} MB of gradients, {compute}; {where}"]
+    lines = [f"{step.name}: {megabytes(step.nbytes)} MB of gradients, {compute}; {where}"]
     if traced := args.traced:
         ranks = f"{traced['size']} rank{'s' * (traced['size'] > 1)}"
         lines.append(
@@ -134,7 +135,7 @@ def detail_table(size: int, rows: list[Row]) -> list[str]:
     table = [[f"on {size} ranks", "ms ", "waiting", "MB sent", "effect on training"]]
     for row, ms in zip(rows, _milliseconds(rows), strict=True):
         waiting = f"{100 * row.waiting:.0f} %"
-        table.append([row.arguments, ms, waiting, f"{row.sent / 1e6:.1f}", row.training])
+        table.append([row.arguments, ms, waiting, megabytes(row.sent), row.training])
     return [format_table(table, "<>>><"), ""]
 
 

@@ -75,7 +75,7 @@ def main(argv: Sequence[str]) -> int:
 
 def make_parser() -> ArgumentParser:
     parser = ArgumentParser("mpitrain compare", description=DESCRIPTION)
-    defaults = {"task": "text", "methods": ",".join(default_methods()), "ranks": "4"}
+    defaults = {"task": "text", "methods": ", ".join(default_methods()), "ranks": "4"}
     training = {"steps": 300, "batch": 8, "seeds": 3, "rate": 0.0, "width": 64, "context": 64}
     timing = {"links": [], "per_node": 1, "slow": 1.0, "as_good": False, "seconds": []}
     add_options(parser, HELP, **defaults, **training, **timing, tune=False)
@@ -203,6 +203,8 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
             print(f"# {name}: {args.warnings[name]}")
         if (start := getattr(options.get("synchronizer"), "start", 0)) >= args.steps:
             print(f"# {name}: all steps are in its dense warm-up; lower start={start}")
+        if size > 1 and not runs[name][0].sent[-1]:
+            print(f"# {name}: no round ended before the final, uncounted exchange; raise --steps")
         if hasattr(options.get("synchronizer"), "gap"):
             gap = options["synchronizer"].gap(size)
             effect = f"each exchange brings the replicas {100 * gap:.0f} % closer"

@@ -7,6 +7,7 @@ from statistics import mean
 
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.compare.train import Run
+from mpitrain.utils.traffic import megabytes
 
 RunsBySize = Mapping[int, Mapping[str, list[Run]]]  # ranks -> method -> one run per seed
 SecondsBySize = Mapping[int, Mapping[str, list[float]]]  # ranks -> link -> each method's step time
@@ -21,7 +22,7 @@ def result_tables(runs: RunsBySize, unit: str) -> str:
     cells: dict[str, Callable[[int, str], str]] = {
         f"{unit}, difference from the first": loss,
         "accuracy": lambda size, name: percent([run.accuracy for run in runs[size][name]]),
-        "MB sent per rank": lambda size, name: f"{runs[size][name][0].sent[-1] / 1e6:.1f}",
+        "MB sent per rank": lambda size, name: megabytes(runs[size][name][0].sent[-1]),
     }
     return "\n".join(table(title, runs, cell) for title, cell in cells.items())
 

@@ -8,8 +8,9 @@ COLORS = {"data": "tab:olive", "forward": "tab:green", "backward": "tab:blue",
           "optimizer": "tab:purple", "checkpoint": "tab:brown", "wait": "tab:red",
           "copy": "tab:cyan"}
 TRAVELS, AWAITS = "tab:orange", "moccasin"
-MEANING = {"data": "data loading", "wait": "blocked", "copy": "copying gradients",
-           TRAVELS: "communication", AWAITS: "waiting for other ranks"}
+MEANING = {"data": "data loading", "wait": "program waits for a collective",
+           "copy": "copying gradients", TRAVELS: "collective transfers data",
+           AWAITS: "collective waits for other ranks"}
 LANES = {"buckets": "gradients", "verbs": "program's collectives", "torch": "torch.distributed"}
 
 
@@ -38,11 +39,8 @@ def draw(ranks, number, path):
     axes.invert_yaxis()
     hosts = list(dict.fromkeys(rank.host for rank in ranks))
     where = ", ".join(hosts[:4]) + (", ..." if len(hosts) > 4 else "")
-    axes.set(xlabel="milliseconds", xlim=(0, 1e3 * (end - begin)), title=f"Step {number} on "
-             f"{ranks[0].size} ranks ({where}): computation and communication")
-    if any(", row " in name for name, _ in bars):
-        axes.set_xlabel("milliseconds\nSeveral collectives can be in flight at once, so they are "
-                        "spread over several rows.")
+    axes.set(xlabel="milliseconds", xlim=(0, 1e3 * (end - begin)), title=f"Step {number} since "
+             f"the program last started, on {ranks[0].size} ranks ({where})")
     figure.legend(handles=[patches.Patch(color=color, label=MEANING.get(name, name))
                            for name, color in {**COLORS, TRAVELS: TRAVELS, AWAITS: AWAITS}.items()],
                   loc="outside lower center", ncol=5, fontsize="small")
@@ -99,6 +97,6 @@ def rows(rank, begin, end):
                  and (track != steps.PROGRAM or span.name in COLORS)]
         lane, _, place = track.removeprefix("world ").partition(": ")
         if spans and track != "steps" and lane != "control":
-            beside = f", row {int(place) + 1}" if place not in ("", "0") else ""  # several at once
+            beside = " (concurrent)" if place not in ("", "0") else ""
             found.append((f"rank {rank.rank}: {LANES.get(lane, lane)}{beside}", spans))
     return found

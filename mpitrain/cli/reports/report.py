@@ -13,10 +13,11 @@ import time
 from itertools import compress
 from pathlib import Path
 
+from mpitrain import trace
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.launcher import history, why
-from mpitrain.cli.reports import curve, read, repeats, restarts
+from mpitrain.cli.reports import curve, picture, read, repeats, restarts
 from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
 from mpitrain.cli.reports.summary import stream, summarize
 from mpitrain.cli.reports.traffic import traffic
@@ -25,7 +26,7 @@ from mpitrain.executors.watchdog import arrivals
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.progress import duration, metric
-from mpitrain.utils.traffic import Traffic
+from mpitrain.utils.traffic import Traffic, megabytes
 
 SHOWN = 6   # rows of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
@@ -154,7 +155,7 @@ def ddp(ranks):
     if not found:
         return []
     lines = ["", f"DistributedDataParallel on {ranks[0].size} rank{'s' * (ranks[0].size > 1)}, "
-             f"{found['nbytes'] / 1e6:.2f} MB of gradients"]
+             f"{megabytes(found['nbytes'], 2)} MB of gradients"]
     if "traffic" in ranks[0].facts:  # of mt.register_compression or mt.register_synchronizer
         sizes = Traffic(*ranks[0].facts["traffic"]["nbytes"], 0, 0, 0, 0)
         lines.append(f"up to its last recorded step, rank {ranks[0].rank} {sizes}")
@@ -168,7 +169,7 @@ def ddp(ranks):
 
 def time_of_steps(ranks):
     """Return a row for each rank: the medians of where its steps' time went."""
-    lines = ["", f"{'median ms':10} {'steps':>6} {'step':>9} {'compute':>9} {'exposed':>9} "
+    lines = ["", f"{'median ms':10} {'traced':>6} {'step':>9} {'compute':>9} {'exposed':>9} "
              f"{'data':>9} {'checkp.':>9} {'other':>9} {'hidden':>9}"]
     missing = set()
     for rank in ranks:
@@ -185,6 +186,8 @@ def time_of_steps(ranks):
         lines.append(f"rank {rank.rank:<5} {len(found):>6} " + " ".join(
             f"{'n/a':>9}" if name in absent else f"{1e3 * figure:9.2f}"
             for name, figure in figures.items()))
+    lines.append(f"traced: steps measured; 2 to {trace.KEPT} of a start, then every tenth, after "
+                 f"{10 * trace.KEPT} every hundredth, and so on")
     lines.append("exposed: waiting for communication; hidden: communication overlapped with other "
                  "work; checkp.: a mean")
     return lines + [f"n/a: {why}" for name, why in NOT_MEASURED.items() if name in missing]
@@ -198,7 +201,7 @@ def layout(ranks):
     tried = "; ".join(f"{schedule} in {buckets}: {1e3 * seconds:.2f} ms"
                       for schedule, buckets, seconds in found["tried"])
     return ["", f"gradients were reduced with schedule {found['schedule']} in {found['buckets']} "
-            f"bucket{'s' * (found['buckets'] != 1)} ({found['nbytes'] / 1e6:.2f} MB in total)"
+            f"bucket{'s' * (found['buckets'] != 1)} ({megabytes(found['nbytes'], 2)} MB in total)"
             + (f", autotuned in the first steps ({tried})" if tried else "")]
 
 
@@ -211,14 +214,17 @@ def moved(ranks):
     if not found:
         return ["", f"communication of rank {ranks[0].rank}: not measured; no collective "
                 "used mpitrain's backend"]
-    rows = [(*one[:5], f"{one.nbytes / 1e6:.2f}",
+    names = {f"world {lane}": name for lane, name in picture.LANES.items()}
+    rows = [(names.get(one.lane, one.lane.removeprefix("world ")), one.collective, one.link,
+             one.algorithm.replace(" through slots", ""), one.operations, megabytes(one.nbytes, 2),
              f"{one.nbytes / one.seconds / 1e9:.3f}" if one.seconds else "")
             for one in found[:SHOWN]]
     head = "channel", "collective", "through", "algorithm", "calls", "MB", "GB/s"
-    lines = ["", f"communication of rank {ranks[0].rank}", format_table([head, *rows], "<<<<")]
+    lines = ["", f"traced communication of rank {ranks[0].rank}",
+             format_table([head, *rows], "<<<<")]
     rest = found[SHOWN:]
     if rest:
-        lines.append(f"and {len(rest)} more rows, {sum(one.nbytes for one in rest) / 1e6:.2f} MB")
+        lines.append(f"and {len(rest)} more rows, {megabytes(sum(one.nbytes for one in rest))} MB")
     return [*lines, "GB/s: buffer bytes divided by the time in flight, which includes waiting for "
             "slower ranks"]
 

@@ -349,3 +349,16 @@ def threads():
     count = torch.get_num_threads()
     yield
     torch.set_num_threads(count)
+
+
+def test_a_row_in_which_no_round_ends_gets_a_note(capsys):
+    words = ["compare", "--task=digits", "--steps=2", "--seeds=1", "--ranks=2"]
+    assert main([*words, "--methods=diloco,diloco(every=2)"]) == 0
+    notes = [line for line in capsys.readouterr().out.splitlines() if "no round" in line]
+    assert len(notes) == 1 and notes[0].startswith("# diloco: ")
+
+
+def test_the_help_breaks_no_name_of_a_method(capsys):
+    with pytest.raises(SystemExit):
+        main(["compare", "-h"])
+    assert set(methods.default_methods()) <= set(capsys.readouterr().out.replace(",", " ").split())

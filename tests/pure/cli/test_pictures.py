@@ -72,6 +72,7 @@ def rank(number, leaves):
         Span("steps", "step", 0.0, 1.0, {"step": 1}),
         Span("program", "forward", 0.0, 0.5, {}),
         Span("world buckets: 0", "bucket 0", leaves, 0.9, bucket),
+        Span("world buckets: 1", "bucket 1", leaves, 0.9, bucket | {"place": 8}),
     ]
     return Rank(number, 2, "n1", [], spans)
 
@@ -84,7 +85,8 @@ def test_a_step_names_its_rows_and_nothing_travels_before_the_last_rank_has_come
         (0.8, 0.9, picture.TRAVELS),
     ]
     found = texts(lambda path: picture.draw(ranks, 1, path))
-    for said in ("Step 1 on 2 ranks (n1)", "rank 1: gradients", "milliseconds", "for other ranks"):
+    assert "Step 1 since the program last started, on 2 ranks (n1)" in found
+    for said in ("rank 1: gradients (concurrent)", "milliseconds", "collective waits for other"):
         assert said in found
 
 

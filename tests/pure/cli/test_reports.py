@@ -329,3 +329,19 @@ def test_the_picture_shows_a_step_of_median_length_or_the_one_asked_for(tmp_path
         picture.window(ranks, 40)
     picture.draw(ranks, 3, tmp_path / "a.png")
     assert (tmp_path / "a.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_report_explains_its_step_count_and_uses_standard_terms(tmp_path, capsys):
+    recorded(tmp_path)
+    file = tmp_path / "rank-0.json"
+    text = file.read_text().replace("buckets", "verbs").replace("x 1000", "x 10")
+    file.write_text(text.replace('"ring"', '"direct through slots"'))
+    assert report.main([str(tmp_path)]) == 0
+    page = " ".join(capsys.readouterr().out.split())
+    assert "median ms traced" in page and "2 to 300 of a start, then every tenth" in page
+    assert "program's collectives all_reduce shared memory direct 12 0.00048 " in page
+
+
+@pytest.mark.parametrize("sent, shown", [(0, "0.0"), (20, "0.000020"), (12_345, "0.012")])
+def test_little_traffic_is_not_rounded_to_zero(sent, shown):
+    assert report.sent([{"traffic": {"sent": sent}}]) == [f"sent {shown} MB"]
