@@ -5,6 +5,7 @@ A CHECKPOINT is a path to one, or to a directory of them, whose newest sound one
 
 import argparse
 import contextlib
+import glob
 import importlib.util
 import json
 import os
@@ -19,6 +20,8 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.verify import verify_blocks, verify_file
 from mpitrain.config import nearest
 from mpitrain.errors import CheckpointError, Damaged, Unreadable, UsageError
+
+NO_CHECKPOINT = "holds no checkpoint of mt.Checkpoints; Transformers and Lightning write their own"
 
 
 def main(argv):
@@ -43,7 +46,12 @@ def ls(argv):
     """List the checkpoints of a directory, newest first, and whether they can be opened."""
     arguments = _parser("ls", ls, "directory").parse_args(argv)
     directory = Directory(existing(arguments.directory))
-    print(f"{'step':>10} {'size':>10} {'ranks':>5} {'mode':<8} {'created':<20} state")
+    if not directory.checkpoints():
+        print(f"{directory.path!r} {NO_CHECKPOINT}", file=sys.stderr)
+        foreign = glob.glob("checkpoint*", root_dir=directory.path)  # a new run is no error
+        return 1 if foreign else 0
+    print(f"{'step':>10} {'size':>10} {'ranks':>5} {'mode':<8} {'created':<20} "
+          "state (sealed = completely written)")
     abandoned = directory.abandoned()
     for step, name in directory.checkpoints():
         marks = ", pinned" * directory.pinned(step) + ", abandoned" * (name in abandoned)
@@ -221,15 +229,13 @@ COMMANDS = {command.__name__: command
 def opened(path):
     """Return the Index of a CHECKPOINT."""
     path = existing(path)
-    if step_of(os.path.basename(path.rstrip("/"))) is not None or not os.path.isdir(path):
-        return open_index(path)
     damage = None
     for one in _each(path):
         try:
             return open_index(one)
         except Damaged as error:
             damage = damage or error
-    raise damage or UsageError(f"{path!r} holds no checkpoint")
+    raise damage
 
 
 def verified(path):
@@ -253,7 +259,6 @@ def readable(nbytes):
         if nbytes < 1024 or unit == "GiB":
             return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"
         nbytes /= 1024
-    return None
 
 
 def _each(path):
@@ -263,7 +268,7 @@ def _each(path):
     directory = Directory(path)
     found = [directory.file(name) for _, name in directory.checkpoints()]
     if not found:
-        raise UsageError(f"{path!r} holds no checkpoint")
+        raise UsageError(f"{path!r} {NO_CHECKPOINT}")
     return found
 
 

@@ -5,7 +5,6 @@ check is then a function of those Facts. So every check can be shown to fail: te
 What needs several ranks is in `checks`: mpirun -n N mpitrain doctor --mpi.
 """
 
-import argparse
 import importlib.metadata
 import importlib.util
 import json
@@ -15,7 +14,7 @@ import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
 
-from mpitrain import config
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.doctor import installation, pointers
 from mpitrain.cli.doctor.finding import Finding
 from mpitrain.runtime import launch
@@ -204,9 +203,9 @@ def check_native(facts):
         return "PASS", f"the native library is loaded{without}", ""
     if facts.mpi_error:
         return "WARN", f"not known: {facts.native}", "see the check 'mpi library'"
-    remedy = "" if facts.compiler else "install a C compiler, then "
-    return ("WARN", f"no native library: {facts.native}", f"{remedy}{resources.how_to_build()}; "
-            "without it the Python executor does everything, slower, and overlaps less")
+    remedy = "check that the C compiler works" if facts.compiler else "install a C compiler"
+    return ("WARN", f"no native library: {facts.native}",
+            f"{remedy}, then {resources.how_to_build()}; without it communication is slower")
 
 
 def check_torch(facts):
@@ -280,7 +279,7 @@ def examine(facts):
 
 def main(argv):
     """Print the findings; return 0 if none is FAIL, else 1."""
-    parser = argparse.ArgumentParser(prog="mpitrain doctor", description="check this environment")
+    parser = Parser(prog="mpitrain doctor", description="check this environment")
     parser.add_argument("--json", action="store_true", help="print facts and findings as JSON")
     parser.add_argument("--mpi", action="store_true", help="compare the ranks of this job: mpirun "
                         "-n 4 mpitrain doctor --mpi, or mpitrain launch -n 4 -m mpitrain doctor "
@@ -289,8 +288,7 @@ def main(argv):
     parser.add_argument("--transport-timeout", type=int, default=pointers.SECONDS,
                         metavar="SECONDS", help="with --mpi on GPUs: time limit for the trial of "
                         "each transport (default %(default)s); 0 skips the trials")
-    arguments, unknown = parser.parse_known_args(argv)
-    config.check_names(unknown, parser._option_string_actions)
+    arguments = parser.parse(argv)
     if arguments.mpi:
         from mpitrain.cli.doctor import checks, facts
 

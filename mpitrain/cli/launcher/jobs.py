@@ -3,11 +3,11 @@
 No rights in the batch system are needed, only the directory.
 """
 
-import argparse
 import os
 import time
 
 from mpitrain import config
+from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher import history, logs, why
 from mpitrain.errors import UsageError
 from mpitrain.runtime import records
@@ -20,7 +20,7 @@ OF_A_RUN = ("logs", "rank.0", "batch-job", "preflight")  # the last two exist be
 
 def main(argv):
     """Run `mpitrain jobs VERB RUN`; return its exit code. Raises UsageError."""
-    parser = argparse.ArgumentParser(prog="mpitrain jobs", description=__doc__)
+    parser = Parser(prog="mpitrain jobs", description=__doc__)
     parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
                         help="status: progress and outcome; tail: the last output of a rank; why: "
                         "the last activity of each rank; stop: save and exit at the next step; "
@@ -30,8 +30,7 @@ def main(argv):
     parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")
     parser.add_argument("--after-checkpoint", action="store_true",
                         help="no effect: stop always saves")
-    options, unknown = parser.parse_known_args(argv)
-    config.check_names(unknown, parser._option_string_actions)
+    options = parser.parse(argv)
     config.check_names([options.verb], VERBS, what="verb")
     _check(options.run)
     VERBS[options.verb](options)
@@ -63,7 +62,7 @@ def status(run, now):
     step, seconds = outcome.read_saved(run)
     seen = records.Reader(run).look()
     hosts = sorted({process.host for process in seen.processes.values()})
-    state = f"{left.verdict} (exit code {left.code}): {left.why}" if left else (
+    state = f"{left.verdict} (exit code {left.code}): {left.why}".rstrip(": ") if left else (
         f"{outcome.state(run)}, or lost")
     lines = [f"outcome   {state}", f"saved     step {step}, {seconds:.1f} s a save",
              f"starts    {len(began)}" + f", from step {', '.join(map(str, began))}" * bool(began),
@@ -73,7 +72,7 @@ def status(run, now):
         lines.append(f"restarts  {len(restarts)}, the last because {restarts[-1].cause}")
     pages = why.pages(run)
     steps = {rank: page["step"] for rank, page in pages.items() if page.get("step") is not None}
-    if steps:
+    if steps and not (left and len(seen.ended) == len(seen.processes)):  # pages lag behind the end
         last = max(page["time"] for page in pages.values())
         lines.append(f"last seen step {min(steps.values())} to {max(steps.values())}, "
                      f"{max(0.0, now - last):.0f} s ago")

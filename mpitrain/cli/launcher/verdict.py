@@ -4,8 +4,6 @@ The ranks know best whether all steps are done. Where they left nothing, a rank 
 lost is a reason to run the job again, an exception of the program is not.
 """
 
-import sys
-
 from mpitrain.cli.launcher.output import say
 from mpitrain.runtime import records, relay
 from mpitrain.runtime.cause import SIGNAL
@@ -33,15 +31,16 @@ def settle(job, code, restarted=False):
     asked = acted_on(request, bool(heeded) or not job.records.processes,
                      outcome.noted(job.run_dir, outcome.EXIT_CODE))
     if code == 0 and left is None and step and request and asked:
-        print(f"mpitrain launch: stopped as asked; step {step} is saved, the same command resumes",
-              file=sys.stderr, flush=True)
+        say(f"stopped as asked; step {step} is saved, the same command resumes")
     if code == 0 and left is None and request and not asked:
-        print("mpitrain launch: the program did not act on the request to stop and has finished; "
-              "one that stops early exits with code 75 or 76", file=sys.stderr, flush=True)
+        say("the program did not act on the request to stop and has finished; "
+            "one that stops early exits with code 75 or 76")
     if code == 0 and left is None and not restarted and outcome.was_idle(job.run_dir):
-        print(f"mpitrain launch: no step after {step}, which was loaded, has been saved: to train "
-              "further, raise the number of steps or epochs; for a new run, use a new checkpoint "
-              "directory", file=sys.stderr, flush=True)
+        last = (records.steps_at_end(job.run_dir, 0) or {}).get("last_step", step)
+        advice = f"the next start repeats those up to {last}; save at the end" if last > step else (
+            "if the program trained, save at its end; if not, raise the number of steps or epochs, "
+            "or use a new checkpoint directory for a new run")  # steps of plain DDP are not counted
+        say(f"no step after {step}, which was loaded, has been saved: {advice}")
     size = len(job.records.processes)
     if code == 0 and not (request or asked) and records.ended_alone(job.run_dir, size):
         say(f"none of the {size} ranks joined a group, so they ran as independent copies; to "
@@ -59,7 +58,7 @@ def settle(job, code, restarted=False):
         say(f"no space is left in {str(job.run_dir)!r}, so its logs and records are incomplete; "
             f"the outcome is {result.verdict}")
     if result != first:
-        print(f"mpitrain launch: {result.why}", file=sys.stderr, flush=True)
+        say(result.why)
     return code or result.code
 
 

@@ -260,3 +260,12 @@ def test_damage_is_one_line_and_exit_code_1(tmp_path, capsys):
     (tmp_path / "step-00000001.h5").write_bytes(b"nothing")
     code, printed = called(capsys, "show", tmp_path / "step-00000001.h5")
     assert code == 1 and len(printed.err.splitlines()) == 1
+
+
+def test_ls_explains_its_state_and_an_empty_list(made, tmp_path, capsys):
+    assert "sealed = completely written" in called(capsys, "ls", made)[1].out
+    assert inspect.main(["ls", str(tmp_path)]) == 0
+    assert "holds no checkpoint" in capsys.readouterr().err
+    (tmp_path / "checkpoint-500").mkdir()
+    assert inspect.main(["ls", str(tmp_path)]) == 1
+    assert "Transformers" in capsys.readouterr().err

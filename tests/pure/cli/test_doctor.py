@@ -88,11 +88,7 @@ def test_where_mpi_does_not_start_torch_is_looked_for_all_the_same(monkeypatch):
         (doctor.main, ["--bogus"], r"unknown option '--bogus'; choose one of"),
         (doctor.main, ["--jsn"], r"unknown option '--jsn'; did you mean '--json'\?"),
         (jobs.main, ["statuss", "run"], r"unknown verb 'statuss'; did you mean 'status'\?"),
-        (
-            jobs.main,
-            ["why", "run", "--rnk=1"],
-            r"unknown option '--rnk=1'; did you mean '--rank'\?",
-        ),
+        (jobs.main, ["why", "run", "--rnk=1"], r"unknown option '--rnk'; did you mean '--rank'\?"),
     ],
 )
 def test_an_unknown_word_is_answered_with_the_nearest(command, words, told):
@@ -106,3 +102,9 @@ def test_a_library_that_does_not_initialise_is_a_finding_not_a_crash(monkeypatch
     monkeypatch.setattr(doctor, "PROBE", "import time; time.sleep(60)")
     monkeypatch.setattr(doctor, "PROBE_SECONDS", 0.5)
     assert "did not return" in doctor._probe()["mpi_error"]
+
+
+@pytest.mark.parametrize("compiler, advice", [("", "install a"), ("/bin/cc", "check that the")])
+def test_without_the_native_library_the_advice_begins_with_the_compiler(compiler, advice):
+    facts = dataclasses.replace(SOUND, native="it does not exist", compiler=compiler)
+    assert doctor.check_native(facts)[2].startswith(f"{advice} C compiler")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.cli.launcher import limit, verdict
+from mpitrain.cli.launcher import jobs, limit, verdict
 from mpitrain.runtime import launch
 from mpitrain.runtime.cause import Cause
 from mpitrain.runtime.preemption import outcome
@@ -213,3 +213,21 @@ def test_the_end_of_a_job_is_read_as_each_batch_system_prints_it():
     assert limit.of_qstat("    Resource_List.ncpus = 4\n", 0) is None
     assert limit.of_bjobs("1:30 L\n", 1000) == 1000 + 5400
     assert limit.of_bjobs("-\n", 0) is None
+
+
+def test_a_resumed_run_that_trained_without_saving_is_advised_to_save(tmp_path, capsys):
+    verdict.begin(tmp_path)
+    outcome.correct_start(tmp_path, 120)
+    (tmp_path / "ended.0").write_text('{"steps": {"from_step": 120, "last_step": 150}}')
+    records = SimpleNamespace(processes={}, failures={})
+    verdict.settle(SimpleNamespace(run_dir=tmp_path, ending=None, first=None, records=records), 0)
+    printed = capsys.readouterr().err
+    assert "up to 150; save" in printed and "raise" not in printed
+
+
+def test_the_status_of_a_finished_run_has_no_empty_reason_and_no_stale_step(tmp_path, monkeypatch):
+    monkeypatch.setattr(jobs.why, "pages", lambda _: {0: {"step": 932, "time": 0.0}})
+    assert "last seen step 932" in jobs.status(tmp_path, 1.0)[-1]
+    outcome.write(tmp_path, outcome.Outcome(outcome.DONE, ""))
+    lines = jobs.status(tmp_path, 1.0)
+    assert lines[0].endswith("done (exit code 0)") and "932" not in "".join(lines)
