@@ -5,6 +5,7 @@ functions. The manual's page on torch.distributed says which program gets which 
 """
 
 import os
+import warnings
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import cache
@@ -34,6 +35,7 @@ def register_backend() -> None:
     os.register_at_fork(after_in_child=_restore_defaults)
     if launch.by_mpi() and not dist.is_mpi_available():
         c10d.offer_mpi(ProcessGroupMPI)
+        warnings.filterwarnings("ignore", "For MPI backend, world_size")  # ours checks the values
     if launch.started_by_mpitrain():
         _replace_default("cpu")  # Lightning looks it up before `init_process_group`
         _wrap_gloo_only_functions()  # before the program imports them by name
