@@ -257,5 +257,6 @@ def misread(text):
     if not re.fullmatch(r"\d+:\d\d", text):
         return ""
     first, second = map(int, text.split(":"))
-    return (f"--time={text} is {first} h {second} min here; to Slurm's own commands it is {first} "
-            f"min {second} s. Write {text}:00, or {first // 60}:{first % 60:02}:{second:02}")
+    return (f"warning: --time={text} requests {first} h {second} min, but sbatch and the TOML key "
+            f"`time` read it as {first} min {second} s; write --time={text}:00 for hours or "
+            f"--time={first // 60}:{first % 60:02}:{second:02} for minutes")
