@@ -1,4 +1,4 @@
-"""Render every template and every site anew: jobs/rendered/ and jobs/slurm/train.sbatch.
+"""Write one script per scheduler into jobs/rendered/, and jobs/slurm/train.sbatch.
 
     python jobs/render.py
 
@@ -13,10 +13,12 @@ from mpitrain.cli.submit.main import read, site_file
 JOBS = Path(__file__).resolve().parent
 EXAMPLE = JOBS / "train_text.toml"
 PLAIN = "slurm/train.sbatch"      # the one to be edited by hand
+KEPT = (PLAIN, "rendered/train-generic-infiniband.sbatch", "rendered/train-generic-pbs.pbs",
+        "rendered/train-generic-lsf.lsf", "rendered/train-local.sh")
 
 
 def scripts():
-    """Return {path below jobs/: text} of everything that is kept rendered."""
+    """Return {path below jobs/: text} of every site and template, all of which tests check."""
     found = {PLAIN: text("generic-infiniband", script=f"jobs/{PLAIN}")}
     for path in sorted((JOBS / "sites").glob("*.toml")):
         end = plan.TEMPLATES[read(path)["scheduler"]][1]
@@ -39,4 +41,5 @@ def text(site, kind="train", script="", explain=False):
 if __name__ == "__main__":
     (JOBS / "rendered").mkdir(exist_ok=True)
     for name, content in scripts().items():
-        (JOBS / name).write_text(content)
+        if name in KEPT:
+            (JOBS / name).write_text(content)

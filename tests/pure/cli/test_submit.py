@@ -28,10 +28,10 @@ ASK = ["submit", str(JOBS / "train_text.toml"), "--nodes", "2", "--time", "4:00:
 
 
 def test_every_rendering_is_the_one_that_is_kept():
-    kept = {name: (JOBS / name).read_text() for name in SCRIPTS if (JOBS / name).exists()}
-    assert kept == SCRIPTS, "run: python jobs/render.py"
+    kept = {name: (JOBS / name).read_text() for name in render.KEPT}
+    assert kept == {name: SCRIPTS[name] for name in kept}, "run: python jobs/render.py"
     assert {path.name for path in (JOBS / "rendered").iterdir()} == {
-        Path(name).name for name in SCRIPTS if name.startswith("rendered")
+        Path(name).name for name in kept if name.startswith("rendered")
     }
 
 
@@ -44,13 +44,15 @@ def test_every_template_is_rendered():
 
 @pytest.mark.few(4)
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_bash_and_shellcheck_accept_it(name):
-    subprocess.run(["bash", "-n", JOBS / name], check=True)
+def test_bash_and_shellcheck_accept_it(name, tmp_path):
+    script = tmp_path / Path(name).name
+    script.write_text(SCRIPTS[name])
+    subprocess.run(["bash", "-n", script], check=True)
     shellcheck = shutil.which("shellcheck")
     if not shellcheck:
         assert "CI" not in os.environ, "shellcheck is missing: apt-get install shellcheck"
         pytest.skip("shellcheck is not installed: apt-get install shellcheck")
-    subprocess.run([shellcheck, "--severity=warning", JOBS / name], check=True)
+    subprocess.run([shellcheck, "--severity=warning", script], check=True)
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -170,7 +172,8 @@ def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
     assert main([*ASK[1:], "--site", "lumi", "--time", "4:30", "--print"]) == 0
     out, err = capsys.readouterr()
     assert "--time=04:30:00\n" in out
-    assert "--time=4:30 is 4 h 30 min here; to Slurm's own commands it is 4 min 30 s" in err
+    assert "requests 4 h 30 min, but sbatch and the TOML key `time` read it as 4 min 30 s" in err
+    assert "--time=4:30:00 for hours or --time=0:04:30 for minutes" in err
 
 
 @pytest.mark.parametrize(
