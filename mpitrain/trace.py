@@ -109,7 +109,7 @@ def kept(number):
 
 
 def span(name, **about):
-    """Return a context manager that records how long its block takes; free where nothing is on."""
+    """Return a context manager that records its block as `name` while a trace is on. Local."""
     return _Span(name, about) if on else _nothing
 
 

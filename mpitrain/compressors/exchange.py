@@ -38,6 +38,7 @@ def two_step(
 ) -> ExchangeSteps:
     """Average `values` with a compressed reduce-scatter and a compressed all-gather.
 
+    `codec` encodes them; `residual`, `segments` and `ctx` are those of the compressor's exchange.
     Source: Megatron-LM (32-bit reduction of 16-bit messages); torchft (quantized collectives).
     """
     bounds, answer = _cached_bounds(values.numel(), ctx.size, codec.unit), mean_compressor(codec)

@@ -1,25 +1,22 @@
-"""docs/api.md lists every public name, and its docstrings explain every argument."""
+"""docs/api.md is current and lists every public name, whose docstrings explain every argument."""
 
+import ast
 import inspect
 import pkgutil
 import re
+import runpy
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-import yaml
 
 import mpitrain as mt
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "api.md").read_text()
-ENTRIES = re.findall(r"^::: (\S+)$", PAGE, re.MULTILINE)
-
-
-def is_rendered(member):
-    """Apply the member filters of mkdocs.yml."""
-    plugins = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["plugins"]
-    filters = plugins[-1]["mkdocstrings"]["handlers"]["python"]["options"]["filters"]
-    return not any(re.search(pattern.removeprefix("!"), member) for pattern in filters)
+API = SimpleNamespace(**runpy.run_path(str(ROOT / "docs" / "api.py")))
+ENTRIES = [f"mpitrain.{name}" for names in API.SECTIONS.values() for name in names.split()]
+# The adapters take seconds to import.
+IMPORTED = [entry for entry in ENTRIES if not re.search("transformers|lightning|errors", entry)]
 
 
 def unexplained(function, context=""):
@@ -36,21 +33,30 @@ def unexplained(function, context=""):
     ]
 
 
-def test_every_public_name_has_an_entry_and_is_in_the_table():
-    table = "\n".join(line for line in PAGE.splitlines() if line.startswith("|"))
-    for name in set(mt.__all__) - {"__version__"}:
-        assert f"mpitrain.{name}" in ENTRIES
-        assert f"`{name}`" in table
+def test_the_page_follows_the_docstrings():
+    assert API.PAGE.read_text() == API.render(), "run: python docs/api.py"
 
 
-@pytest.mark.parametrize("entry", [entry for entry in ENTRIES if entry != "mpitrain.errors"])
-def test_every_argument_is_explained(entry):
+def test_every_public_name_and_whatever_a_guide_imports_has_an_entry():
+    guides = "\n".join(page.read_text() for page in [ROOT / "README.md", *ROOT.glob("docs/*.md")])
+    imports = re.findall(r"from (mpitrain\.[\w.]+) import (\w+(?:, \w+)*)", guides)
+    names = {f"{module}.{name}" for module, names in imports for name in names.split(", ")}
+    names |= {f"mpitrain.{name}" for name in mt.__all__ if name != "__version__"}
+    assert {"mpitrain.lightning.last_checkpoint"} < names <= set(ENTRIES)
+
+
+@pytest.mark.parametrize("entry", IMPORTED)
+def test_every_argument_is_listed_and_explained(entry):
     value = pkgutil.resolve_name(entry)
-    if value.__name__ not in ("Communicator", "Work", "Bound"):  # no program constructs these
+    if value.__name__ not in API.RETURNED:
+        listed = ast.parse(f"def f{API.signature(API.find(entry))}: ...")
+        names = {node.arg for node in ast.walk(listed) if isinstance(node, ast.arg)}
+        assert names == set(inspect.signature(value).parameters)
         assert unexplained(value) == []
-    if inspect.isclass(value) and f"{entry}\n    options: {{members: false}}" not in PAGE:
+    if inspect.isclass(value) and not API.is_dataclass(API.find(entry)):
         for name, member in vars(value).items():
-            if inspect.isroutine(member) and is_rendered(name):
+            if inspect.isroutine(member) and not API.INTERNAL.fullmatch(name):
+                assert f"`.{name}" in API.summary(entry)
                 assert unexplained(getattr(value, name), inspect.getdoc(value)) == [], name
 
 

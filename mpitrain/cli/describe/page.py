@@ -1,4 +1,4 @@
-"""docs/collectives.md, made from the table: `mpitrain draw --docs > docs/collectives.md`.
+"""The manual's page on collective algorithms, made from the table: `mpitrain draw --docs`.
 
 What an algorithm is for, its cost, limits and source stand in its module and its docstring, and
 nowhere else; its rounds and messages are those of its proof.

@@ -1,22 +1,23 @@
-"""docs/collectives.md and the commands that show the table."""
-
-from pathlib import Path
+"""The page on collective algorithms and the commands that show the table."""
 
 import pytest
 
 from mpitrain import cli
 from mpitrain.cli.describe import prove
-from mpitrain.cli.describe.page import docstring, page
+from mpitrain.cli.describe.page import docstring
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.algorithm import Algorithm
 
 ROWS = [row for rows in TABLE.values() for row in rows.values()]
 
 
-def test_the_page_is_what_the_table_says():
-    """If not: `mpitrain draw --docs > docs/collectives.md`."""
-    written = Path(__file__).resolve().parents[3] / "docs" / "collectives.md"
-    assert written.read_text() == page()
+def test_the_page_has_a_line_in_the_overview_and_a_drawing_for_every_row(capsys):
+    assert cli.main(["draw", "--docs"]) == 0
+    overview, *sections = capsys.readouterr().out.split("\n### ")
+    drawn = {section.partition("\n")[0] for section in sections if "```" in section}
+    assert drawn == {f"{row.collective} {row.name}" for row in ROWS}
+    assert all(f"| {row.collective} | {row.name} |" in overview for row in ROWS)
+    assert "| all_reduce | ring | 6, 1.5 M |" in overview  # 2 (P - 1) rounds of M / P bytes
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.collective}-{row.name}")

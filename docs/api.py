@@ -1,0 +1,143 @@
+"""Writes api.md from the docstrings: python docs/api.py.
+
+It parses the sources, so it needs neither torch nor the frameworks. For the site, `hooks.py` asks
+for the same page with mkdocstrings' directives in place of the summaries.
+"""
+
+import ast
+import copy
+import re
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+
+PAGE = Path(__file__).resolve().with_suffix(".md")
+HEAD = """# Python API
+
+<!-- Generated from the docstrings: python docs/api.py -->
+
+`mt` is `import mpitrain as mt`. The site that `make docs` builds explains every argument, as does
+`help()`. All ranks must make a *collective* call, in the same order; any rank may make a *local*
+call alone. Other modules are internal, but the import paths of earlier releases still work.
+"""
+TAIL = """## Horovod
+
+`import mpitrain.horovod as hvd` replaces `horovod.torch`, with its `init`, collectives, process
+sets, `DistributedOptimizer` and `Compression`. See [the differences](horovod.md).
+"""
+SECTIONS = {  # names below `mpitrain`
+    "Initialization": "init shutdown is_initialized",
+    "Communication": "Communicator executors.engine.lane.Work comm.lanes.Bound",
+    "Training": "DistributedOptimizer utils.traffic.Traffic LARS LAMB Lion Signum SyncBatchNorm "
+    "average_parameters broadcast_parameters broadcast_optimizer_state",
+    "DDP and FSDP2 models": "register_compression register_synchronizer DDPState FSDPState",
+    "Transformers and Lightning": "transformers.train lightning.MPITrainStrategy "
+    "lightning.last_checkpoint",
+    "Data": "Sampler HDF5Dataset data.Seeded Loop check_data",
+    "Checkpoints and preemption": "Checkpoints should_stop Ending note_step",
+    "Logging": "record Progress trace.span",
+    "Compressors": "BF16 FP16 Int8 Int4 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "
+    "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",
+    "Synchronizers": "LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip Stale SSP Backup ASP "
+    "MajorityVote OneBitAdam LASG",
+    "Errors": "errors",
+}
+RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed
+INTERNAL = re.compile(  # members that only mpitrain calls
+    "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict|empty_shards"
+    "|follow|follow_scheduler|follow_state|exchange|forward|listen|.*communication_state"
+)
+SCOPE = re.compile("Collective|Local[.:]|All ranks must|.* are collective")
+Definition = ast.Module | ast.ClassDef | ast.FunctionDef
+
+
+@cache
+def find(path: str) -> Definition:
+    """Return the definition of a dotted name, following imports."""
+    stem = PAGE.parents[1].joinpath(*path.split("."))
+    for file in stem.with_suffix(".py"), stem / "__init__.py":
+        if file.is_file():
+            return ast.parse(file.read_bytes())
+    module, name = path.rsplit(".", 1)
+    for node in ast.walk(find(module)):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name == name:
+            return node
+        if isinstance(node, ast.ImportFrom) and any(alias.name == name for alias in node.names):
+            return find(f"{node.module}.{name}")
+    raise LookupError(f"{module} has no {name!r}; update SECTIONS")
+
+
+def members(path: str) -> dict[str, Definition]:
+    """Return the documented members that a program uses. Of methods, it only sets the options."""
+    node = find(path.replace("DDPState", "optim.registered.RegisteredMethod"))  # it inherits them
+    if isinstance(node, ast.FunctionDef) or is_dataclass(node) or path.endswith("Strategy"):
+        return {}
+    defined = [x for x in node.body if isinstance(x, ast.ClassDef | ast.FunctionDef)]
+    return {x.name: x for x in defined if ast.get_docstring(x) and not INTERNAL.fullmatch(x.name)}
+
+
+def is_dataclass(node: Definition) -> bool:
+    return isinstance(node, ast.ClassDef) and has_decorator(node, "dataclass")
+
+
+def has_decorator(node: ast.ClassDef | ast.FunctionDef, name: str) -> bool:
+    return any(name in ast.unparse(decorator) for decorator in node.decorator_list)
+
+
+def signature(node: Definition) -> str:
+    """Return the parameters in parentheses, without annotations, or "" if it is not called."""
+    if isinstance(node, ast.Module) or node.name in RETURNED or has_decorator(node, "property"):
+        return ""
+    if isinstance(node, ast.FunctionDef):
+        arguments = copy.deepcopy(node.args)
+        arguments.args = [x for x in arguments.args if x.arg not in ("self", "cls")]
+        for argument in ast.walk(arguments):
+            if isinstance(argument, ast.arg):
+                argument.annotation = None
+        return f"({ast.unparse(arguments)})"
+    if is_dataclass(node):
+        fields = [ast.unparse(x) for x in node.body if isinstance(x, ast.AnnAssign)]
+        text = ", ".join(re.sub(":.*? = ", "=", x) for x in fields if "ClassVar" not in x)
+        return re.sub(r"field\(default=([^,]*),.*?\)", r"\1", f"({text})")
+    methods = (x for x in node.body if isinstance(x, ast.FunctionDef))
+    return next((signature(x) for x in methods if x.name == "__init__"), "")
+
+
+def item(name: str, node: Definition) -> str:
+    """Return a list item: the signature, the first sentence, and whether it is collective."""
+    prose = re.split(r"\n\w*:?\n ", ast.get_docstring(node) or "")[0]  # up to `Args:` or a drawing
+    first, *rest = re.split(r"(?<=\.) (?![a-z(])", " ".join(prose.split()))
+    scope = [sentence for sentence in rest if SCOPE.match(sentence)]
+    return " ".join([f"- `{name}{signature(node)}`:", first, *scope])
+
+
+def summary(path: str) -> str:
+    """Return the entry of a name for api.md."""
+    name = path.rpartition(".")[2]
+    label = f"mt.{name}" if path.count(".") == 1 else name if name in RETURNED else path
+    nested = [item(f".{member}", node) for member, node in members(path).items()]
+    return "\n    ".join([item(label, find(path)), *nested])
+
+
+def directive(path: str) -> str:
+    """Return the entry of a name for the site."""
+    constructed = path.rpartition(".")[2] not in RETURNED
+    options = {
+        "members": list(members(path)),
+        "inherited_members": list(members(path)),
+        "merge_init_into_class": constructed,
+        "show_root_full_path": constructed or path.count(".") == 1,
+    }
+    return f"::: {path}\n    options: {options}\n"
+
+
+def render(entry: Callable[[str], str] = summary) -> str:
+    """Return the page, with `entry(path)` for each name."""
+    lines = [HEAD]
+    for title, names in SECTIONS.items():
+        lines += [f"## {title}\n", *(entry(f"mpitrain.{name}") for name in names.split()), ""]
+    return "\n".join([*lines, TAIL])
+
+
+if __name__ == "__main__":
+    PAGE.write_text(render())
