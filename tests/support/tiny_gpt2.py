@@ -17,6 +17,7 @@ def write_model(folder):
     vocabulary = {token: number for number, token in enumerate(["<|endoftext|>", *LETTERS])}
     config = {"model_type": "gpt2", "vocab_size": len(vocabulary), "n_positions": POSITIONS}
     config |= {"n_embd": WIDTH, "n_layer": 1, "n_head": 2, "bos_token_id": 0, "eos_token_id": 0}
+    config["architectures"] = ["GPT2LMHeadModel"]  # TRL looks the class up by it
     (folder / "config.json").write_text(json.dumps(config))
     (folder / "vocab.json").write_text(json.dumps(vocabulary))
     (folder / "merges.txt").write_text("#version: 0.2\n")

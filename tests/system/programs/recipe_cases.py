@@ -1,0 +1,204 @@
+"""Runs and checks programs of docs/recipes.md in every rank: recipe_cases.py FOLDER TITLE...
+
+FOLDER holds the model `tiny` and `notes.txt`. Each start of a program gets new globals and a new
+`task` module, but shares the process with the others.
+"""
+
+import os
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.testing import assert_close
+
+import mpitrain as mt
+from mpitrain import cli
+from mpitrain.runtime.launch import LAUNCHERS
+
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "recipes.md").read_text()
+PROGRAMS = dict(re.findall(r"(?ms)^## (.*?)$.*?```python\n(.*?)```", PAGE))
+comm = mt.init()
+EPOCH = 512 // 16 // comm.size  # steps
+
+
+class Crash(Exception):
+    pass
+
+
+def new_task():
+    task = sys.modules["task"] = ModuleType("task")
+    exec(PROGRAMS["Your model and data"], vars(task))
+    return task
+
+
+def flat(tensors):
+    return parameters_to_vector(tensors).detach()
+
+
+def start(source, folder, crash_at=None):
+    """Run a program with `folder` for "runs"; return its globals, with its number of `updates`."""
+    names = {"__name__": "__main__", "updates": 0}
+
+    def count(optimizer, *_):
+        names["updates"] += type(optimizer) in (torch.optim.SGD, torch.optim.AdamW)
+        if names["updates"] == crash_at:
+            raise Crash
+
+    new_task()
+    source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
+    with register_optimizer_step_post_hook(count), suppress(Crash):
+        exec(source, names)
+    if names.get("writer"):
+        names["writer"].close()  # so that the steps after the last checkpoint are in the file
+    if "mesh" in names and dist.is_initialized():
+        dist.destroy_process_group()
+    comm.barrier()
+    return names
+
+
+def weights(names):
+    """Return the parameters that a start has ended with, of FSDP2 this rank's shards."""
+    model = names["net"] if "net" in names else names["trainer"].model
+    return flat(p.to_local() if "mesh" in names else p for p in model.parameters())
+
+
+def check_restarts(source, epoch=EPOCH):
+    """Check that replicas agree, a crash changes no bit, and a finished run stays as it is."""
+    whole = start(source, "whole")
+    replicas, shards = comm.all_gather_object(weights(whole)), whole.get("shards", 1)
+    assert torch.equal(replicas[comm.rank], replicas[comm.rank % shards])
+    assert start(source, "resumed", crash_at=epoch + 2)["updates"] < whole["updates"]
+    for updates in whole["updates"] - epoch, 0:
+        again = start(source, "resumed")
+        assert again["updates"] == updates
+        assert_close(weights(again), weights(whole), rtol=0, atol=0)
+    return whole
+
+
+def start_dense(source):
+    return start(source.replace('"int8"', "None"), "dense")
+
+
+def plain_torch(every=1, order=None):
+    """Train one model per rank on the batches `order`, and average them every so many steps.
+
+    SGD with momentum is linear, so averaging in every step equals averaging the gradients.
+    """
+    sampler = mt.Sampler(512, 16)
+    order = order or [list(map(int, batch)) for _ in range(2) for batch in sampler]
+    tasks = [new_task() for _ in range(comm.size)]
+    optimizers = [task.make_optimizer() for task in tasks]
+    for step, batches in enumerate(zip(*comm.all_gather_object(order), strict=True), 1):
+        for task, optimizer, batch in zip(tasks, optimizers, batches, strict=True):
+            x, y = task.dataset[batch]
+            optimizer.zero_grad()
+            task.loss_of(task.net(x), y).backward()
+            optimizer.step()
+        if step % every == 0:
+            mean = sum(flat(task.net.parameters()) for task in tasks) / comm.size
+            for task in tasks:
+                vector_to_parameters(mean.clone(), task.net.parameters())
+        if step == EPOCH:  # the save averages the ranks' momenta too
+            for states in zip(*(optimizer.state.values() for optimizer in optimizers), strict=True):
+                total = sum(state["momentum_buffer"] for state in states)
+                for state in states:
+                    state["momentum_buffer"] = total / comm.size
+    return mean
+
+
+def check_compressed(method):
+    assert 0 < method.traffic.sent < method.traffic.dense / 3
+
+
+def check_trainer(source):
+    """Return the trained model, after comparing a run without a method with `trainer.train()`."""
+    plain = start(re.sub(r"(?m)^train\(.*", "trainer.train()", source), "plain")
+    assert torch.equal(weights(start_dense(source)), weights(plain))
+    return check_restarts(source, epoch=2)["trainer"].model
+
+
+def lora(source):
+    from peft import AutoPeftModelForCausalLM
+
+    model = check_trainer(source)
+    saved = AutoPeftModelForCausalLM.from_pretrained("resumed/lora/model")
+    assert torch.equal(flat(saved.parameters()), flat(model.parameters()))
+    assert flat(p for name, p in saved.named_parameters() if "lora_B" in name).any()
+
+
+def trl(source):
+    model = check_trainer(source)
+    saved, initial = (type(model).from_pretrained(path) for path in ("resumed/sft/model", "tiny"))
+    assert torch.equal(flat(saved.parameters()), flat(model.parameters()))
+    assert not torch.equal(flat(saved.parameters()), flat(initial.parameters()))
+
+
+def accelerate(source):
+    if dist.is_initialized():
+        dist.destroy_process_group()  # Accelerate chooses another backend name than Lightning
+    check_compressed(check_restarts(source)["method"])
+    assert_close(weights(start_dense(source)), plain_torch())
+
+
+def fabric(source):
+    assert_close(weights(check_restarts(source)), plain_torch(every=4))
+
+
+def fsdp2(source):
+    check_compressed(check_restarts(source)["method"])
+    start_dense(source)
+    expected = plain_torch()
+    if comm.rank == 0:
+        command = re.search("`mpitrain (ckpt export .*?)`", PAGE)[1].replace("runs/", "dense/")
+        assert cli.main(command.split()) == 0
+        model = new_task().net
+        model.load_state_dict(torch.load("model.pt"))
+        assert_close(flat(model.parameters()), expected)
+
+
+def lightning(source):
+    """Each rank poses as a node, by its host name and the launcher's variables."""
+    alone = {}
+    for _, _, local_rank, local_size in LAUNCHERS.values():
+        if local_rank and local_rank in os.environ:
+            alone |= {local_rank: "0", local_size: "1"}
+    host = mock.patch("socket.gethostname", return_value=f"127.0.0.{comm.rank + 1}")
+    with host, mock.patch.dict(os.environ, alone):
+        trainer, dense = check_restarts(source)["trainer"], start_dense(source)
+    assert (trainer.num_nodes, trainer.num_devices, trainer.node_rank) == (comm.size, 1, comm.rank)
+    check_compressed(trainer.strategy.method)
+    sampler, order = torch.utils.data.DistributedSampler(range(512)), []
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        order += torch.utils.data.BatchSampler(sampler, 16, drop_last=False)
+    assert_close(weights(dense), plain_torch(order=order))
+
+
+def tensorboard(source):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def logged(folder, tag, purge=True):
+        log = EventAccumulator(f"{folder}/board/events", purge_orphaned_data=purge).Reload()
+        return [(event.step, event.value) for event in log.Scalars(tag)]
+
+    optimizer = check_restarts(source)["optimizer"]
+    assert len(os.listdir("whole/board/events")) == 1
+    for tag in "loss", "sent_bytes":
+        assert logged("resumed", tag) == logged("whole", tag) != logged("resumed", tag, purge=False)
+        assert [step for step, _ in logged("resumed", tag)] == list(range(1, 2 * EPOCH + 1))
+    assert sum(value for _, value in logged("resumed", "sent_bytes")) == optimizer.traffic.sent
+    check_compressed(optimizer)
+    assert_close(weights(start_dense(source)), plain_torch())
+
+
+os.chdir(sys.argv[1])
+for title in sys.argv[2:]:
+    globals()[title.split()[0].lower()](PROGRAMS[title])
+    print(f"recipe passed: {title}", flush=True)

@@ -1,0 +1,52 @@
+"""The programs of docs/recipes.md run with the real libraries; recipe_cases.py has the checks."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+LAUNCHES = {  # ranks: the recipes that share a launch, because imports take most of the time
+    2: [
+        "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
+        "Fabric",
+        "Lightning on several nodes",
+        "Accelerate",
+        "LoRA with PEFT",
+        "TRL",
+    ],
+    4: ["FSDP2"],
+}
+
+
+@pytest.fixture
+def variables(environ, tmp_path):
+    """The variables that add PEFT, TRL and TensorBoard, and keep them off the network."""
+    found = [str(path) for path in ROOT.glob(".venv/recipes/lib/python*/site-packages")]
+    if not found:
+        report = pytest.fail if "CI" in os.environ else pytest.skip
+        report("peft, trl and tensorboard are not installed: run `make recipes`")
+    paths = filter(None, [*found, environ.get("PYTHONPATH")])
+    return {"PYTHONPATH": ":".join(paths), "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
+
+
+def test_every_recipe_is_launched():
+    page = (ROOT / "docs" / "recipes.md").read_text()
+    titles = re.findall("(?m)^## (.*)", page)
+    assert set(titles) == {"Your model and data"}.union(*LAUNCHES.values())
+    assert page.count("```python") == len(titles)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ranks", LAUNCHES)
+def test_recipes_match_their_references_and_resume(run_launch, variables, tmp_path, ranks):
+    import tiny_gpt2
+
+    tiny_gpt2.write_model(tmp_path / "tiny")
+    lines = (tiny_gpt2.TEXT[start : start + 10 + start % 9] for start in range(32))
+    (tmp_path / "notes.txt").write_text("".join(line.replace("\n", " ") + "\n" for line in lines))
+    ended = run_launch(ranks, "recipe_cases.py", tmp_path, *LAUNCHES[ranks], variables=variables)
+    assert ended.code == 0, ended
+    assert "".join(ended.output).count("recipe passed") == ranks * len(LAUNCHES[ranks]), ended
+    assert "are ignored since" not in "".join(ended.errors), "torch's warning about rank and size"
