@@ -300,10 +300,7 @@ class Averaging(LocalMethod):
         """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
         tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
         if not self._anchors_equal:  # a forward pass may have changed weights on each rank
-            if tools.codecs:  # a broadcast can cost as much as dozens of compressed rounds
-                tools.meter.send(broadcast_anchors(replicas, tools.comm, if_different=True), 1)
-            else:
-                broadcast_anchors(replicas, tools.comm, if_different=False)
+            tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
             self._anchors_equal = True
         new = trainable(tools.params, (i for replica in replicas for i in replica.indices))
         regroups = bool(new) and not self._in_flight()

@@ -195,16 +195,16 @@ def flat_offsets(
     return layout
 
 
-def broadcast_anchors(replicas: Sequence[Replica], comm: Comm, if_different: bool) -> int:
+def broadcast_anchors(replicas: Sequence[Replica], comm: Comm) -> int:
     """Copy rank 0's anchors to all ranks, without a temporary copy; return the bytes. Collective.
 
-    With `if_different`, the ranks first compare checksums, and equal anchors are not sent.
+    The ranks first compare checksums, and equal anchors are not sent.
     """
     flats = [flat for replica in replicas for flat in replica.anchors.values() if flat.numel()]
     layout = [f"{flat.numel()} of {flat.dtype}" for flat in flats]
     compare([("the number of trained elements", ", ".join(layout))], comm)
     blocks = [block for flat in flats for block in flat.split(PART_BYTES // flat.element_size())]
-    if comm.size == 1 or if_different and len(set(comm.all_gather_object(_checksum(blocks)))) == 1:
+    if comm.size == 1 or len(set(comm.all_gather_object(_checksum(blocks)))) == 1:
         return 0
     for block in blocks:
         comm.broadcast(block, 0)

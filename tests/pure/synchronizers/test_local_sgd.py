@@ -5,12 +5,14 @@ import pickle
 import warnings
 from contextlib import nullcontext
 from math import sqrt
+from unittest.mock import Mock
 
 import pytest
 import torch
 from methods import batch, loss_of, network, sgd, trained, values
 
 import mpitrain as mt
+from mpitrain.comm import replicas
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.averaging import Period
@@ -562,18 +564,46 @@ def test_a_wish_to_stop_reaches_all_ranks_at_the_end_of_a_round():
     assert first == second == 8 and torch.equal(mine, other)
 
 
-def test_bits_are_compared_when_all_have_one_model():
+def test_bits_are_compared_when_all_have_one_model(monkeypatch):
+    bits = replicas.bits
+
     def program(comm):
         net = network()
         opt = mt.DistributedOptimizer(
             sgd(net.parameters()), net, comm, check_every=3, synchronizer=mt.LocalSGD(every=4)
         )
-        for step in range(8):
+        for step in range(1, 9):
             opt.zero_grad()
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
+            if compared.pop(net[0].weight, None):
+                yield step
 
-    run(2, program)
+    def recorded(names, params):
+        compared.update(dict.fromkeys(params, True))
+        return bits(names, params)
+
+    compared = {}
+    monkeypatch.setattr(replicas, "bits", recorded)
+    assert run(2, lambda comm: list(program(comm))) == [[4, 8]] * 2  # not within a round, at 3
+
+
+def test_equal_replicas_are_not_broadcast_after_synchronize():
+    def program(comm):
+        net = network()
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=2)
+        )
+        for step in range(4):
+            opt.zero_grad()
+            loss_of(net, batch(comm.rank, step)).backward()
+            opt.step()
+            if step == 1:
+                opt.synchronize()
+                comm.broadcast = Mock(wraps=comm.broadcast)
+        return comm.broadcast.call_count
+
+    assert run(3, program) == [0] * 3
 
 
 # -- what cannot be ------------------------------------------------------------------------------
