@@ -120,10 +120,15 @@ def test_the_scale_of_a_scaler_is_compared():
 
 
 def test_functions_among_the_options_are_compared_by_name():
-    def program(comm):
+    def wrap(comm, decays):
         net = torch.nn.Linear(3, 1)
-        group = {"params": net.parameters(), "decays": lambda param: param.ndim > 1}
+        group = {"params": net.parameters(), "decays": decays}
         DistributedOptimizer(torch.optim.SGD([group], lr=0.1), net, comm)
+
+    def program(comm):
+        wrap(comm, lambda param: param.ndim > 1)  # another object on each rank
+        with pytest.raises(Disagreement, match="decays.*lower.*in_place"):
+            wrap(comm, [lower, in_place][comm.rank])
 
     run(2, program)
 
