@@ -17,6 +17,8 @@ NODES ?= 2
 SLURM ?= 24.11
 # for `make test`: some suites whole, as pure 2 3 4 5 system; left out, the choice of tests/plans.py
 SUITES ?=
+# for `make test-all`: some of the PARTS of tests/plans.py
+PARTS ?= all
 
 ENVIRONMENTS = mpich openmpi
 VENV = $(if $(filter openmpi,$(MPI)),.venv-openmpi,.venv)
@@ -33,19 +35,20 @@ endif
 .DEFAULT_GOAL = install
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
-	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test
+	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test \
+	recipes figures
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
 run: $(INSTALLED)  ## train a small GPT on real text on 2 ranks; ARGS="..." for its options
 	@$(BIN)/mpitrain launch -n 2 jobs/train_text.py $(ARGS) || test $$? = 76  # stopped as asked
 
-test: $(INSTALLED)  ## what a change can break, in minutes: on 1 to 3 ranks, the commands, a batch job
+test: $(INSTALLED)  ## the quick tests, on 1 to 3 ranks; needs no root
 	@$(BIN)/python tests/run.py $(SUITES)
 
-test-all: $(INSTALLED)  ## every test there is, with both MPIs, on emulated nodes: hours; root, Debian
+test-all: $(INSTALLED) recipes  ## every suite, with both MPIs: hours; root, Debian; PARTS=all-ranks
 	@$(MAKE) install MPI=openmpi
-	@$(BIN)/python tests/run.py all
+	@$(BIN)/python tests/run.py $(PARTS)
 
 test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest: $(INSTALLED)
 	@$(BIN)/python tests/run.py $(@:test-%=%) $(ARGS)
@@ -101,6 +104,11 @@ check: $(INSTALLED)  ## ruff, formatting, mypy for new source files, and the imp
 docs: .venv-docs/.packages  ## the manual as a site, build/site/index.html; fails on a broken link
 	@NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs build
 
+figures: $(INSTALLED)  ## draw the manual's pictures from their sources in docs/figures; needs Graphviz
+	@$(BIN)/python docs/figures/draw.py
+
+recipes: .venv/recipes/.packages  ## PEFT, TRL and TensorBoard, for the tests of docs/recipes.md
+
 native: $(INSTALLED)  ## compile native/ (done by install, too, if there is a compiler)
 	@$(BIN)/python native/build.py
 
@@ -128,6 +136,13 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 	@$(PIP) install -c constraints.txt lightning rich torchdata \
 		pytorch-optimizer  # after torch, which they would fetch
 	@$(PIP) install -c constraints.txt --no-compile transformers accelerate  # little of it is imported
+	@touch $@
+
+# Not on the environment's path: Transformers and Lightning would import them in every other test.
+.venv/recipes/.packages: $(VENV)/.packages
+	@rm -rf $(@D)
+	@$(PIP) install -c constraints.txt --no-compile --no-warn-script-location --prefix $(@D) \
+		peft trl tensorboard
 	@touch $@
 
 # An environment of its own: the manual needs neither torch nor MPI.

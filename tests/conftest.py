@@ -1,18 +1,33 @@
-"""For every test: torch on one thread, so that ranks do not fight for the cores.
+"""Chooses what plain `pytest` runs, and keeps the tests cheap.
 
-`@pytest.mark.few(4)`: of a test's cases `make test` tries one in four and a landing another; the
-others are `rare`. A number without a factor in common with those of the parameters' values leaves
-each value in a case.
+Without a path, pytest runs the quick tests that need no root: those of tests/mpi with --with-mpi,
+else those of tests/pure and tests/system. The other folders run only if they are named.
 """
 
 import gc
 import os
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
+TESTS = Path(__file__).parent
+
+
+def pytest_configure(config):
+    selected = config.option.markexpr or config.option.keyword
+    if config.args_source != config.ArgsSource.ARGS and not selected:
+        config.option.markexpr = "not long"
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leave out the other folders. pytest does not ask this about paths on its command line."""
+    default = ["mpi"] if config.option.with_mpi else ["pure", "system", "test_architecture.py"]
+    if collection_path.parent == TESTS and collection_path.name not in default:
+        return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -27,7 +42,10 @@ def pytest_collection():
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Mark what `few` leaves out, before -m looks."""
+    """Turn `few(n)` into `long` and `rare`, before -m selects.
+
+    If n has no factor in common with the number of values of a parameter, each value keeps a case.
+    """
     seen = Counter()
     for item in items:
         mark = item.get_closest_marker("few")

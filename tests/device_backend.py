@@ -26,6 +26,7 @@ def values_of(device, tensors):
     return [device.read(x).unique().item() for x in tensors]
 
 
+@pytest.mark.one_transport("through_host_memory")
 @pytest.mark.parametrize("async_op", [False, True])
 def test_gather_and_scatter_take_device_tensors(comm, device, group, async_op):
     root, ranks = comm.size - 1, range(comm.size)
@@ -41,6 +42,7 @@ def test_gather_and_scatter_take_device_tensors(comm, device, group, async_op):
     assert device.read(output).tolist() == [10 + comm.rank, -2] * 4
 
 
+@pytest.mark.one_transport("through_host_memory")
 @pytest.mark.parametrize("direct", [False, True])
 def test_all_to_all_takes_device_tensors(comm, device, group, monkeypatch, direct):
     monkeypatch.setattr("mpitrain.backend.ops.beats_library", lambda nodes: direct)
@@ -56,6 +58,7 @@ def test_all_to_all_takes_device_tensors(comm, device, group, monkeypatch, direc
     assert values_of(device, output.chunk(comm.size)) == expected
 
 
+@pytest.mark.one_transport("through_host_memory")
 @pytest.mark.parametrize("any_source", [False, True])
 def test_send_and_recv_take_device_tensors(comm, device, group, monkeypatch, any_source):
     monkeypatch.setattr("mpitrain.backend.p2p.CHUNK_BYTES", 8)
@@ -67,6 +70,7 @@ def test_send_and_recv_take_device_tensors(comm, device, group, monkeypatch, any
     assert device.read(output).tolist() == [-2, before] * 4
 
 
+@pytest.mark.one_transport("through_host_memory")
 @pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning")
 def test_the_engines_collectives_take_device_tensors(comm, device, group):
     gathered, total = device.on(torch.zeros(4 * comm.size)), sum(range(comm.size))

@@ -66,6 +66,7 @@ def train(comm, device, net, optimizer, steps, clip=None):
     optimizer.synchronize()
 
 
+@pytest.mark.each_transport
 @pytest.mark.few(4)
 @pytest.mark.parametrize(
     "schedule, kind, options",

@@ -84,6 +84,8 @@ def test_all_reduce_on_a_device_takes_any_length_and_algorithm(comm, device, cou
     assert torch.equal(device.read(x), fold("sum", values))
 
 
+@pytest.mark.smoke
+@pytest.mark.each_transport
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.bfloat16, torch.int64, torch.uint8], ids=str
 )
@@ -114,6 +116,7 @@ def test_all_gather_v_and_all_to_all_on_a_device(comm, device):
     assert torch.equal(out, torch.cat(expected))
 
 
+@pytest.mark.each_transport
 def test_a_swap_on_a_device(comm, device):
     lane = comm.lane("swaps on a device")
     for shift in range(comm.size):
@@ -139,6 +142,7 @@ def test_strided_tensors_and_lists_are_copied_on_the_device(comm, device):
     assert (device.read(parts[1]) == comm.size).all()
 
 
+@pytest.mark.each_transport
 def test_what_the_stream_was_given_before_the_call_comes_first_and_what_comes_later_waits(
     comm, device
 ):

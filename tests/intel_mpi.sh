@@ -14,7 +14,6 @@ packages='import site; print(site.getsitepackages()[0])'
 { pwd; "$base" -c "$packages"; } > "$("$python" -c "$packages")/borrowed.pth"
 
 "$python" -c 'from mpi4py import MPI; assert MPI.get_vendor()[0] == "Intel MPI", MPI.get_vendor()'
-"$python" -m pytest -q tests/system/test_{launch,launch_deadlines,doctor}.py \
-    -k "who_it_is or lines_stay_whole or deadlines or compared"
+"$python" -m pytest -q tests/system -m smoke
 "$python" -m mpitrain launch -n 3 --timeout 600 --no-tag-output -m pytest -q --with-mpi \
     tests/mpi/test_{verbs,optimizer,checkpoint}.py -m "not long"

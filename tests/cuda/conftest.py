@@ -1,11 +1,10 @@
-"""The tests that need a GPU: the multi-rank machinery of tests/mpi, and a GPU as the device.
+"""The tests that need a GPU. They run on several ranks, like those of tests/mpi.
 
 They have run only on the simulated driver, and are skipped without a GPU. With
 MPITRAIN_DEVICE_BACKEND=nccl the `by_nccl` cases run, which need a GPU per rank; else all others.
 """
 
 import ctypes
-import importlib.util
 import os
 from pathlib import Path
 
@@ -19,19 +18,6 @@ if SIMULATED:
     from stand_in.kernels import everywhere
 
     everywhere()
-
-_spec = importlib.util.spec_from_file_location(
-    "ranks_conftest", Path(__file__).parents[1] / "mpi" / "conftest.py"
-)
-_ranks = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(_ranks)
-globals().update(
-    {
-        name: thing
-        for name, thing in vars(_ranks).items()
-        if name.startswith("pytest_") or name == "comm"
-    }
-)
 
 SLOW = 50_000_000  # clock cycles: some 30 ms, longer than the call that must wait for it
 
@@ -84,14 +70,24 @@ def gloo():
     """For tests that give gloo CUDA tensors: its worker threads create a context on GPU 0."""
 
 
+def available(transport):
+    """Return whether the variables of this run allow the transport."""
+    if os.environ.get("MPITRAIN_DEVICE_BACKEND") == "nccl":
+        return transport == "by_nccl"
+    if SIMULATED and (transport == "by_pointers") != ("STAND_IN_OPEN" in os.environ):
+        return False
+    return transport != "by_nccl"
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Keep this backend's tests. Those with gloo run last: its context would hide one of ours."""
-    nccl = os.environ.get("MPITRAIN_DEVICE_BACKEND") == "nccl"
-    others = [item for item in items if item.path.parent == Path(__file__).parent]
-    others = {item for item in others if (item.callspec.params["device"] == "by_nccl") != nccl}
-    if SIMULATED:  # it runs no machine code
-        others |= {item for item in items if "the_kernels" in item.name}
-    items[:] = [item for item in items if item not in others]
+    for item in [item for item in items if item.path.parent == Path(__file__).parent]:
+        transport = item.callspec.params["device"]
+        if not available(transport) or (SIMULATED and item.get_closest_marker("real_gpu")):
+            items.remove(item)
+        elif any(transport in mark.args for mark in item.iter_markers("one_transport")):
+            item.add_marker("each_transport")
     items.sort(key=lambda item: "gloo" in item.fixturenames)
 
 

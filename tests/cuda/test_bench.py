@@ -13,7 +13,9 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
+@pytest.mark.parametrize(
+    "dtype", ["float32", "bfloat16", pytest.param("int8", marks=pytest.mark.each_transport)]
+)
 @pytest.mark.parametrize(
     "name", ["all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce", "all_to_all"]
 )

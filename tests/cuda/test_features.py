@@ -11,6 +11,7 @@ pytestmark = [
     pytest.mark.parametrize(
         "device", ["through_host_memory", "by_gates", "by_nccl"], indirect=True
     ),
+    pytest.mark.one_transport("through_host_memory"),
 ]
 SCHEDULES = pytest.mark.parametrize("schedule", ["wait_free", "priority", "dear"])
 

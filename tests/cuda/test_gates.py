@@ -20,6 +20,7 @@ def gates(device):
 pytestmark = [
     pytest.mark.mpi(min_size=2),
     pytest.mark.parametrize("device", ["by_gates"], indirect=True),
+    pytest.mark.each_transport,
 ]
 
 

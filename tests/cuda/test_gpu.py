@@ -15,7 +15,7 @@ from mpitrain.executors.runners import folds as reference  # noqa: E402
 from mpitrain.executors.runners.dtypes import DTYPES  # noqa: E402
 from tests.pure.executors.test_folds import PAIRS, bits, samples  # noqa: E402
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks]
 COUNT = 1_000_003
 
 
@@ -27,6 +27,7 @@ def test_long_messages_travel_in_segments(comm, device, nbytes):
     assert torch.equal(device.read(x), expected + comm.size * (comm.size - 1) / 2)
 
 
+@pytest.mark.each_transport
 def test_wait_does_not_wait_for_what_the_stream_was_given_after_the_call(comm, device):
     x = device.on(torch.ones(1000))
     work = comm.all_reduce(x, async_op=True)
@@ -46,6 +47,7 @@ def test_a_result_is_waited_for_on_another_stream_than_that_of_the_call(comm, de
         assert (x.cpu() == comm.size).all()
 
 
+@pytest.mark.each_transport
 def test_a_tensor_of_inference_mode_is_reduced_in_the_background(comm, device):
     with torch.inference_mode():
         x = device.on(torch.ones(1000))
@@ -61,6 +63,7 @@ def as_tensor(device, dtype, array):
     return device.on(made.view(torch.bfloat16) if dtype.name == "bfloat16" else made)
 
 
+@pytest.mark.real_gpu
 @pytest.mark.parametrize("op, name", PAIRS)
 @pytest.mark.parametrize("shift", [0, 1], ids=["aligned", "not aligned"])
 def test_the_kernels_have_the_bits_of_numpy(device, op, name, shift):

@@ -10,7 +10,7 @@ from device_training import KINDS, batch, model
 import mpitrain as mt
 from mpitrain.executors.engine.lane import Work
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.each_transport]
 
 
 def count_waits(comm, device, counters, monkeypatch, **options):

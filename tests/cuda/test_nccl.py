@@ -19,6 +19,7 @@ from mpitrain.utils.torch_compat import storage_use_count
 pytestmark = [
     pytest.mark.mpi(min_size=2),
     pytest.mark.parametrize("device", ["by_nccl"], indirect=True),
+    pytest.mark.nccl,
 ]
 
 

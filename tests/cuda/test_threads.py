@@ -19,6 +19,7 @@ from mpitrain.synchronizers.background import BackgroundThread
 pytestmark = [
     pytest.mark.mpi(min_size=2),
     pytest.mark.parametrize("device", ["through_host_memory"], indirect=True),
+    pytest.mark.each_transport,
 ]
 SECONDS = 30
 

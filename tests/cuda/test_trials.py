@@ -4,7 +4,7 @@ import pytest
 
 from mpitrain.cli.doctor import gates, mapping, pointers
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.each_transport]
 TRIALS = {
     "by_pointers": lambda comm, device: pointers.trial(comm.mpi, pointers.CudaMemory),
     "by_mapping": lambda comm, device: mapping.trial(comm, device.on),

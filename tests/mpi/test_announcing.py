@@ -37,6 +37,7 @@ def test_the_first_step_and_later_compilations_are_announced(comm):
     assert comm._engine.witness.content()["step"] == 3
 
 
+@pytest.mark.many_ranks
 def test_checkpoints_are_announced(comm, tmp_path_factory):
     seen = []
 

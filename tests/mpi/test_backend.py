@@ -13,6 +13,7 @@ from torch.distributed import ReduceOp
 from mpitrain import backend
 from mpitrain.comm import rendezvous
 
+pytestmark = pytest.mark.mpi
 DTYPES = [
     torch.float64,
     torch.float32,

@@ -9,6 +9,8 @@ from mpitrain import backend
 from mpitrain.backend import members
 from mpitrain.errors import Timeout
 
+pytestmark = pytest.mark.mpi
+
 
 @pytest.fixture(scope="module", autouse=True)
 def group():

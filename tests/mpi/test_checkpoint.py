@@ -18,7 +18,7 @@ from mpitrain.checkpoint import files
 from mpitrain.collectives import TABLE
 from mpitrain.errors import Damaged, Disagreement, SaveFailed, UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks]
 
 
 class Run:

@@ -21,7 +21,7 @@ from mpitrain.checkpoint.verify import verify_file
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import Disagreement, Mismatch, SaveFailed, UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -29,7 +29,7 @@ from mpitrain.gradients import arena
 
 SHARE = 0.05  # of top-k: less than a dense all-reduce on up to 20 ranks
 CLOSE = {"rtol": 0, "atol": 1e-6}  # top-k sends float32, and everything else is float64
-pytestmark = pytest.mark.filterwarnings("ignore:compressor=.*does not pay")
+pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
 
 
 @pytest.fixture(scope="module")
@@ -147,6 +147,7 @@ def test_without_a_compressor_it_gives_the_parameters_of_gloo(group, gloo):
     assert state.traffic.sent == state.traffic.dense > 0
 
 
+@pytest.mark.many_ranks
 @pytest.mark.parametrize("view, with_optimizer", [(False, False), (True, True)])
 def test_top_k_with_accumulation_and_clipping_equals_the_reference(group, view, with_optimizer):
     model, optimizer = make(group, gradient_as_bucket_view=view)
@@ -318,6 +319,7 @@ def test_join_and_static_graph_work_with_a_compressor(group):
 # -- local steps -----------------------------------------------------------------------------------
 
 
+@pytest.mark.many_ranks
 @pytest.mark.parametrize(
     "method, share, reference",
     [

@@ -19,7 +19,7 @@ from dear_net import (
 
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks]
 
 
 def after_backward(comm):

@@ -20,7 +20,7 @@ import mpitrain as mt
 from mpitrain.errors import UsageError
 
 DILOCO = mt.DiLoCo(every=4)
-pytestmark = pytest.mark.filterwarnings("ignore:compressor=.*does not pay")
+pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -29,7 +29,7 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim import fsdp_hook, fsdp_internals
 
-pytestmark = [pytest.mark.mpi, pytest.mark.long]
+pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9}
 BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", "gloo"], indirect=True)
@@ -175,6 +175,7 @@ def error(model, expected):
     return (weights(model) - expected).norm() / (expected - weights(Net())).norm()
 
 
+@pytest.mark.six_ranks
 @BOTH_BACKENDS
 def test_top_k_with_clipping_matches_the_simulation(mesh):
     model, optimizer, state = build(mesh, mt.TopK(0.1))
@@ -185,6 +186,7 @@ def test_top_k_with_clipping_matches_the_simulation(mesh):
     assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1), clip=True))
 
 
+@pytest.mark.six_ranks
 @BOTH_BACKENDS
 def test_diloco_with_clipping_matches_the_simulation(mesh):
     model, optimizer, _ = build(mesh, None, mt.DiLoCo(every=2, **OUTER))
@@ -198,6 +200,7 @@ def test_torchs_step_that_only_creates_optimizer_state_does_not_count(mesh):
     assert_close(weights(train(model, optimizer)), simulate(mesh, every=2))
 
 
+@pytest.mark.six_ranks
 def test_a_1d_mesh_matches_the_simulation_also_after_close(mesh):
     model = shard(Net(seed=mesh.get_local_rank(0)), mesh["shard"])  # the first replica counts
     state = mt.register_compression(model, None, replicas=mesh.get_group(0))
@@ -346,6 +349,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.six_ranks
 @pytest.mark.parametrize("method", METHODS, ids=lambda pair: f"{pair[0]!s:.8}-{pair[1]!s:.8}")
 def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
     saved, loaded = (build(mesh, *method, seed, adam) for seed in (0, 1))
@@ -376,6 +380,7 @@ def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):
     assert torch.equal(*(weights(train(*run[:2], [3])) for run in (saved, loaded)))
 
 
+@pytest.mark.six_ranks
 @pytest.mark.parametrize("name", [*compressors.TABLE, "auto"])
 def test_every_compressor_keeps_the_replicas_equal(comm, mesh, name):
     result = weights(train(*build(mesh, name)[:2], range(1)))

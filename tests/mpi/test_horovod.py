@@ -11,6 +11,8 @@ import mpitrain.horovod as hvd
 from mpitrain import backend, errors
 from mpitrain.errors import UsageError
 
+pytestmark = pytest.mark.mpi
+
 
 @pytest.fixture(scope="module", autouse=True)
 def begun(comm):

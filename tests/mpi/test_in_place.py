@@ -17,7 +17,7 @@ from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners import regions
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks]
 COUNT = 1 << 20
 
 

@@ -9,7 +9,7 @@ from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.errors import UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks, pytest.mark.odd_ranks]
 SCHEDULES = ("at_end", "wait_free", "priority", "dear")
 BATCH = 2
 

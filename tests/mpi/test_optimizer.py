@@ -25,6 +25,9 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.smoke
+@pytest.mark.odd_ranks
+@pytest.mark.many_ranks
 @pytest.mark.few(7)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("make", [sgd, adamw])

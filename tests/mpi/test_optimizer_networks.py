@@ -64,6 +64,8 @@ def test_a_rank_whose_backward_touches_nothing_takes_part_in_step(comm, schedule
     assert_close(model, oracle)
 
 
+@pytest.mark.odd_ranks
+@pytest.mark.many_ranks
 @pytest.mark.few(2)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_verbs_inside_backward_and_buckets_ready_in_another_order_on_each_rank(comm, schedule):

@@ -9,7 +9,7 @@ from mpitrain.comm import world
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks]
 EXECUTORS = ("python", "native", "auto")  # auto: shared slots, all ranks being on one node
 
 

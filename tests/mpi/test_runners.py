@@ -20,7 +20,7 @@ from mpitrain.executors.runners.folds import narrow, widen
 from mpitrain.executors.runners.plan import make_plan
 
 comm, runner, runners = driven.comm, driven.runner, driven.runners  # fixtures
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks]
 
 
 REDUCING = ("all_reduce", "reduce_scatter", "reduce")

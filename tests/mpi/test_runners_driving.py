@@ -18,7 +18,7 @@ from mpitrain.executors.runners.dtypes import DTYPES
 from mpitrain.executors.runners.plan import make_plan
 
 comm, runner = driven.comm, driven.runner  # fixtures
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks]
 
 
 def test_one_plan_serves_many_buffers_at_once(runner, comm):

@@ -8,7 +8,7 @@ import pytest
 
 from mpitrain.collectives.step import chunk_bounds
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks, pytest.mark.odd_ranks]
 LENGTHS = (1, 5, 1000, 5000, 40_000, 200_003)  # of 8 bytes: short ones, one chunk, several chunks
 
 

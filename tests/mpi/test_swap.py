@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 from mpitrain import errors  # noqa: E402
 from mpitrain.executors.engine.lane import describe  # noqa: E402
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks, pytest.mark.odd_ranks]
 
 
 @pytest.fixture(scope="module")

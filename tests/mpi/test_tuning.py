@@ -102,6 +102,7 @@ def test_auto_takes_the_measured_algorithm_up_to_its_border(comm):
     assert tuned.split(0)._choose("all_reduce", 8, False) == "tree"
 
 
+@pytest.mark.many_ranks
 def test_reproducible_sums_ignore_rows_without_a_fixed_order(comm):
     found = measured(
         {

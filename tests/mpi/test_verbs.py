@@ -10,7 +10,7 @@ from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm.replicas import broadcast_parameters
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.many_ranks, pytest.mark.odd_ranks]
 LENGTHS = (0, 1, 2, 3, 5, 1000)
 
 

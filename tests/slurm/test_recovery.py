@@ -2,7 +2,10 @@
 
 import os
 
+import pytest
 from slurm.recovery import KILL, LOSS, SHORT_TIMEOUT, STOP, Fault, Plan, Trial, undisturbed
+
+pytestmark = [pytest.mark.faults, pytest.mark.old_slurm]
 
 
 def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_path):

@@ -25,6 +25,7 @@ def resumed(job):
     return job.rows("start")[-1]["step"]
 
 
+@pytest.mark.smoke
 def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
     job = slurm.submit(tmp_path, 10, nodes=3)
     job.wait("COMPLETED")
@@ -59,6 +60,7 @@ def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
     assert "max_requeues=0 is reached" in job.text() and job.show("ExitCode") == "76:0"
 
 
+@pytest.mark.faults
 def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(slurm, tmp_path, straight):
     job = slurm.submit(tmp_path, STEPS, pace=1.5)  # the other rank, which MPICH lets crash when it
     job.until(lambda: job.saved() >= 5, "a checkpoint")  # next sends, must not be heard of first
@@ -122,6 +124,7 @@ def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight):
     assert job.restarts() == 0 and len(job.rows("start")) == 1 and bits(job) == straight
 
 
+@pytest.mark.old_slurm
 def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     job = slurm.submit(tmp_path, 100_000, pace=0.1)
     job.until(lambda: job.saved() >= 5, "a checkpoint")
@@ -133,6 +136,7 @@ def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     assert job.outcome()[:1] != ["requeue"]
 
 
+@pytest.mark.old_slurm
 def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, tmp_path, straight):
     """Slurm tells the ranks alone, by SIGTERM: the script hears of nothing."""
     job = slurm.submit(tmp_path, STEPS, pace=1.0)
@@ -157,6 +161,7 @@ def test_the_preflight_names_the_node_with_the_slow_link(slurm, tmp_path):
     assert job.show("JobState") == "FAILED" and job.outcome() == ["failed", "bad nodes: node2"]
 
 
+@pytest.mark.faults
 def test_an_exception_is_not_run_again(slurm, tmp_path):
     job = slurm.submit(tmp_path, 10, options=("--data=/nowhere",))
     job.wait("FAILED", "COMPLETED")

@@ -10,6 +10,7 @@ import pytest
 from slurm.job import HERE, wait_for
 from support import readme
 
+pytestmark = pytest.mark.stopping
 PROGRAMS = {
     "readme": readme.paced(),
     "flag": readme.paced("optimizer.stop_requested").replace(
@@ -86,6 +87,7 @@ def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path, undisturbed):
     each(cancel)
 
 
+@pytest.mark.old_slurm
 def test_a_cancelled_job_of_one_node_has_time_to_save(slurm, tmp_path, undisturbed):
     """There mpiexec starts the ranks, and Slurm signals it too."""
     keys = {"nodes": 1, "ranks_per_node": 2, "source": PROGRAMS["readme"].replace("0.3", "2")}

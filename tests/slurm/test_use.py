@@ -172,6 +172,7 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
     assert re.search(r"PASS +world +2 ranks on 2 nodes", told)
 
 
+@pytest.mark.stopping
 @pytest.mark.parametrize("hosts", [["node2"], ["node2", "node3"]])
 def test_the_doctor_tries_gpu_transports_on_the_nodes_of_its_step(slurm, tmp_path, hosts):
     is_open_mpi = command.find_mpi().vendor == "Open MPI"

@@ -14,6 +14,7 @@ from slurm.job import STEPS, Job, bits, configure, environment, submit, submit_a
 from mpitrain.cli.launcher import command
 from mpitrain.runtime import launch
 
+pytestmark = pytest.mark.restarts
 pytest.importorskip("jinja2")
 PACE = 0.5  # seconds a step: so that something can happen before the last of them
 

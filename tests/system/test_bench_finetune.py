@@ -9,6 +9,7 @@ from launched import mpitrain
 
 from mpitrain.cli.bench.finetune_loop import split_tokens
 
+pytestmark = pytest.mark.frameworks
 TEXT = " ".join(f"the square of {n} is {n * n}." for n in range(300))
 SETTINGS = {"steps": 8, "batch": 2, "context": 32, "held_out": 4, "seed": 1, "lr": 0.01}
 EXACT = ["gloo:dense", "hook:dense", "optimizer:dense"]

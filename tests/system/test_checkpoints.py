@@ -13,6 +13,8 @@ from launched import COMMAND, LIMIT, PROGRAMS, mpitrain, until
 
 from mpitrain.checkpoint.verify import verify_file
 
+pytestmark = pytest.mark.restarts
+
 
 def saves(environ, directory, mode, *arguments, ranks=3):
     """Run programs/saves.py to its end."""

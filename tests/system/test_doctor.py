@@ -9,6 +9,7 @@ from launched import mpitrain
 DOCTOR = ("launch", "-n", 2, "--no-tag-output", "-m", "mpitrain", "doctor", "--mpi")
 
 
+@pytest.mark.smoke
 @pytest.mark.long
 def test_ranks_are_compared_and_one_of_them_tells(environ, tmp_path):
     told = mpitrain(*DOCTOR, "--json", "--directory", tmp_path, environ=environ, code=0)

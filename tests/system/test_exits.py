@@ -7,6 +7,7 @@ import sys
 import pytest
 from launched import LIMIT, PROGRAMS, mpitrain, since
 
+pytestmark = pytest.mark.exits
 SOON = 60  # seconds in which all have ended; what the others are left in would last for 150
 
 

@@ -17,6 +17,7 @@ from launched import LIMIT, Launch, until
 from mpitrain.cli.launcher import command
 from mpitrain.runtime import launch as launch_facts
 
+pytestmark = pytest.mark.faults
 PROGRAM = Path(__file__).parent / "programs" / "faults.py"
 LONG = 300_000  # elements: several chunks of the slots, several segments of a ring
 

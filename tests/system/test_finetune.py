@@ -9,6 +9,7 @@ import pytest
 import tiny_gpt2
 from safetensors.numpy import load_file
 
+pytestmark = pytest.mark.frameworks
 JOBS = Path(__file__).resolve().parents[2] / "jobs"
 
 

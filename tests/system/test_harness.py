@@ -1,21 +1,21 @@
-"""What tests/mpi/conftest.py promises: one outcome on all ranks, one report, no endless wait."""
+"""What tests/mpi_plugin.py promises: one outcome on all ranks, one report, no endless wait."""
 
 from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.faults
 ROOT = Path(__file__).resolve().parent.parent.parent
 HEADER = "import os, time, pytest\nfrom mpi4py import MPI\nW = MPI.COMM_WORLD\n"
 
 
 @pytest.fixture
 def run_tests(run_launch, tmp_path):
-    """Return a function that runs the tests in a source on ranks, with tests/mpi's conftest."""
+    """Return a function that runs the tests in a source on ranks, with this project's options."""
 
     def run(source, *options, ranks=2):
         folder = tmp_path / "suite"
         folder.mkdir()
-        (folder / "conftest.py").write_text((ROOT / "tests/mpi/conftest.py").read_text())
         (folder / "test_it.py").write_text(HEADER + source)
         program = [
             "-m",

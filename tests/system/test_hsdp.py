@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from launched import mpitrain
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.frameworks]
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "fsdp.md"
 
 

@@ -14,7 +14,10 @@ from launched import COMMAND, LIMIT, PROGRAMS, mpitrain
 from mpitrain.cli.launcher import command
 from mpitrain.utils import rdma
 
+pytestmark = pytest.mark.exits
 
+
+@pytest.mark.smoke
 def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ended = run_launch(3, "who.py", "--steps", "7", variables={"OMP_NUM_THREADS": "2"})
     assert ended.code == 0, ended
@@ -111,6 +114,7 @@ def test_output_into_a_full_disk_ends_no_job(environ, tmp_path):
     assert ended.returncode == 0 and (tmp_path / "done").exists()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("options, prefix", [((), "[{}] "), (("--no-tag-output",), "")])
 def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
     ended = run_launch(3, "lines.py", options=options)

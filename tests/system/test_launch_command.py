@@ -9,6 +9,8 @@ from launched import COMMAND, LIMIT, PROGRAMS, fake, mpitrain, until
 
 from mpitrain.cli.launcher import command
 
+pytestmark = pytest.mark.exits
+
 
 def test_another_mpis_mpiexec_on_path_is_not_taken(environ, tmp_path):
     fake(tmp_path, "mpiexec", "print('Intel(R) MPI Library for Linux* OS')")

@@ -10,6 +10,7 @@ from launched import LIMIT, PROGRAMS, fake
 from mpitrain.cli.launcher import command
 from mpitrain.runtime.preemption import outcome
 
+pytestmark = [pytest.mark.exits, pytest.mark.smoke]
 PLAIN = ["--", sys.executable, str(PROGRAMS / "deadlines.py")]
 WAYS = pytest.mark.parametrize("program", ["deadlines.py", PLAIN], ids=["start", "plain"])
 # Open MPI's does this now and then, if its ranks exit inside MPI_Finalize.

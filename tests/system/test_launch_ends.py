@@ -13,6 +13,7 @@ from launched import COMMAND, LIMIT, PROGRAMS, processes_with, until
 from mpitrain.cli.launcher import tree
 from mpitrain.runtime.preemption import outcome
 
+pytestmark = pytest.mark.exits
 FAILURE_SECONDS = 60  # of a busy machine; the others would wait for ever
 DEATHS = {  # how rank 1 fails: exit code, and what the last line must say of it
     "exit_with_3": (3, "exit code 3"),

@@ -10,6 +10,7 @@ from launched import PROGRAMS, processes_with, until
 from mpitrain.runtime import attempts, records
 from mpitrain.runtime.preemption import outcome
 
+pytestmark = pytest.mark.exits
 TOTAL = f"[0] total {3 * sum(range(10))}"
 PROGRAM = str(PROGRAMS / "restarted.py")
 

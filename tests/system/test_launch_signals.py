@@ -8,6 +8,7 @@ from launched import until
 
 from mpitrain.runtime.preemption import outcome
 
+pytestmark = pytest.mark.exits
 WARNING = ("requeue", "warned of the time limit")  # what a batch script writes
 
 

@@ -9,6 +9,7 @@ import small_venv
 
 from mpitrain.cli.launcher.stage_env import copies
 
+pytestmark = pytest.mark.exits
 OPTION = "--stage-env=it's local"
 
 

@@ -14,6 +14,7 @@ from launched import COMMAND, LIMIT, PROGRAMS, until
 
 from mpitrain.cli.launcher import command
 
+pytestmark = pytest.mark.exits
 COLUMNS = 100
 
 

@@ -8,6 +8,7 @@ import sys
 import pytest
 from launched import LIMIT, PROGRAMS, mpitrain
 
+pytestmark = pytest.mark.exits
 # `mpitrain.start` on a node that seems to have Slingshot
 ON_SLINGSHOT = """
 import pathlib, sys

@@ -6,6 +6,7 @@ import sys
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
 
+pytestmark = pytest.mark.frameworks
 CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
 CASES += ",raised_max_steps,other_batch_size,evaluation,finished,whole_epochs,partial_epochs"
 CASES += ",unusual_positions,combined_loaders,derived_weights,replaced_optimizer,devices"

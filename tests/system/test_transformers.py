@@ -6,6 +6,7 @@ import sys
 import pytest
 from launched import LIMIT, PROGRAMS
 
+pytestmark = pytest.mark.frameworks
 CASES = PROGRAMS / "trainer_cases.py"
 COUNT = CASES.read_text().count("@case\n")
 

@@ -3,6 +3,7 @@
 import pytest
 from launched import PROGRAMS
 
+pytestmark = pytest.mark.frameworks
 CASES = PROGRAMS / "hsdp_trainer_cases.py"
 
 

@@ -52,7 +52,7 @@ if ! grep -qsxF "$checksum" "$built/checksum"; then
     echo "$checksum" >"$built/checksum"
 fi
 exec 9>&-
-(($#)) || exec "$python" tests/run.py stand-in  # which starts each suite through this script
+(($#)) || exec "$python" tests/run.py all-gpus  # which starts each suite through this script
 
 unset PYTHONDONTWRITEBYTECODE  # pip compiled nothing, so each rank would compile torch again
 export CUDA_STAND_IN=1 OMP_NUM_THREADS=1 PATH=$environment/bin:$PATH

@@ -1,72 +1,58 @@
-"""The plans of tests: every suite can be run, and what `make test` leaves out is run elsewhere."""
+"""The plans select by markers that exist, and the runner counts no empty suite as passed."""
 
 import re
-from pathlib import Path
 
 import plans
 import pytest
 import run
 
-ROOT = Path(__file__).resolve().parents[3]
-SUITES = [suite for turns in plans.TABLE.values() for turn in turns for suite in turn]
+SUITES = [suite for plan in plans.PLANS.values() for stage in plan for suite in stage.suites]
 
 
-@pytest.mark.parametrize("suite", SUITES, ids=lambda suite: suite.title)
-def test_every_suite_has_a_command_and_a_limit(suite):
-    assert run.command(suite, [], Path("report"))
-    assert run.SECONDS["ranks" if suite.name.isdigit() else suite.name] > 0
+def markers_in(pattern):
+    files = [path for path in (plans.ROOT / "tests").glob(pattern) if str(path) != __file__]
+    return {name for path in files for name in re.findall(r"pytest\.mark\.(\w+)", path.read_text())}
 
 
-def test_every_suite_of_a_turn_can_start():
-    for turn in (turn for turns in plans.TABLE.values() for turn in turns):
-        assert all(suite.after <= place for place, suite in enumerate(turn))
+def test_every_suite_has_a_command_and_markers_that_tests_have():
+    assert {suite.name for suite in SUITES} <= set(plans.COMMANDS)
+    selected = {word for suite in SUITES for word in re.findall(r"\w+", suite.markers)}
+    assert selected - {"and", "or", "not"} <= markers_in("**/*.py")
+
+
+def test_ci_runs_the_tests_that_are_marked_long():
+    folders = [path.name for path in (plans.ROOT / "tests").iterdir() if path.is_dir()]
+    marked = {folder for folder in folders if {"long", "few"} & markers_in(f"{folder}/**/*.py")}
+    long = [suite for stage in plans.CI for suite in stage.suites if plans.LONG in suite.markers]
+    assert {"mpi" if suite.name == "2" else suite.name for suite in long} == marked
+    for part in plans.SYSTEM_PARTS:
+        assert plans.Suite("system", f"{plans.LONG} and {part}") in long
 
 
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
-    with pytest.raises(SystemExit, match="unknown suite 'systen': choose test, landing, all, "):
+    with pytest.raises(SystemExit, match="unknown suite 'systen': choose one of test, ci, all, "):
         run.main(["pure", "systen"])
     assert capsys.readouterr().out == ""
 
 
-def test_the_parts_of_pure_are_all_of_it():
-    def files(suite):
-        return [word for word in run.command(suite, [], Path("report")) if word.endswith(".py")]
-
-    parts = [
-        file
-        for turn in plans.TEST
-        for suite in turn
-        if suite.name == "pure"
-        for file in files(suite)
-    ]
-    assert sorted(parts) == sorted(files(plans.Suite("pure")))
-    assert len(parts) > 100
-
-
-def test_a_landing_runs_the_tests_that_are_marked_long():
-    folders = {
-        path.relative_to(ROOT).parts[1]
-        for path in (ROOT / "tests").rglob("test_*.py")
-        if re.search("pytest.mark.(long|few)", path.read_text()) and path != Path(__file__)
-    }
-    names = {"mpi": "2", "system": "system", "pure": "pure"}
-    landing = {suite.name for turn in plans.REST for suite in turn if suite.marks == plans.LONG}
-    assert landing == {names[folder] for folder in folders}
-
-
-def test_what_ran_is_noted_suite_by_suite_and_comes_last(tmp_path, monkeypatch):
-    monkeypatch.setattr(plans, "RECORD", tmp_path / "record.txt")
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "source, seconds, expected",
+    [
+        ("def test(): pass", 60, "=== 1 passed, 0 failed, 0 skipped"),
+        ("def test(): assert False", 60, "FAILED (mine) test_it::test"),
+        ("", 60, "FAILED (mine) exit code 5"),
+        ("def test(): pytest.skip()", 60, "FAILED (mine) exit code 0 after 0 passed"),
+        ("def test(): os._exit(0)", 60, "FAILED (mine) exit code 0 after 0 passed"),
+        ("def test(): time.sleep(60)", 1, "FAILED (mine) it took more than 1 s"),
+    ],
+)
+def test_a_suite_passes_only_if_its_tests_do(
+    tmp_path, monkeypatch, capsys, source, seconds, expected
+):
+    (tmp_path / "test_it.py").write_text(f"import os, pytest, time\n{source}")
     monkeypatch.setattr(plans, "ROOT", tmp_path)
-    every = [suite for turn in plans.ALL for suite in turn]
-    first = plans.turns("all")[0]
-    assert first == plans.ALL[0]
-    for suite in first:
-        plans.note(suite, "5 passed, 0 failed, 1 skipped", 12.3)
-    known = plans.record()
-    assert set(known) == {suite.title for suite in first}
-    assert known[first[0].title][2:] == ("12 s", "5 passed, 0 failed, 1 skipped")
-    assert plans.turns("all") == [*plans.ALL[1:], first]
-    assert "ran last: never" in plans.left_out()
-    for suite in every:
-        plans.note(suite, "1 passed", 1)
-    assert f"ran last: {known[first[0].title][0]}" in plans.left_out()
+    monkeypatch.setattr(run, "REPORTS", tmp_path)
+    monkeypatch.setitem(plans.COMMANDS, "mine", (seconds, "python -m pytest"))
+    assert run.main(["mine"]) == expected.startswith("FAILED")
+    assert expected in capsys.readouterr().out

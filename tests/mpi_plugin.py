@@ -1,4 +1,4 @@
-"""The multi-rank tests: every rank runs the same tests in step, and rank 0 speaks for all.
+"""The pytest plugin for --with-mpi: all ranks run the same tests, and rank 0 reports for them.
 
 After each test the ranks agree on its outcome: one that failed anywhere failed everywhere, and its
 report says on which ranks. A rank whose test failed while others are still inside a collective
