@@ -75,7 +75,7 @@ CI = [  # after TEST
         Suite("system", f"{LONG} and frameworks"),
         Suite("slurm", "faults and not rare"),
         Suite("system", f"{LONG} and restarts"),
-        Suite("system", "(exits or faults) and not long", "openmpi"),
+        Suite("system", "(exits or faults) and (each_mpi or not long) and not rare", "openmpi"),
         Suite("slurm", "old_slurm and not rare", "openmpi", OLD_SLURM),
         Suite("3", "many_ranks and not rare", "openmpi"),
         parallel=3,

@@ -1,15 +1,10 @@
-"""Draw methods.svg, the loss against the bytes of each method, from methods.csv.
-
-Usage: python docs/figures/methods.py [OUTPUT]
-"""
+"""The loss against the bytes of each method, from methods.csv."""
 
 import csv
 import re
-import sys
 from collections import defaultdict
 from pathlib import Path
 
-import matplotlib
 from matplotlib.figure import Figure
 
 HERE = Path(__file__).resolve().parent
@@ -45,8 +40,9 @@ def shorten(method: str) -> str:
     return re.sub(r"\((betas|momentum|start|warmup)=[^+]*", "", method)
 
 
-def draw(rows: list[dict[str, str]]) -> Figure:
+def draw() -> Figure:
     """Return a scatter plot with a marker for each family and a label for each point."""
+    rows = list(csv.DictReader((HERE / "methods.csv").read_text().splitlines()))
     families, labels = defaultdict(list), defaultdict(list)
     for row in rows:
         point = float(row["percent_of_dense_bytes"]), float(row["loss"])
@@ -71,15 +67,3 @@ def draw(rows: list[dict[str, str]]) -> Figure:
     axes.set_title("A small GPT after 200 steps on 4 ranks: lower and further left is better")
     axes.legend(loc="upper right")
     return figure
-
-
-def main() -> None:
-    """Write the figure, with the same bytes on every run."""
-    output = sys.argv[1] if len(sys.argv) > 1 else HERE / "methods.svg"
-    rows = list(csv.DictReader((HERE / "methods.csv").read_text().splitlines()))
-    with matplotlib.rc_context({"svg.hashsalt": "methods", "svg.fonttype": "none"}):
-        draw(rows).savefig(output, metadata={"Date": None})
-
-
-if __name__ == "__main__":
-    main()

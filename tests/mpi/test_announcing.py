@@ -16,6 +16,7 @@ def announced(comm):
     return comm._engine.witness.content()["busy"]
 
 
+@pytest.mark.long
 def test_the_first_step_and_later_compilations_are_announced(comm):
     seen = []
 

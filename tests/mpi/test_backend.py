@@ -332,6 +332,7 @@ def test_a_monitored_barrier_names_who_is_missing_and_the_group_goes_on(rank, si
     dist.monitored_barrier(timeout=timedelta(seconds=20), wait_all_ranks=True)
 
 
+@pytest.mark.long
 def test_a_group_may_have_more_time_than_all_ranks_have(rank, monkeypatch):
     part = dist.new_group(timeout=timedelta(seconds=60))
     monkeypatch.setattr(dist.group.WORLD.rank_set.comm._engine, "timeout", 0.5)

@@ -110,6 +110,7 @@ def test_ddp_with_parameters_that_not_every_step_uses():
     assert_same(model.module, alone(unused=True))
 
 
+@pytest.mark.long
 def test_ddp_that_is_compiled():
     model = DistributedDataParallel(Net())
     train(torch.compile(model, backend="eager"))  # the compiler sees what DDP calls in forward

@@ -42,6 +42,7 @@ def chosen(comm, tmp_path):
     )
 
 
+@pytest.mark.long
 def test_every_way_holds_the_mean_of_the_ranks_gradients(comm, chosen):
     made = ways.made(chosen, comm)
     samples = step.measured(comm, made, rounds=2, steps=2)
@@ -66,6 +67,7 @@ def test_a_method_is_timed_after_its_warm_up_and_adamw_starts_afresh(comm, chose
     assert {int(state["step"]) for state in dear.optimizer.state.values() if state} == {2}
 
 
+@pytest.mark.long
 def test_the_clock_gives_every_schedule_at_least_what_it_computes(comm, chosen):
     chosen.peers = []
     made = ways.made(chosen, comm)

@@ -105,6 +105,7 @@ GRAPHS = {"before": 1, "after": 1, "in place": 1, "blocks": 2}  # for training; 
 # needs no gradient, so of the blocks the first has a graph of its own
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("how, schedule", CASES)
 def test_a_compiled_model_trains_as_one_that_is_not(comm, how, schedule):
@@ -171,6 +172,7 @@ def test_buckets_leave_between_compiled_blocks(comm, how, schedule):
         assert min(started[1:]) >= 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "how, schedule",
     [

@@ -161,6 +161,7 @@ def test_top_k_with_accumulation_and_clipping_equals_the_reference(group, view, 
     assert state.traffic.sent == pytest.approx(9 * step_bytes, abs=1)
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("name", compressors.TABLE)
 def test_every_compressor_keeps_replicas_equal_and_resumes_exactly(group, name):
@@ -342,6 +343,7 @@ def test_local_steps_equal_the_reference(group, method, share, reference):
     assert state.in_sync and state.traffic.sent < 0.6 * state.traffic.dense
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "method, compressor",
     [

@@ -175,6 +175,7 @@ def test_a_rank_that_joins_adds_zeros_even_after_a_backward(comm, own_steps):
     assert_same(model, expected(backward, lambda s: range(s >= own_steps, comm.size), comm.size))
 
 
+@pytest.mark.long
 def test_two_optimizers_overlap_in_one_backward_and_reuse_channels(comm, events):
     gc.collect()
     counts = []

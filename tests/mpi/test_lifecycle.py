@@ -24,6 +24,7 @@ def three_phases(wrap, data):
     return model
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", ["auto", "priority", "dear"])
 def test_changing_groups_and_optimizers_trains_as_one_process(comm, schedule):
     model = three_phases(

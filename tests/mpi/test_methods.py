@@ -75,6 +75,7 @@ def values(net):
     return torch.cat([param.detach().reshape(-1) for param in net.parameters()]).clone()
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize(
     "name, schedule",
@@ -130,6 +131,7 @@ def test_ranks_agree_whose_buckets_get_full_in_another_order_and_time(comm, name
     torch.testing.assert_close(values(net), values(usual), rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_checkpoint_holds_what_a_method_keeps(comm, name, tmp_path):
@@ -197,6 +199,7 @@ def test_ranks_without_a_batch_take_part_in_rounds(comm):
         torch.testing.assert_close(mine, threaded.run(comm.size, program)[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize(
     "synchronizer",

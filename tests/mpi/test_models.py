@@ -63,6 +63,7 @@ def train(model, optimizer, rows):
         optimizer.step()
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("make", [sgd, adamw])

@@ -175,6 +175,7 @@ def assert_equal_states(found, expected):
             torch.testing.assert_close(found["state"][index][key], value, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_two_optimizers_on_two_models_in_one_backward(comm, schedule):

@@ -102,6 +102,7 @@ def resumed(where, comm, model, **options):
     return optimizer
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_the_first_step_after_a_resume_has_the_buckets_that_were_saved(
@@ -135,6 +136,7 @@ def test_what_was_taken_up_is_saved_again(comm, saved, cuts):
     assert optimizer.communication_plan() == earlier.communication_plan()
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize(
     "model, options",
@@ -166,6 +168,7 @@ def test_a_layout_that_was_still_on_trial_is_left(comm, saved, cuts):
     assert optimizer.gradients.places.remembered is None and cuts
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize(
     "change",

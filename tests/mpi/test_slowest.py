@@ -27,10 +27,12 @@ def train(comm, late, seconds, steps=30):
     return comm.broadcast_object(found and found.rank)
 
 
+@pytest.mark.long
 def test_a_rank_that_is_late_in_every_step_is_named(comm):
     for rank in range(comm.size):
         assert any(train(comm, lambda step, rank=rank: rank, seconds) == rank for seconds in LATE)
 
 
+@pytest.mark.long
 def test_nobody_is_named_where_each_is_late_in_turn(comm):
     assert any(train(comm, lambda step: step % comm.size, seconds) is None for seconds in LATE)

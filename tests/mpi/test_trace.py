@@ -24,6 +24,7 @@ def folder(comm):
         own.cleanup()
 
 
+@pytest.mark.long
 @pytest.mark.mpi(min_size=2)
 def test_five_seconds_and_one_percent_between_clocks_are_taken_out(comm, folder, monkeypatch):
     """All ranks of one host share its clock, so the truth is known."""

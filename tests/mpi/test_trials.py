@@ -82,6 +82,7 @@ def cuts(monkeypatch):
     return made
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("kinds", [False, True])
 @pytest.mark.parametrize("schedule", SCHEDULES)
@@ -112,6 +113,7 @@ def test_dear_begins_with_one_bucket_if_no_core_is_spare(comm, cuts, crowded):
     opt.close()
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("schedule", ["wait_free", "priority", "dear"])
 @pytest.mark.parametrize(
@@ -137,6 +139,7 @@ def test_a_checkpoint_between_layouts_goes_on_as_one_process_does(
     assert equal(model, oracle) and equal(again, oracle)
 
 
+@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize("schedule", ["auto", "dear"])
 def test_two_optimizers_whose_steps_interleave_both_settle(comm, cuts, schedule):
@@ -155,6 +158,7 @@ def test_two_optimizers_whose_steps_interleave_both_settle(comm, cuts, schedule)
         assert opt._parts.autotuner.over and equal(net, oracle)
 
 
+@pytest.mark.long
 def test_gradients_between_backward_and_step_are_the_mean_in_every_layout(comm, cuts):
     """With clipping, accumulation and p.grad read in between, in each step."""
     model, oracle = Net(), Net()
@@ -179,6 +183,7 @@ def test_gradients_between_backward_and_step_are_the_mean_in_every_layout(comm, 
     assert len(cuts) >= 4 and opt._parts.autotuner.over
 
 
+@pytest.mark.long
 def test_a_parameter_unfrozen_in_the_middle_starts_the_trials_anew(comm, cuts):
     model, oracle = Net(), Net()
     for net in (model, oracle):
@@ -199,6 +204,7 @@ def test_a_parameter_unfrozen_in_the_middle_starts_the_trials_anew(comm, cuts):
     assert sorted(opt.gradients.arena.order) == list(range(6))
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_a_fixed_size_is_never_cut_anew(comm, monkeypatch, schedule):

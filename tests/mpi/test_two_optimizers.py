@@ -88,6 +88,7 @@ def test_parameters_that_the_model_has_not_begin_equal_too(comm):
     )
 
 
+@pytest.mark.long
 def test_the_lane_of_an_optimizer_that_is_gone_serves_the_next(comm):
     """Else every fold of a cross-validation would keep a communicator and shared memory."""
     counts = []  # not which lane: earlier tests' are given back in between, too

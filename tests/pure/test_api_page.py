@@ -56,7 +56,9 @@ def test_every_argument_is_listed_and_explained(entry):
     if inspect.isclass(value) and not API.is_dataclass(API.find(entry)):
         for name, member in vars(value).items():
             if inspect.isroutine(member) and not API.INTERNAL.fullmatch(name):
-                assert f"`.{name}" in API.summary(entry)
+                # The first instance of an optimizer puts its inherited `step` into its class.
+                inherited = not member.__qualname__.startswith(f"{value.__name__}.")
+                assert inherited or f"`.{name}" in API.summary(entry)
                 assert unexplained(getattr(value, name), inspect.getdoc(value)) == [], name
 
 

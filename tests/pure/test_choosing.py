@@ -32,6 +32,7 @@ def cells(page):
     return {row[0]: row[1:] for row in rows}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", range(3), ids=["one node", "cluster", "shared network"])
 def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
     arguments, option, speedup = CASES[case]
@@ -88,7 +89,7 @@ def test_the_conclusions_of_the_page_follow_from_the_measured_rows():
 
 def test_the_committed_picture_labels_the_measured_rows():
     pytest.importorskip("matplotlib")
-    figure = runpy.run_path(str(DOCS / "figures/methods.py"))["draw"](measured_rows())
+    figure = runpy.run_path(str(DOCS / "figures/methods.py"))["draw"]()
     labels = [label.get_text() for label in figure.axes[0].texts]
     assert len(set(", ".join(labels).split(", "))) == len(measured_rows())
     assert set(labels) <= set(ElementTree.parse(DOCS / "figures/methods.svg").getroot().itertext())

@@ -31,6 +31,7 @@ def int16(tmp_path, monkeypatch):
     return getattr(module, kind)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority"])
 def test_the_example_trains_and_sends_half(int16, schedule):
     assert method_spec.options("int16") == {"compressor": int16()}

@@ -105,6 +105,7 @@ def test_the_folder_of_temporary_files_may_have_a_long_path(tmp_path):
     assert started(program, TMPDIR=str(folder)) == f"{folder}\n"
 
 
+@pytest.mark.long
 def test_a_group_counts_as_joined_after_its_end(tmp_path):
     (tmp_path / "joins.py").write_text(
         "import sys, types, torch.distributed as dist\n"

@@ -119,6 +119,7 @@ def test_a_file_keeps_within_its_limit_and_says_so(tmp_path):
     assert len(named(read(path), "full")) == 1 and len(named(read(path), "span")) > 50
 
 
+@pytest.mark.long
 def test_memory_is_bounded_if_nobody_flushes(started):
     for _ in range(trace.WAITING + 100):
         trace.add("span", 0.0, 1.0)

@@ -75,6 +75,7 @@ def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(queue, straight,
     assert bits(links[1]) == straight
 
 
+@pytest.mark.long
 def test_an_exception_is_not_run_again(queue, tmp_path):
     (job,) = submit_all(queue, tmp_path, STEPS, options=("--data=/nowhere",))
     job.wait("FAILED", "COMPLETED")

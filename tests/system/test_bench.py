@@ -9,6 +9,7 @@ from mpitrain.cli.launcher.command import find_mpi
 from mpitrain.comm import table
 
 
+@pytest.mark.long
 def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
     ended = mpitrain(
         "bench",

@@ -96,6 +96,7 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
     assert "step-00000006.h5" in names(directory)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "end", ["stop", *(pytest.param(end, marks=pytest.mark.long) for end in ("exit", "close"))]
 )
@@ -113,6 +114,7 @@ def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_pa
     assert not os.listdir(tmp_path / "local")
 
 
+@pytest.mark.long
 def test_an_exit_with_an_unsaved_snapshot_fails_and_names_a_command(environ, tmp_path):
     (tmp_path / "full").touch()
     command = [sys.executable, PROGRAMS / "unsaved_snapshot.py", tmp_path, "exit"]
@@ -122,6 +124,7 @@ def test_an_exit_with_an_unsaved_snapshot_fails_and_names_a_command(environ, tmp
     assert verify_file(str(tmp_path / "shared" / "step-00000020.h5")).step == 20
 
 
+@pytest.mark.long
 def test_a_directory_that_cannot_be_written_loads_and_names_the_path(environ, tmp_path):
     if subprocess.run(["unshare", "-rm", "true"]).returncode and "CI" not in os.environ:
         pytest.skip("this user cannot mount a small file system")

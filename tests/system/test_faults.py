@@ -50,6 +50,8 @@ ENDS = {
 
 # In a long call the others wait in another place: tried with a death and with a silence, for what
 # else there is comes from the launcher, or was announced, whatever the call.
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "fault, count",
     [
@@ -76,6 +78,8 @@ def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
     assert seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_stopped_rank_is_named_in_the_same_words_by_a_warning_and_at_the_deadline(monkeypatch):
     monkeypatch.setenv("MPITRAIN_WARN_AFTER", "2")
     code, output, seconds = launch("stop", 1000)
@@ -99,6 +103,8 @@ def test_a_stopped_rank_is_named_in_the_same_words_by_a_warning_and_at_the_deadl
 ABSENT = PROGRAM.with_name("absent.py")
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "absent",
     [pytest.param("0", marks=pytest.mark.long), pytest.param("1", marks=pytest.mark.rare), "0 2"],
@@ -128,6 +134,8 @@ def test_the_ranks_that_never_come_to_init_are_named(absent):
     assert expected in last_line(done.stdout + done.stderr), done
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys_finalize():
     library = command.find_mpi()
     chosen = command.local(
@@ -151,6 +159,8 @@ def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys
     assert "mpitrain.init: rank 1 did not call it within 4 s" in done.stderr
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_rank_that_comes_while_the_others_ask_for_it_is_let_in():
     done = subprocess.run(
         [sys.executable, "-m", "mpitrain", "launch", "-n", "3", str(ABSENT), "asked", "1"],
@@ -169,6 +179,8 @@ def without_seconds(text):
     return re.sub(r", not heard of for \d+ s", "", re.sub(r"after [\d.]+ s", "", text))
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.few(2)
 @pytest.mark.parametrize("fault", ["kill", "stuck"])
 def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_path):
@@ -220,6 +232,8 @@ libc.kill(os.getpid(), signal.SIGABRT), libc.sleep(100)  # one line, whenever th
 """
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_the_watchdog_leaves_the_timer_of_faulthandler_alone(run_launch, tmp_path):
     """A process has one such timer. Ours would expire in a suspended job, and could crash it."""
     (tmp_path / "train.py").write_text(OWN_TIMER)
@@ -233,6 +247,8 @@ def test_sigabrt_prints_the_stack_of_a_rank_that_holds_the_gil(run_launch, tmp_p
     assert 'train.py", line 6' in "\n".join(ended.errors), ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "fault, said",
     [
@@ -260,6 +276,8 @@ def test_ranks_in_different_calls_are_told_which(fault, said):
     assert "Disagreement" in last_line(output) or fault == "root", last_line(output)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -281,6 +299,8 @@ def test_a_shorter_operand_never_passes_for_a_sum(algorithm):
     ), output[-3000:]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "fault", ["count", *(pytest.param(fault, marks=pytest.mark.long) for fault in ("dtype", "op"))]
 )
@@ -301,6 +321,8 @@ def test_an_announced_absence_outlasts_the_deadline():
     assert output.count("is through") == 3
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "algorithm",
     [

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.frameworks
 JOBS = Path(__file__).resolve().parents[2] / "jobs"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shard", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_finetune_learns_a_text_with_a_compressor_and_writes_the_model(run_launch, tmp_path, shard):
     out, program = tmp_path / "out", [str(JOBS / "finetune.py")]

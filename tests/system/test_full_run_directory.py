@@ -10,6 +10,7 @@ from launched import COMMAND, LIMIT
 FULL = 'mount -t tmpfs -o size=64k none disk && { cat /dev/zero > disk/fill; exec "$@"; }'
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line, code, said",
     [

@@ -36,6 +36,8 @@ def run_tests(run_launch, tmp_path):
     return run
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_each_test_has_one_outcome_on_all_ranks_and_one_report(run_tests):
     ended = run_tests(
         "def test_two():\n    assert W.rank != 2, 'bad on two'\n"
@@ -55,6 +57,8 @@ def test_each_test_has_one_outcome_on_all_ranks_and_one_report(run_tests):
     assert "2 failed, 2 passed, 1 skipped" in text  # test_four would need more ranks
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_failure_before_a_collective_ends_the_run(run_tests):
     ended = run_tests(
         "def test_stuck():\n    if W.rank == 1:\n"
@@ -70,6 +74,8 @@ def test_a_failure_before_a_collective_ends_the_run(run_tests):
     assert any("AssertionError: gone" in line for line in ended.errors)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_hang_on_every_rank_is_ended_with_the_stacks(run_tests):
     ended = run_tests(
         "def test_hang():\n    W.Recv(bytearray(1), source=W.rank)\n",
@@ -80,6 +86,8 @@ def test_a_hang_on_every_rank_is_ended_with_the_stacks(run_tests):
     assert any("test_hang" in line for line in ended.errors)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_that_would_run_different_tests_do_not_start(run_tests):
     ended = run_tests("if W.rank == 1:\n    def test_more(): pass\ndef test_one(): pass\n")
     assert ended.code != 0

@@ -103,6 +103,7 @@ def install(tmp_path_factory):
     return into
 
 
+@pytest.mark.long
 def test_the_archive_has_every_file_of_the_repository(tmp_path):
     source, packed = tmp_path / "source", tmp_path / "packed"
     shutil.copytree(ROOT, source, ignore=NOT_SOURCES)

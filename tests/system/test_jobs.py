@@ -49,6 +49,7 @@ def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     assert "rank 1 has printed nothing" in nothing.stderr
 
 
+@pytest.mark.long
 def test_each_rank_s_lines_are_kept_apart_and_appended(run_launch, tmp_path):
     for _ in range(2):
         assert run_launch(2, "who.py").code == 0

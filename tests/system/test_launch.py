@@ -28,6 +28,8 @@ def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_threads_and_ranks_together_fill_the_cores_and_no_more(run_launch):
     cores = len(os.sched_getaffinity(0))
     for ranks in (1, cores + 1):
@@ -63,6 +65,8 @@ def test_a_module_runs_like_a_script(run_launch):
     assert "joined a group" not in str(ended)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
     ended = run_launch(2, ["-m", "torch.version"])
     assert ended.code == 0 and "none of the 2 ranks joined a group" in ended.errors[-1], ended
@@ -105,6 +109,8 @@ def test_what_a_rank_says_of_another_stays_its_own_words(environ):
     ]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_output_into_a_full_disk_ends_no_job(environ, tmp_path):
     words = [*COMMAND, "launch", "-n", "1", "--", "sh", "-c", "echo word; sleep 1; touch done"]
     with open("/dev/full", "w") as full:
@@ -114,6 +120,8 @@ def test_output_into_a_full_disk_ends_no_job(environ, tmp_path):
     assert ended.returncode == 0 and (tmp_path / "done").exists()
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.smoke
 @pytest.mark.parametrize("options, prefix", [((), "[{}] "), (("--no-tag-output",), "")])
 def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
@@ -131,6 +139,8 @@ def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
     ]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "arguments, said",
     [
@@ -163,6 +173,8 @@ def test_an_unknown_command_is_told_the_nearest(environ):
     assert ended.stderr == "mpitrain: unknown command 'lanch'; did you mean 'launch'?\n"
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_that_do_not_see_each_others_processes_exchange_messages(environ):
     if os.geteuid() != 0:
         pytest.skip("only root makes a PID namespace")

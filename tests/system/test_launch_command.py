@@ -116,6 +116,8 @@ def test_inside_an_allocation_of_several_nodes_srun_starts_the_ranks(environ, tm
     assert "--kill-on-bad-exit=1" in ended.stderr
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_of_two_launches_in_one_allocation_each_ends_for_itself(environ, tmp_path):
     fake(tmp_path, "srun", FAKE_SRUN)
     (tmp_path / "fails.py").write_text("raise SystemExit(3)")

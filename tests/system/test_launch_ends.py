@@ -78,6 +78,8 @@ def test_of_other_errors_one_traceback_is_shown(run_launch):
     assert all(line.startswith(f"[{rank}] ") for line in ended.errors[:-1]), ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "how, told",
     [
@@ -128,6 +130,8 @@ def test_ranks_that_ignore_the_request_to_end_are_killed(run_launch):
     assert ended.errors[-1].endswith("ZeroDivisionError: division by zero")
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
     asked = start_launch(2, "steps.py")
     asked.wait_for("stepping")
@@ -147,6 +151,8 @@ def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
     assert "second interrupt" in ended.errors[-1]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize("before", ["", "echo x; sleep 1; rm -r $MPITRAIN_RUN_DIR;"])
 def test_ranks_save_though_nobody_reads_on_or_the_run_directory_is_gone(environ, tmp_path, before):
     """A Ctrl-C also ends the `tee` behind the launch, and /tmp is tidied up in long runs."""
@@ -178,6 +184,8 @@ def test_a_sigterm_that_comes_twice_is_one(start_launch):
     assert "[0] saved" in ended.output and len(ended.errors) == 1, ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_have_time_to_save_when_a_scheduler_signals_mpiexec_too(start_launch, environ):
     environ["PBS_JOBID"] = "7.server"
     launched = start_launch(2, "slow_save.py")
@@ -207,6 +215,8 @@ def test_a_terminate_signal_asks_for_a_stop(start_launch):
     assert "[0] saved" in ended.output
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_after_nohup_the_end_of_the_terminal_is_not_heard(environ, tmp_path):
     code = "touch begun; sleep 1; test ! -e $MPITRAIN_RUN_DIR/stop"
     with subprocess.Popen(
@@ -232,6 +242,8 @@ def test_a_warning_asks_for_a_stop_and_a_requeue(start_launch):
     assert (warned.run_dir / "stop").read_text() == "requeue\nwarned by SIGUSR1\n"
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_request_of_an_earlier_launch_is_forgotten(start_launch):
     first = start_launch(1, "steps.py")
     first.run_dir.mkdir(exist_ok=True)

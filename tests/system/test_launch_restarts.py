@@ -35,6 +35,8 @@ def assert_finished(ended, tmp_path, first_steps):
     assert not processes_with(f"MPITRAIN_RUN_DIR={tmp_path / 'run'}")
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_killed_rank_and_one_exception_at_two_steps_are_survived(run_launch, tmp_path):
     faults = ["SIGKILL@2", "raise@4", "raise@7"]
     ended = run_launch(3, "restarted.py", tmp_path, *faults, options=restarts(3))
@@ -45,6 +47,8 @@ def test_a_killed_rank_and_one_exception_at_two_steps_are_survived(run_launch, t
     assert ended.errors[-1] == "mpitrain launch: restart 3 of 3, on 3 ranks"
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.few(1)
 @pytest.mark.parametrize(
     "fault, words", [("raise@2", "twice after step 2"), ("raise-untold@2", "mt.note_step")]

@@ -23,6 +23,8 @@ def got(ended):
     return sorted(line for line in ended.output if " got " in line)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "name, exits, code",
     [
@@ -43,6 +45,8 @@ def test_a_signal_reaches_each_handler_once_and_rank_0_has_time_to_save(
     assert "[0] saved" in ended.output and ended.code == code, ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     launched = running(start_launch, 3)
     launched.process.send_signal(signal.SIGINT)
@@ -50,6 +54,8 @@ def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     assert "[0] saved" in ended.output and ended.code == 76 and len(ended.errors) == 1, ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "asked, handled, name",
     [
@@ -77,6 +83,8 @@ def test_later_signals_arrive_too(start_launch):
     assert got(launched.finish()) == ["[0] got SIGTERM", "[0] got SIGUSR1", "[0] got SIGUSR1"]
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_sigterm_without_a_handler_ends_the_job_at_once(start_launch):
     launched = running(start_launch, 3)
     sent = time.monotonic()
@@ -127,6 +135,8 @@ def test_a_program_that_finishes_after_the_warning_is_done(start_launch):
     assert ended.code == 0 and outcome.read(launched.run_dir).verdict == "done", ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_program_with_its_own_checkpoints_is_requeued_any_number_of_times(run_launch, tmp_path):
     (tmp_path / "exits.py").write_text("raise SystemExit(75)")
     (tmp_path / "killed.py").write_text("import os; os.kill(os.getpid(), 9)")

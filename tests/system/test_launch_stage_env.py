@@ -23,6 +23,8 @@ def marker(tmp_path, monkeypatch, environ):
     return tmp_path / "env" / small_venv.PACKAGES / "marker.py"
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_restart_runs_from_its_copy_while_later_jobs_get_a_new_one(start_launch, marker, environ):
     def later_job():
         return launched.mpitrain(
@@ -48,6 +50,8 @@ def test_a_restart_runs_from_its_copy_while_later_jobs_get_a_new_one(start_launc
     assert "100%" not in third.stderr and "reusing the copy on 1 of 1" in third.stderr
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "number, code", [(signal.SIGINT, 76), (signal.SIGUSR1, 75)], ids=["stop", "requeue"]
 )

@@ -130,6 +130,8 @@ def test_the_bars_of_rich_are_live_and_fill_the_width(session, tmp_path):
     assert all(COLUMNS - 2 <= len(row) <= COLUMNS for row in rows)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "how, rank",
     [("breakpoint", 0), ("breakpoint", 2), pytest.param("dist", 1, marks=pytest.mark.long)],

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).resolve().parents[2]
 LAUNCHES = {  # ranks: the recipes that share a launch, because imports take most of the time
     2: [

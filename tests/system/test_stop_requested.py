@@ -40,6 +40,7 @@ def saved_steps(folder):
     return [int(path.stem[5:]) for path in (folder / "runs" / "mine").glob("step-*.h5")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["SIGINT", pytest.param("SIGTERM", marks=pytest.mark.long)])
 def test_it_saves_though_its_loader_workers_get_the_signal_too(environ, tmp_path, name):
     workers = "batch_sampler=sampler, num_workers=1, persistent_workers=True"

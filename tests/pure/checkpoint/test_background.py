@@ -33,6 +33,7 @@ def model(value, width=700):
     return linear
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("size", [1, 3])
@@ -160,6 +161,7 @@ def kill_writer_before(rank_to_kill, act):
     return program
 
 
+@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_path, victim):
@@ -182,6 +184,7 @@ def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_
     assert verify_file(str(tmp_path / "step-00000004.h5")).step == 4
 
 
+@pytest.mark.long
 def test_waiting_for_an_earlier_save_is_counted_and_warned_of(tmp_path, caplog):
     def program(comm):
         checkpoints = Checkpoints(tmp_path, comm=comm)
@@ -207,6 +210,7 @@ def test_waiting_for_an_earlier_save_is_counted_and_warned_of(tmp_path, caplog):
     assert "the save of step 3 waited" in caplog.text
 
 
+@pytest.mark.long
 def test_a_rank_may_leave_the_block_by_an_exception_while_the_others_end_it(tmp_path):
     def program(comm):
         with contextlib.suppress(ValueError), Checkpoints(tmp_path, comm=comm) as checkpoints:
@@ -218,6 +222,7 @@ def test_a_rank_may_leave_the_block_by_an_exception_while_the_others_end_it(tmp_
     assert together(3, program) == [[1, 1, 1]] * 3
 
 
+@pytest.mark.long
 def test_a_save_can_be_waited_for_after_its_writer_was_ended(tmp_path):
     def program(comm):
         with Checkpoints(tmp_path, comm=comm) as checkpoints:

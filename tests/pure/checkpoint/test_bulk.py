@@ -150,6 +150,7 @@ def unwilling(path):
     return os.open(path, os.O_RDONLY)
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("direct", [None, open_plain, "here"])
 def test_every_byte_lands_in_its_place_by_each_way(by, tmp_path, monkeypatch, direct):
@@ -211,6 +212,7 @@ def test_direct_writes_are_whole_pages_at_whole_pages_from_whole_pages(tmp_path,
     assert all(number % 4096 == 0 for each in direct for number in each)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slow", ["direct", "cached"])
 def test_many_bytes_go_the_way_that_is_faster_here(tmp_path, monkeypatch, slow):
     opened, seen, real, clock = [], [], files.write_at, Clock()
@@ -235,6 +237,7 @@ def test_many_bytes_go_the_way_that_is_faster_here(tmp_path, monkeypatch, slow):
     assert seen.count(slow) == output.TRIED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", [0, 2, 3])
 def test_the_first_error_is_raised_and_nothing_stays_open(tmp_path, monkeypatch, at):
     monkeypatch.setattr(files, "open_direct", open_plain)

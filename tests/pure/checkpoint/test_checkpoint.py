@@ -24,6 +24,7 @@ from mpitrain.checkpoint import Checkpoints, save
 # -- what comes back -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("before, after", [(1, 1), (1, 3), (2, 1), (2, 2), (3, 2), (4, 6), (6, 1)])
 def test_a_run_comes_back_bit_for_bit_on_any_number_of_ranks(tmp_path, before, after):
     run = Run().train(5)
@@ -72,6 +73,7 @@ def test_training_continues_as_if_it_had_not_been_stopped(tmp_path):
     assert loaded(tmp_path)[0].train(4).digest() == straight.digest()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name, count",
     [

@@ -61,6 +61,7 @@ def test_of_two_saves_at_once_one_is_refused(job, tmp_path):
     assert sorted(authors(tmp_path)) == ["a", "b"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["ended meanwhile", "lock of a lost node", "no locks"])
 def test_a_job_that_may_be_dead_blocks_nobody_and_loses_nothing(
     job, tmp_path, monkeypatch, caplog, case

@@ -192,6 +192,7 @@ def table(file, rows=None, chunks=None, compression=None, **columns):
     file.create_dataset("integrity/tensors", data=old, chunks=chunks, compression=compression)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", HOSTILE)
 def test_a_made_up_file_is_damaged_in_one_line(tmp_path, sound, lister, what):
     path = shutil.copy(sound, tmp_path)
@@ -245,6 +246,7 @@ DOCUMENTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", DOCUMENTS)
 def test_documents_that_make_no_sense_are_refused_before_anything_changes(tmp_path, sound, part):
     for number, text in enumerate(DOCUMENTS[part]):

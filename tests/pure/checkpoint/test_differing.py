@@ -43,6 +43,7 @@ def load(path, size, names=("model", "optimizer")):
     return list(map(contents, ranks))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{}, {"mode": "sharded"}, {"coherent": False}, {"blocking": False}]
 )

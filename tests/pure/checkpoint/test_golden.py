@@ -78,6 +78,7 @@ def test_there_is_a_golden_file_of_every_version():
     assert [path.name for path in GOLDEN] == [f"version-{k + 1}" for k in range(layout.VERSION)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("golden", GOLDEN, ids=lambda path: path.name)
 def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
     shutil.copytree(golden, tmp_path, dirs_exist_ok=True)

@@ -56,6 +56,7 @@ def failing(number):
     return fail
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "module, function", [(files, "read_at"), (verify, "sums_of_file"), (load.modules, "load_model")]
 )

@@ -44,6 +44,7 @@ class Copying(torch.nn.Linear):
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("blocking", [True, False])
 @pytest.mark.parametrize("make", [Strided, Sharing, Copying])
 def test_a_model_comes_back_however_it_holds_its_tensors(tmp_path, make, blocking):

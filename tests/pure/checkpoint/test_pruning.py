@@ -115,6 +115,7 @@ def test_a_save_does_not_wait_for_the_room_of_what_it_prunes(tmp_path, monkeypat
     assert unnamed(tmp_path) == []
 
 
+@pytest.mark.long
 def test_small_checkpoints_written_for_this_process_need_no_listing_process(tmp_path, monkeypatch):
     read = []
     monkeypatch.setattr(prune, "verify_file", read.append)

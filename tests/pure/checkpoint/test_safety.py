@@ -27,6 +27,7 @@ def lose_writes(monkeypatch):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mounts, nodes, options, expected",
     [
@@ -86,6 +87,7 @@ def test_a_first_save_that_does_not_read_back_fails_on_all_ranks(tmp_path, monke
     assert steps_in(tmp_path) == [1] and not list(tmp_path.glob(".tmp-*"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("small", [prune.SMALL, 0], ids=["at once", "in a thread"])
 @pytest.mark.parametrize("keep", [1, 3])
 def test_damaged_saves_never_displace_the_last_verified_one(tmp_path, monkeypatch, small, keep):

@@ -130,6 +130,7 @@ def test_a_shard_of_another_step_is_found(tmp_path):
     assert loaded(tmp_path)[0] == (1, raw(net(1)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("exchanged", [True, False])
 def test_saving_a_step_again_replaces_it_in_either_mode(tmp_path, monkeypatch, exchanged):
     if not exchanged:

@@ -52,6 +52,7 @@ def test_h5ls_lists_every_dataset_with_its_shape(saved):
     assert {"/documents/model", "/integrity/crc32", "/integrity/seal"} <= set(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("saved", ["shared"], indirect=True)
 @pytest.mark.parametrize("name", DTYPES)
 def test_h5dump_prints_the_numbers_of_every_dtype(saved, name):

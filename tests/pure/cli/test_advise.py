@@ -112,6 +112,7 @@ def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
         assert max(0.4, 0.2 + packing) <= beside <= max(0.4, 0.2 + packing) + 0.05
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "method",
     [
@@ -208,6 +209,7 @@ def test_a_faster_network_never_asks_for_more_compression(profile):
     assert taken[0].arguments != BASELINE == taken[-1].arguments
 
 
+@pytest.mark.long
 def test_one_node_needs_nothing_and_a_slow_network_a_method():
     assert best(usual("1 Gbit/s, 50 us", "resnet50", 8, each=8)).arguments == BASELINE
     taken = best(usual("1 Gbit/s, 50 us", "resnet50")).arguments

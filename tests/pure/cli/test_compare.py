@@ -45,6 +45,7 @@ def test_digits_are_learnt_and_classified():
     assert run.accuracy > 0.95 and run.final_loss < 0.3 and len(run.losses) == 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["bsp", ASP(age=2)], ids=repr)
 def test_a_slow_rank_makes_fewer_steps_only_where_nobody_waits_for_it(monkeypatch, synchronizer):
     calls = [0, 0, 0]
@@ -275,6 +276,7 @@ def test_tuning_finds_each_best_rate_with_the_first_seed(monkeypatch, tmp_path, 
     assert {s["rate"] for s in specs if s["method"] == "top_k" and s["steps"] > 4} == {0.972}
 
 
+@pytest.mark.long
 def test_many_methods_are_drawn_as_a_table(tmp_path):
     pytest.importorskip("matplotlib")
     methods = ",".join(f"local_sgd(every={2 + number})" for number in range(plots.COLORS))

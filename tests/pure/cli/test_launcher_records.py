@@ -109,6 +109,7 @@ def test_a_directory_that_is_gone_hides_nothing_that_was_read(tmp_path):
     assert list(reader.look(surely=True).processes) == [0]
 
 
+@pytest.mark.long
 def test_a_launch_reads_each_ranks_record_once(tmp_path):
     program = (sys.executable, "-c", "import time; time.sleep(1)")
     start(tmp_path, range(RANKS))

@@ -112,6 +112,7 @@ def state_after(template, code):
     return state
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "template, state, event, expected",
     [(template, *row) for template in TEMPLATES for row in ROWS if applies(template, *row[:2])],
@@ -132,6 +133,7 @@ def test_a_batch_script_follows_the_row(run_script, template, state, event, expe
         assert state_after(template, code) == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("template", SLURM)
 @pytest.mark.parametrize(
     "shown, expected",

@@ -153,6 +153,7 @@ def test_one_command_serves_a_thousand_healthy_nodes():
     assert result.codes == dict.fromkeys(nodes, 0) and groups == [nodes]
 
 
+@pytest.mark.long
 def test_a_dead_node_does_not_take_healthy_ones_with_it():
     nodes = [f"n{number}" for number in range(70)]
     result, _ = ask(nodes, dead=["n5"])

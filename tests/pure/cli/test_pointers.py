@@ -89,6 +89,7 @@ def test_an_mpi_that_is_not_right_is_never_said_to_be(tmp_path, kind, said):
     assert not right and said in words
 
 
+@pytest.mark.long
 def test_an_mpi_that_hangs_is_given_up(tmp_path):
     begun = time.monotonic()
     assert tried(tmp_path, "hangs", 2) == (False, "hangs: no answer after 2 s")

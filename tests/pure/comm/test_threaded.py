@@ -78,6 +78,7 @@ def test_a_rank_that_returns_early_is_no_burden_to_who_can_do_without(synchroniz
     assert early(synchronizer, 40) == [3, 40, 40]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["backup", "bsp", "local_sgd", "ssp"])
 def test_who_must_wait_for_a_rank_that_has_returned_is_told_so(synchronizer: str) -> None:
     begun = time.monotonic()

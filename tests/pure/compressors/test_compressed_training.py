@@ -80,6 +80,7 @@ def two_means(blocks):
     )
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize(
@@ -129,6 +130,7 @@ def test_momentum_is_added_before_the_selection_and_ends_where_it_was_sent(share
         torch.testing.assert_close(mine, averaged(8, 3), rtol=0, atol=EXACT)
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("name", sorted(CODES.keys() - {"fp16"}))  # whose range is short
 def test_the_scale_of_the_losses_changes_nothing(name):
@@ -250,6 +252,7 @@ def test_a_residual_that_grows_without_end_is_noticed(code, grows):
     assert len(said) == grows and all("send more" in each for each in said)
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("shard_state", [None, False])
 @pytest.mark.parametrize("name, error", [("bf16", 2**-7), ("int8", 2**-6), ("int4", 2**-4)])
@@ -260,6 +263,7 @@ def test_halves_of_an_exchange_train_like_the_whole(size, name, error, shard_sta
     assert 0 < (mine - dense).norm() < error * (dense - values(network())).norm()
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("shard_state", [None, False])
 @pytest.mark.parametrize("code", ["bf16", "int8", mt.Int4("stochastic")])
@@ -287,6 +291,7 @@ def test_rounded_differences_of_parameters_do_not_add_up(code, shard_state):
     assert max(run(2, lambda comm: program(comm, 60))) < 0.8  # of one step
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["bsp", "stale"])
 @pytest.mark.parametrize("code", ["int4", mt.TopK(0.05)], ids=repr)
 def test_nothing_is_lost_of_a_matrix_that_some_ranks_leave_out(code, synchronizer):

@@ -221,6 +221,7 @@ def test_a_matrix_of_low_rank_is_sent_whole():
     assert rest.sum(0).abs().max() < 1e-4 and sent == pytest.approx(2 * 2 / 3 * 4 * 90)
 
 
+@pytest.mark.long
 def test_products_come_near_the_best_of_their_rank():
     values, notes = normal(3, 1200), {}
     left, sizes, right = np.linalg.svd(values.mean(0).view(30, 40).double().numpy())
@@ -264,6 +265,7 @@ def test_what_is_sent_and_left_is_all_there_was(name, size):
     assert left.norm() < given.norm()
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("name, code", [*OWING.items(), *UNBIASED.items()])
 def test_the_sum_of_updates_approaches_steps_times_the_mean(name, code):

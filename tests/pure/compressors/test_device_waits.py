@@ -56,6 +56,7 @@ def resume(steps, answer):
         return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", {**TABLE, **OPTIONS})
 def test_a_compressor_has_the_bits_of_the_cpu_without_waiting_for_the_device(fake, name):
     compressor = OPTIONS.get(name) or TABLE[name]()

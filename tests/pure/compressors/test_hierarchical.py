@@ -94,6 +94,7 @@ ORACLES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", LAYOUTS)
 @pytest.mark.parametrize("name", ORACLES)
 def test_each_node_compresses_its_exact_average(name, nodes):
@@ -103,6 +104,7 @@ def test_each_node_compresses_its_exact_average(name, nodes):
     assert error <= 1e-6 * (expected - values(network())).norm()  # messages are float32
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "nodes, options",
     [

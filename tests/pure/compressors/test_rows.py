@@ -52,6 +52,7 @@ def echoed(codec, values, size):
         return nbytes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CODECS)
 def test_4096_ranks_run_no_more_python_than_16(name, kernels):
     codec, lines = TABLE[name](), {}

@@ -96,6 +96,7 @@ IN_THE_LOOP = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("program", IN_THE_LOOP)
 def test_what_follows_the_inner_loop_is_done_once(program):
@@ -216,6 +217,7 @@ def test_loops_whose_batches_come_from_elsewhere_begin_the_next_epoch():
     assert (sampler.epoch, sampler.consumed) == (2, 0) and sampler.state_dict()["then"] == ""
 
 
+@pytest.mark.long
 def test_states_of_versions_that_did_not_tell_go_on_with_the_next_epoch_and_its_rate():
     def older(saved):
         return {

@@ -273,6 +273,7 @@ def stepping_at_stop_iteration(run):
             batches = iter(run.loaders[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [

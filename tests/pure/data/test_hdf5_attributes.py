@@ -58,6 +58,7 @@ def add_random_variable(file, name, rng):
         variable.setncattr("_Unsigned", rng.choice(["true", "false"]))
 
 
+@pytest.mark.long
 def test_decoding_agrees_with_netcdf4_on_random_variables(tmp_path):
     rng, path = numpy.random.default_rng(0), tmp_path / "a.nc"
     with netCDF4.Dataset(path, "w") as file:

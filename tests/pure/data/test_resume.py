@@ -122,10 +122,12 @@ class TestExactResume:
             legacy_resume, "analyze", lambda *_: pytest.fail("the program is inspected")
         )
 
+    @pytest.mark.long
     @pytest.mark.parametrize("wrap", [lambda loader: loader, iter, one_ahead, in_a_thread])
     def test_behind_any_wrapper(self, tmp_path, wrap):
         assert_resumes(tmp_path, EVERYWHERE, wrap=wrap)
 
+    @pytest.mark.long
     def test_with_persistent_workers(self, tmp_path):
         assert_resumes(tmp_path, (2, "epoch 0", 6), make=lambda: sampled(**PERSISTENT))
 
@@ -145,6 +147,7 @@ class TestExactResume:
             (epoch, index) for epoch in range(EPOCHS) for index in range(2)
         ]
 
+    @pytest.mark.long
     @pytest.mark.parametrize("options", [{}, {"shuffle": True}, PERSISTENT])
     def test_of_a_stateful_data_loader(self, tmp_path, options):
         assert_resumes(tmp_path, (2, 3, "epoch 0", 5), make=lambda: streamed(**options))

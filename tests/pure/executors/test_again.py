@@ -108,6 +108,7 @@ def test_both_kinds_of_books_say_the_same(ranks):
         assert plain.last() == books.last()
 
 
+@pytest.mark.long
 @each_way
 def test_what_takes_longer_is_awaited(ranks, way):
     call = WAYS[way](ranks, torch.zeros(3))
@@ -119,6 +120,7 @@ def test_what_takes_longer_is_awaited(ranks, way):
     assert ranks.lane.idle() and not ranks.engine.pending
 
 
+@pytest.mark.long
 @each_way
 def test_a_wait_has_its_deadline_and_later_calls_its_cause(way):
     ranks = Ranks(timeout=0.3)
@@ -132,6 +134,7 @@ def test_a_wait_has_its_deadline_and_later_calls_its_cause(way):
     ranks.engine.close()
 
 
+@pytest.mark.long
 @each_way
 def test_what_fails_raises_its_cause(ranks, way):
     call = WAYS[way](ranks, torch.zeros(3))
@@ -238,6 +241,7 @@ def test_works_are_those_of_their_calls(ranks):
     assert works[0].what == "bucket 1" and works[1].what == "all_reduce sum float32 x 3"
 
 
+@pytest.mark.long
 @each_way
 def test_nothing_is_kept_of_an_operand(ranks, way):
     WAYS[way](ranks, torch.zeros(3))()

@@ -29,6 +29,7 @@ def test_a_call_is_made_once_and_of_lengths_without_end_so_many_are_kept():
         assert len(caller._calls) <= KEPT
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["ring", "rabenseifner"])
 def test_the_plans_that_are_kept_take_a_bounded_memory(monkeypatch, algorithm):
     monkeypatch.setattr(calling, "KEPT_BYTES", 200_000)

@@ -123,6 +123,7 @@ def by_definition(pages):
     return set(waits)
 
 
+@pytest.mark.long
 def test_the_linear_search_agrees_with_the_wait_for_graph():
     draw, partial = random.Random(0), 0
     for _ in range(2000):

@@ -160,6 +160,7 @@ def native_fold(kernels, op, dtype, target, sources, divisor=1):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("op, name", PAIRS)
 def test_native_folds_leave_numpys_bits(kernels, op, name):
     dtype = DTYPES[name]

@@ -4,11 +4,14 @@ import runpy
 import subprocess
 from pathlib import Path
 
+import pytest
+
 HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parents[2] / "native"
 SOURCES = "in_place slots exchanges runner runs distance bulk choose folds"
 
 
+@pytest.mark.long
 def test_a_buffer_may_be_freed_when_the_call_returns_and_not_before(tmp_path):
     build, program = runpy.run_path(str(NATIVE / "build.py")), tmp_path / "random_delays"
     flags = [*build["FLAGS"], *build["SANITIZE"], "-O0", "-DMT_VARIANT=plain", f"-I{NATIVE}"]

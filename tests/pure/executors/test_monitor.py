@@ -139,6 +139,7 @@ def test_a_stall_costs_calls_per_node_and_backs_off(make_job):
     assert all("not arrived: rank 5; rank 5 on n2" in one["others"] for one in job.findings())
 
 
+@pytest.mark.long
 def test_an_announcement_reaches_every_rank_however_late_it_is_made(make_job):
     job = make_job(5)
     job.states[7] = {}
@@ -189,6 +190,7 @@ def test_a_node_is_alive_until_its_next_copy_is_overdue(monkeypatch):
     assert alive == [True, True, False]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("after", [0, pytest.param(20, marks=pytest.mark.rare)])
 @pytest.mark.parametrize("stopped", [{0}, {1}, {0, 1}, {0, 1, 2, 3}], ids=str)
 def test_a_leader_or_analysing_node_that_stops_is_replaced_and_named(make_job, stopped, after):
@@ -209,6 +211,7 @@ def test_a_leader_or_analysing_node_that_stops_is_replaced_and_named(make_job, s
         assert len(job.analysers) == 1
 
 
+@pytest.mark.long
 def test_the_first_node_analyses_again_once_it_is_back(make_job):
     job = make_job(5)
     job.states, job.stopped = {0: {}}, {0, 1}
@@ -257,6 +260,7 @@ def pairs(rank, size):
     return {**page(rank, size), **state, "lanes": lanes}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "make_page",
     [straggler, *(pytest.param(one, marks=pytest.mark.long) for one in (deadlock, chain, pairs))],

@@ -27,6 +27,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the crash is Python 3.11's")
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
 def test_reading_the_stack_does_not_crash(tmp_path):

@@ -130,6 +130,7 @@ def check(row, size, count, op, nodes=None, root=0, piece=64, bounds=None):
         assert np.array_equal(got[own], want[own]), f"rank {rank} of {size}, {count} elements"
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("row", ROWS, ids=named)
 def test_plans_of_all_ranks_together_leave_numpys_sum(row):
@@ -139,6 +140,7 @@ def test_plans_of_all_ranks_together_leave_numpys_sum(row):
             check(row, size, count, op)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", [row for row in ROWS if "reduce" in row.collective], ids=named)
 def test_a_mean_is_divided_once_wherever_it_is_owned(row):
     for size in range(2, 10):

@@ -70,6 +70,7 @@ def mapping(library, monkeypatch):
     monkeypatch.setattr(regions._allocator, "library", library)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size, count", [(2, 300_007), (3, 300_007), (8, 70_001), (65, 20_011)])
 @pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16", "float16", "complex64"])
 @pytest.mark.parametrize("reproducible", [False, True])
@@ -138,6 +139,7 @@ def test_every_collective_gives_numpys_result(library, size):
     assert (ranks.run("all_gather", rows) == rows[owners]).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [5, 3001])
 def test_reproducible_sums_of_many_ranks_follow_the_fixed_tree(library, count):
     rows = np.random.default_rng(0).standard_normal((131, count), np.float32)

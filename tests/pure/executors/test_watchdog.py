@@ -209,6 +209,7 @@ engine.exclusively(lambda: time.sleep(1000), "world split")
 """
 
 
+@pytest.mark.long
 def test_a_call_of_mpi_that_never_returns_ends_the_process_and_is_named(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", OUTSIDE, str(tmp_path)],

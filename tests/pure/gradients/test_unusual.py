@@ -142,6 +142,7 @@ class Words(torch.nn.Module):
         return self.out(x[:, :3]).square().sum()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority", "dear"])
 def test_sparse_gradients_are_the_mean_of_all_ranks_rows(schedule):
     def program(comm):

@@ -161,6 +161,7 @@ def check(mode, habit, clear="none", build=Net, make=make, rtol=1e-10):
             torch.testing.assert_close(p, q.detach(), rtol=rtol, atol=1e-3 * rtol)
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", ["wait_free", "priority", "dear"])
 @pytest.mark.parametrize("habit", HABITS)

@@ -95,6 +95,7 @@ def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pa
     assert used[1 : TRIALS + 1] == [False, True] * (TRIALS // 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pays", [True, False])
 def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
     clocks = threading.local()

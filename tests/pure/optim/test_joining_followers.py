@@ -150,6 +150,7 @@ def scaled(net, opt, step, loss):
     scaler.update()
 
 
+@pytest.mark.long
 @pytest.mark.few(11)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("order", ORDERS)
@@ -158,6 +159,7 @@ def test_what_a_program_does_to_its_gradients_is_followed(mode, order, one_step)
     check(mode, order, one_step)
 
 
+@pytest.mark.long
 @pytest.mark.few(11)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("divide", ["active", "world"])
@@ -166,6 +168,7 @@ def test_gradients_that_accumulate_are_followed(mode, divide, one_step):
     check(mode, "rising", one_step, divide=divide)
 
 
+@pytest.mark.long
 @pytest.mark.few(11)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("order", ORDERS)

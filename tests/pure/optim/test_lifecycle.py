@@ -104,6 +104,7 @@ def test_an_exception_on_one_rank_leaves_the_block_without_communicating():
     assert run(2, program) == [False, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", EXACT, ids=str)
 @pytest.mark.parametrize("same_inner", [False, True])
 def test_a_new_optimizer_replaces_one_that_is_still_alive(options, same_inner):
@@ -178,6 +179,7 @@ def test_an_optimizer_stays_open_if_the_ranks_disagree_on_the_next():
     run(2, program)
 
 
+@pytest.mark.long
 def test_the_old_optimizer_may_be_gone_on_some_ranks_only():
     def program(wrap, ranks):
         net = network()
@@ -217,6 +219,7 @@ def test_parameters_that_were_in_flight_are_collected_after_close():
     until(lambda: gc.collect() >= 0 and all(param() is None for param in params))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", SCHEDULES, ids=str)
 @pytest.mark.parametrize("when", ["between steps", "on the inner", "in no_sync", "after backward"])
 def test_a_group_added_later_trains_as_in_torch(options, when):
@@ -244,6 +247,7 @@ def test_a_group_added_later_trains_as_in_torch(options, when):
     assert_equals_plain_torch(program, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", STATEFUL, ids=str)
 def test_adding_a_frozen_group_changes_nothing_for_the_others(options):
     def program(comm, added):
@@ -352,6 +356,7 @@ def lazy_network(seed):
     return torch.nn.Sequential(Lazy(32, seed), norm, torch.nn.Tanh(), Lazy(16, seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", EXACT, ids=str)
 @pytest.mark.parametrize("first", ["plain", "no_sync", "closure"])
 def test_lazy_modules_train_from_the_weights_of_rank_0(options, first):
@@ -378,6 +383,7 @@ def test_lazy_modules_train_from_the_weights_of_rank_0(options, first):
     assert_equals_plain_torch(program, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", SCHEDULES, ids=str)
 def test_a_lazy_module_may_get_its_first_input_late(options):
     def program(wrap, ranks):

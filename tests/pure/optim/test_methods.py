@@ -141,6 +141,7 @@ def ended(size, steps, **options):
     return found[0][0]
 
 
+@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_top_k_is_the_twin_with_a_residual(size):
@@ -148,6 +149,7 @@ def test_top_k_is_the_twin_with_a_residual(size):
     torch.testing.assert_close(mine, averaged(8, size, top_k_twin(0.05)), rtol=0, atol=EXACT)
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize("name, error", [("bf16", 2**-7), ("int8", 2**-6)])
 @pytest.mark.parametrize("size", [2, 3, 5])
@@ -182,6 +184,7 @@ def test_on_one_rank_every_method_is_the_plain_optimizer(name):
 # -- checkpoints ---------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.few(9)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_that_was_saved_goes_on_like_one_that_was_not(name):
@@ -196,6 +199,7 @@ def test_a_run_that_was_saved_goes_on_like_one_that_was_not(name):
     assert all(torch.equal(a[0], b[0]) for a, b in zip(whole, again, strict=True))
 
 
+@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_goes_on_with_other_ranks_and_with_another_method(name):
@@ -252,6 +256,7 @@ def test_two_backwards_a_step_are_one_of_their_sum(name):
     assert (once - twice).abs().max() < (0.5 if name == "top_k" else 0.05) * moved
 
 
+@pytest.mark.long
 @pytest.mark.few(9)
 @pytest.mark.parametrize("name", METHODS)
 def test_frozen_and_unused_parameters_stay_as_they_are(name):

@@ -87,6 +87,7 @@ def missing(state, *parts):
 LOCAL = mt.LocalSGD(every=2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -105,6 +106,7 @@ def test_nothing_is_lost_where_local_steps_begin(options):
     assert missing(pulled(3, range(4), compressor=code, **options), (3, range(4))) < 1e-6
 
 
+@pytest.mark.long
 @pytest.mark.few(5)
 @pytest.mark.parametrize(
     "before", [{}, {"synchronizer": LOCAL}, {"synchronizer": mt.Stale()}], ids=repr
@@ -193,6 +195,7 @@ FACTORS = "low-rank factors (compressor='power_sgd' keeps them)"
 DILOCO = {"synchronizer": mt.DiLoCo(every=2)}
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize(
     "before, after, dropped",
@@ -243,6 +246,7 @@ def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplo
     ] * bool(dropped)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("code, tells", [(TOP, 1), ("int8", 0)])
 def test_a_plain_optimizer_says_that_it_takes_nothing(code, tells, tmp_path, caplog):
     def save(comm):

@@ -52,6 +52,7 @@ def lines_of_a_run(count, groups, options):
     return threaded.run(2, program, turns=True)[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("groups", "options"),
     [

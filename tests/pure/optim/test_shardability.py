@@ -33,6 +33,7 @@ class Shapes(torch.nn.Module):
         return self.second(self.first(x).tanh()) * self.scale.exp()
 
 
+@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.filterwarnings("ignore:.*schedule=")
 @pytest.mark.parametrize("mode", MODES)
@@ -41,6 +42,7 @@ def test_every_kind_of_optimizer_gives_one_process(mode, make):
     check(mode, usual, make=make, build=Shapes)
 
 
+@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("make", [*IN_PARTS, torch.optim.AdamW, torch.optim.SGD])
@@ -91,6 +93,7 @@ def test_methods_of_the_wrapped_optimizer_do_what_they_do_in_one_process(mode, t
     check(mode, one_step, make=Averaging, build=Shapes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [adamw, NormOfMatrices])
 def test_a_rank_without_any_piece_takes_part(make):
     """One small layer for five ranks, which all have the batch of the one process."""
@@ -141,6 +144,7 @@ def test_what_an_optimizer_does_many_steps_later_shows_before_the_first(mode):
         trained(mode, usual, make=ClippingLate, build=Shapes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_clipping_that_is_switched_on_later_is_that_of_one_process(mode):
     def one_step(model, opt, step, x):

@@ -91,6 +91,7 @@ def test_parameters_are_matched_by_position_when_their_names_change():
     assert_all_equal(resumed(options, 7, own, wrap=torch.nn.Sequential), uninterrupted(options))
 
 
+@pytest.mark.long
 def test_a_dict_that_is_loaded_and_saved_again_keeps_the_seed_of_random_rounding():
     def twice(rank, states):
         def program(comm):
@@ -111,6 +112,7 @@ def test_loading_its_own_live_dict_changes_nothing():
     assert_all_equal([result], uninterrupted(options))
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error:.*state_dict")
 @pytest.mark.parametrize(
     "options",
@@ -171,6 +173,7 @@ def test_dicts_pass_to_and_from_a_plain_optimizer():
     assert trained(SIZE, 1)[0][1].state_dict().keys() == {"state", "param_groups"}
 
 
+@pytest.mark.long
 def test_broadcast_optimizer_state_leaves_each_rank_its_residual():
     options = METHODS["top_k"]
     result = uninterrupted(

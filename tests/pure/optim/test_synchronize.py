@@ -29,6 +29,7 @@ def stepped(comm, mode):
     return net, opt
 
 
+@pytest.mark.long
 @every_mode
 def test_between_step_and_the_next_backward_64_bytes_are_sent_and_no_gradient(mode):
     def program(comm):
@@ -82,6 +83,7 @@ LEFT = [
 ]
 
 
+@pytest.mark.long
 @every_mode
 def test_what_any_rank_has_left_to_reduce_is_reduced_on_all(mode):
     def program(comm):

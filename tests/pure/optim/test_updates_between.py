@@ -76,6 +76,7 @@ STATE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("change", STATE)
@@ -145,6 +146,7 @@ def test_a_view_taken_before_training_sees_every_step(mode):
     check(mode, one_step, build=Shapes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_learning_rate_that_is_a_tensor_changes_after_the_step(mode):
     def make(params):
@@ -213,6 +215,7 @@ def turned(groups):
     groups[0]["params"].reverse()
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("change", [moved, split, turned])
@@ -236,6 +239,7 @@ def test_parameters_that_are_put_into_other_groups(mode, change):
     check(mode, one_step, make=make, build=Shapes, finish=finish)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_parameter_that_the_optimizer_is_to_leave_alone(mode):
     def one_step(model, opt, step, x):

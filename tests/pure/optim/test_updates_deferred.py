@@ -13,6 +13,7 @@ from mpitrain.comm.threaded import run
 from mpitrain.optim.optimizer import DistributedOptimizer
 
 
+@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
@@ -57,6 +58,7 @@ READS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.few(8)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("read", READS)

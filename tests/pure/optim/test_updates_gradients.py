@@ -71,6 +71,7 @@ def test_layers_used_now_and_then(mode):
     check(mode, one_step)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_ranks_that_use_different_layers(mode):
     """Rank r uses layers r and r + 1 of four; the oracle adds up what each would do."""

@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.long
 def test_nothing_of_an_older_installation_is_packed_again(tmp_path):
     package = tmp_path / "build" / "mpitrain"
     old = [package / "gone.py", package / "_native" / "libmpitrain.so", package / "jobs" / "gone"]

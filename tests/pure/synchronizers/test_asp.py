@@ -52,6 +52,7 @@ def test_every_update_is_in_the_common_model_once(monkeypatch):
     assert found == [(pytest.approx((80 + 210 + 72) / 3, abs=EXACT), 159 // 3)] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_it_is_the_same_model_whoever_serves(count, monkeypatch):
     monkeypatch.setattr(asp, "update_weight", lambda ranks, missed: 1 / ranks)
@@ -80,6 +81,7 @@ def test_the_fast_do_not_wait_for_the_slow():
     assert first[1] < 0.5 * loss_of(network(), batch(7, 7)).item()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("counts", [(3, 9, 6), (0, 5, 11)])
 def test_ranks_without_a_batch_leave_nobody_waiting(counts):
     def program(comm):
@@ -190,6 +192,7 @@ def test_a_part_loses_no_update_in_any_order_of_rank_and_thread():
             assert action == "thread" or params[1].eq(own + others).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{}, {"compressor": "bf16"}, {"synchronizer": mt.ASP(servers=2)}]
 )

@@ -79,6 +79,7 @@ def step(net, opt, number):
     opt.step()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rounds", [Counting, MeanOfWeights])
 def test_custom_rounds_train_through_state_dicts_join_and_checkpoints(rounds, tmp_path):
     expected = trained(2, 3)[0][0]  # SGD is linear, so averaging weights equals averaging gradients
@@ -116,6 +117,7 @@ def test_custom_local_steps_unscale_gradients_and_skip_an_overflow():
     torch.testing.assert_close(run(2, program)[0], expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "file, name, options",
     [

@@ -42,6 +42,7 @@ def test_pairs_that_are_drawn_lose_what_chance_gives_them():
     assert (1 - mt.Gossip("pairs").gap(8)) ** 2 == pytest.approx((1 - 1 / 7) / 2, abs=0.03)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6, 12])
 @pytest.mark.parametrize("name", topology.TABLE)
 def test_every_rank_gets_as_much_as_it_gives(name, size):
@@ -125,6 +126,7 @@ def test_the_mean_stays_and_is_what_all_end_with(graph, size):
     assert np.abs(seen[-1] - mean).max() < 0.2 * np.abs(np.array(first) - mean).max()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("graph, size", [("ring", 3), ("ring", 5), ("grid", 4), ("one_peer", 5)])
 def test_training_is_the_rule_of_d_psgd(graph, size):
     """x_i <- sum_j W_ij x_j + what the optimizer does to x_i."""
@@ -188,6 +190,7 @@ def spread(size, steps, compressor, synchronizer):
     return (ranks - means).norm(dim=(0, 2)) / (ranks - means)[:, 0].norm()
 
 
+@pytest.mark.long
 def test_compressed_matcha_brings_the_replicas_together():
     assert spread(5, 80, "int8", mt.Gossip("ring", budget=0.5))[-1] < 1e-3
 

@@ -232,6 +232,7 @@ def test_one_rank_and_small_tensors_equal_the_plain_optimizer(optimizer, synchro
         torch.testing.assert_close(path[-1], param, rtol=0, atol=tolerance)
 
 
+@pytest.mark.long
 @both
 def test_a_checkpoint_resumes_exactly_and_on_other_ranks(optimizer, synchronizer):
     kept, options = {}, {"optimizer": optimizer, "synchronizer": synchronizer}

@@ -66,6 +66,7 @@ def momentum_of(state_dict):
     return state_dict["mpitrain"]["method"]["kept"]["outer momentum"]
 
 
+@pytest.mark.long
 def test_a_checkpoint_has_the_whole_momentum_and_resumes_on_other_ranks(tmp_path):
     def program(comm):
         net = network()
@@ -126,6 +127,7 @@ def test_rank_0_alone_saves_the_whole_momentum_or_the_load_warns(how, recwarn):
     assert warned == (not whole) == (how == "sharded")
 
 
+@pytest.mark.long
 def test_momentum_follows_parameters_that_are_frozen_unfrozen_and_added():
     def program(comm, shard_state):
         net = network()
@@ -198,6 +200,7 @@ def tensor_bytes():
 TENSORS = torch.Tensor, torch.nn.Parameter
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options, copies",
     [

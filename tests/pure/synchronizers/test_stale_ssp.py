@@ -81,6 +81,7 @@ def still(params):
     return torch.optim.SGD(params, lr=STILL)
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize(
     "compressor", ["int8", "sign", mt.TopK(0.05), mt.DGC(0.05, momentum=0.0, warmup=4)], ids=repr
@@ -154,6 +155,7 @@ def test_without_a_step_ahead_it_is_bulk_synchronous(size):
     torch.testing.assert_close(mine, plain, rtol=0, atol=EXACT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "synchronizer, bound",
     [(mt.SSP(bound=3), 3), (mt.SSP(bound=1), 1), (mt.Stale(steps=2), 2)],
@@ -182,6 +184,7 @@ def test_with_one_slow_rank_the_fastest_stops_exactly_at_the_bound(synchronizer,
     assert all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize(
     "options",

@@ -5,6 +5,8 @@ import mmap
 import os
 from pathlib import Path
 
+import pytest
+
 from mpitrain.utils import memfile
 
 PACKAGE = Path(__file__).resolve().parents[3] / "mpitrain"
@@ -24,6 +26,7 @@ def test_a_file_holds_what_was_mapped_and_ends_with_an_exec():
         os.close(file)
 
 
+@pytest.mark.long
 def test_nothing_is_used_that_such_a_python_lacks():
     assert [
         (path.name, node.lineno)

@@ -9,6 +9,7 @@ from mpitrain.utils import rdma
 NBYTES = 4 << 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words, ipoib_bytes, segments, transport",
     [

@@ -133,6 +133,7 @@ BEYOND = {  # the command, the file, and the cause
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", BEYOND)
 def test_a_file_beyond_a_limit_is_refused_in_one_short_line(tmp_path, capsys, case):
     command, text, cause = BEYOND[case]

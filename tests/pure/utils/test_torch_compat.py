@@ -81,6 +81,7 @@ def test_every_private_name_of_a_module_is_there():
     assert not gone, f"torch {torch.__version__} has them no more"
 
 
+@pytest.mark.long
 def test_one_file_holds_them():
     elsewhere = {
         str(path.relative_to(PACKAGE)): names
