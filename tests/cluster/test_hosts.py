@@ -1,6 +1,7 @@
 """`mpitrain launch -H` and `--hostfile` on emulated nodes, which a stand-in for ssh reaches."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -48,6 +49,17 @@ def test_ranks_run_on_the_hosts_named_and_get_the_environment(cluster, tmp_path,
     ]
     (run_dir,) = (tmp_path / "runs").iterdir()
     assert (run_dir / "outcome").read_text().startswith("done")
+
+
+def test_the_lightning_recipe_trains_one_model_on_two_nodes(cluster, tmp_path):
+    page = (HERE.parents[1] / "docs" / "recipes.md").read_text()
+    programs = dict(re.findall(r"\n## ([^\n]*).*?```python\n(.*?)```", page, re.DOTALL))
+    result = "print('result', trainer.num_nodes, trainer.global_step, net[0].weight.sum().item())"
+    (tmp_path / "task.py").write_text(programs["Your model and data"])
+    (tmp_path / "train.py").write_text(programs["Lightning on several nodes"] + result)
+    done = launch(cluster, tmp_path, sys.executable, "-H", "node1,node2", "train.py")
+    first, second = re.findall("result (.*)", done.stdout)
+    assert first == second and first.startswith("2 32 ")
 
 
 def test_one_full_disk_keeps_all_nodes_on_the_original_environment(cluster, tmp_path):
