@@ -24,7 +24,7 @@ def main(argv):
     parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
                         help="status: progress and outcome; tail: the last output of a rank; why: "
                         "the last activity of each rank; stop: save and exit at the next step; "
-                        "save-now: save at the next step and continue")
+                        "save-now: set optimizer.save_requested, and continue")
     parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`")
     parser.add_argument("--rank", type=int, default=0, help="of tail (%(default)s)")
     parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")

@@ -28,7 +28,7 @@ POLLING_LOAD = 0.14  # share of a core while messages are in flight
 CPU_PER_MESSAGE = 50e-6  # seconds: an all-reduce of 8 bytes without the delay, on a Zen 3
 SAME = "same result"
 UNKNOWN = "no published figure: try mpitrain compare"
-ADAM = "slow with AdamW"  # in the table of docs/choosing.md
+ADAM = "slow with AdamW"  # in docs/figures/methods.csv
 
 
 class Method(NamedTuple):
