@@ -40,12 +40,6 @@ plugins:
               returns_multiple_items: false
               returns_named_value: false
               warn_missing_types: false
-            filters:  # private members, and methods that only mpitrain calls
-              - "!^_(?!_call__)"
-              - "!^(chosen|fail|gradients|lane|note_step|retire)$"
-              - "!^(check_state_dict|empty_shards|follow_scheduler|follow_state)$"
-              - "!^(exchange|follow|forward|listen)$"
-              - "!communication_state$"
             heading_level: 3
             line_length: 80
             members_order: source
@@ -61,9 +55,11 @@ nav:
       - Overview: overview.md
       - getting-started.md
       - from-ddp-and-horovod.md
+      - recipes.md
   - How-to guides:
       - launching.md
       - jobs.md
+      - stopping.md
       - checkpoints.md
       - resume.md
       - data.md
@@ -83,8 +79,6 @@ nav:
       - gpus.md
       - rdma.md
       - tracing.md
-      - recovery.md
-      - faults.md
   - Reference:
       - api.md
       - combinations.md
@@ -92,6 +86,7 @@ nav:
       - variables.md
       - performance.md
       - limits.md
+      - changelog.md
   - Internals:
       - how-it-works.md
       - collectives.md

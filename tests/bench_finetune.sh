@@ -4,7 +4,8 @@
 #   tests/bench_finetune.sh FOLDER [options of mpitrain bench finetune]
 #
 # FOLDER gets a log and a JSON file of each series. SERIES names those to run, by default all, which
-# takes 70 minutes. A series that fails keeps its finished contenders.
+# takes an hour. A series that fails keeps its finished contenders. The rows that it prints are kept
+# in docs/figures/time_to_loss.csv, from which `make figures` draws the README's plot.
 set -euo pipefail
 folder=$(realpath -m "${1:?give a folder for the results}")
 shift
@@ -43,6 +44,11 @@ $CLUSTER up 2
 trap '$CLUSTER down' EXIT
 trap 'exit 143' INT TERM
 
-series pilot-1gbit 1gbit 0 "$CANDIDATES,optimizer:local_sgd(every=4),hook:int8"
+series pilot-1gbit 1gbit 0 "$CANDIDATES,hook:int8"
 series pilot-100mbit 100mbit 0 "$CANDIDATES"
+# The pilot's winners. The order rotates, so that a drift of the machine favors no contender.
+series 1gbit-1 1gbit 1 "optimizer:int8,$PEER,gloo:fp16,gloo:dense"
+series 1gbit-2 1gbit 2 "gloo:fp16,gloo:dense,optimizer:int8,$PEER"
+series 1gbit-3 1gbit 3 "gloo:dense,$PEER,gloo:fp16,optimizer:int8"
+series 100mbit-1 100mbit 1 "$POWER_SGD,$PEER,gloo:fp16,gloo:dense"
 exit $status
