@@ -34,7 +34,8 @@ def draw() -> Figure:
         for name, runs in read_seconds(link).items():
             axes.barh(name, median(runs), color="#5b9bd5" if "mpitrain" in name else "#cccccc")
             axes.plot(runs, [name] * len(runs), ".", color="#333333")
-            axes.text(max(runs), name, f"  {median(runs):.0f} s", va="center")
+            text = f"{median(runs):.1f}"
+            axes.annotate(text, (max(runs), name), (7, -3), textcoords="offset points")
         axes.set_title(title, fontsize=10, fontweight="bold")
         axes.margins(x=0.2)
         axes.invert_yaxis()
