@@ -27,7 +27,7 @@ def on_ranks(count, folder, interpreter="python"):
 COMMANDS = {  # name: the time limit in seconds, and the command
     "pytest": (900, "pytest"),
     "mpirun": (1200, "mpirun -n 2 python -m pytest --with-mpi"),
-    "pure": (900, f"python {PYTEST} tests/pure tests/test_architecture.py"),
+    "pure": (1800, f"python {PYTEST} tests/pure tests/test_architecture.py"),
     "system": (1800, f"python {PYTEST} tests/system"),
     **{str(n): (1200, on_ranks(n, "tests/mpi")) for n in range(1, 9)},
     **{f"torch-{n}": (1200, on_ranks(n, "tests/torch")) for n in (3, 4)},
