@@ -72,7 +72,8 @@ def train(model, optimizer, steps, rank=0, size=1):
     for step in steps:
         tokens = torch.randint(23, (12,), generator=torch.Generator().manual_seed(step))
         optimizer.zero_grad()
-        model(tokens[rank::size]).square().mean().backward()
+        local = tokens[rank::size]  # 5 ranks get unequal shares
+        (model(local).square().mean() * (len(local) * size / len(tokens))).backward()
         optimizer.step()
 
 

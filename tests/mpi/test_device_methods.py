@@ -19,6 +19,9 @@ pytestmark = pytest.mark.mpi(min_size=2)
 
 @pytest.fixture
 def device(monkeypatch, comm):
+    # A bucket on the CPU also holds the control values, so its chunks have other bounds. From three
+    # ranks on, the order of a sum depends on its chunk, unless the order is fixed.
+    monkeypatch.setattr(comm._caller, "reproducible", comm.size > 2)
     comm._caller._calls.clear()
     made = fake_device.install(monkeypatch, FakeDevice(comm.rank))
     yield made
