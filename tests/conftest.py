@@ -59,6 +59,14 @@ def pytest_collection_modifyitems(items):
             item.add_marker("long")
 
 
+def pytest_report_teststatus(report):
+    """Name a failure at once: a run that is killed later prints no summary."""
+    if report.failed and report.when == "call":
+        errors = [line for line in report.longreprtext.splitlines() if line.startswith("E ")]
+        return "failed", "\n".join([f"F {report.nodeid}", *errors[:10], ""]), "FAILED"
+    return None
+
+
 @pytest.fixture(scope="session")
 def proofs():
     """What optimizers have shown, by what they are and were tried on."""

@@ -1,6 +1,8 @@
 """The plans select by markers that exist, and the runner counts no empty suite as passed."""
 
 import re
+import shutil
+from pathlib import Path
 
 import plans
 import pytest
@@ -41,6 +43,7 @@ def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
     [
         ("def test(): pass", 60, "=== 1 passed, 0 failed, 0 skipped"),
         ("def test(): assert False", 60, "FAILED (mine) test_it::test"),
+        ("def test(): 1 / 0\ndef test_b(): os._exit(1)", 60, "::test\nE   ZeroDivisionError"),
         ("", 60, "FAILED (mine) exit code 5"),
         ("def test(): pytest.skip()", 60, "FAILED (mine) exit code 0 after 0 passed"),
         ("def test(): os._exit(0)", 60, "FAILED (mine) exit code 0 after 0 passed"),
@@ -48,11 +51,12 @@ def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
     ],
 )
 def test_a_suite_passes_only_if_its_tests_do(
-    tmp_path, monkeypatch, capsys, source, seconds, expected
+    tmp_path, monkeypatch, capfd, source, seconds, expected
 ):
     (tmp_path / "test_it.py").write_text(f"import os, pytest, time\n{source}")
     monkeypatch.setattr(plans, "ROOT", tmp_path)
     monkeypatch.setattr(run, "REPORTS", tmp_path)
-    monkeypatch.setitem(plans.COMMANDS, "mine", (seconds, "python -m pytest"))
-    assert run.main(["mine"]) == expected.startswith("FAILED")
-    assert expected in capsys.readouterr().out
+    monkeypatch.setitem(plans.COMMANDS, "mine", (seconds, "python -m pytest test_it.py"))
+    shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
+    assert run.main(["mine"]) == (not expected.startswith("=== 1 passed"))
+    assert expected in capfd.readouterr().out
