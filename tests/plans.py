@@ -119,8 +119,15 @@ PARTS = {  # of `make test-all`
         Stage(Suite("6", "fsdp"), Suite("torch-3", mpi="mpich"), Suite("torch-4", mpi="mpich")),
     ],
     "all-nodes": [
-        Stage(*(Suite("slurm", mpi=mpi) for mpi in ENVIRONMENTS), parallel=2),
-        Stage(*(Suite("slurm", mpi=mpi, variable=OLD_SLURM) for mpi in ENVIRONMENTS), parallel=2),
+        Stage(
+            *(
+                Suite("slurm", half, mpi, version)
+                for version in ("", OLD_SLURM)
+                for half in ("not rare", "rare")
+                for mpi in ENVIRONMENTS
+            ),
+            parallel=2,
+        ),
         Stage(*(Suite("cluster", mpi=mpi) for mpi in ENVIRONMENTS), Suite("rdma")),
     ],
     "all-gpus": [
