@@ -32,7 +32,8 @@ from mpitrain.optim import fsdp_hook, fsdp_internals
 pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9}
-BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", "gloo"], indirect=True)
+GLOO = pytest.param("gloo", marks=pytest.mark.gloo_mesh)
+BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", GLOO], indirect=True)
 GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "fsdp" / "step-00000002.h5"
 
 
