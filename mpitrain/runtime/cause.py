@@ -31,6 +31,7 @@ _EXITED = (
 # what srun says once Slurm has given a node up, or if it cannot reach one to start the ranks
 _LOST = re.compile(r"^srun: error: (?:Node failure on |Task launch for \S+ failed on node "
                    r"(?=\S+: Communication connection failure))(?P<host>[\w.-]+)")
+_NOT_STARTED = re.compile(r"srun: error: task (\d+) launch failed: (.+)")  # it kills the others
 # what MPI_Abort makes a rank itself print
 _ABORTED = re.compile(r"^(?:Abort\(\d+\) on node|MPI_ABORT was invoked on rank)")
 # what an error begins with that every rank raises because of one: see `checkpoint.agree`
@@ -70,6 +71,7 @@ class Said:
     host: str
     signal: int   # 0: none
     code: int
+    launch_error: str = ""
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,8 @@ def said(text, processes):
 
     processes: {rank: Process}; an mpiexec that names only a process id is understood through it.
     """
+    if match := _NOT_STARTED.search(text):
+        return Said(int(match[1]), "", 0, 0, match[2])
     text = " ".join(text.split())
     for pattern in (*_SIGNALLED, *_EXITED):
         match = pattern.search(text)
@@ -144,6 +148,9 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None, 
     that called MPI_Abort, or None; quiet_code: the exit code of an mpiexec that ended by itself
     and printed nothing, else 0.
     """
+    if mpiexec_said and mpiexec_said.launch_error:
+        text = f"could not be started by Slurm ({mpiexec_said.launch_error}); see its slurmd log"
+        return Cause(mpiexec_said.rank, "", text, "", 1)
     explained = set(failures) | set(ended)
     silent = {rank: death for rank, death in deaths.items() if rank not in explained}
     first = min(failures.values(), key=lambda failure: failure.time, default=None)

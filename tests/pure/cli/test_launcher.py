@@ -65,6 +65,13 @@ def test_other_words_name_nobody():
     assert cause.said("All nodes which are allocated for this job are already filled.", {}) is None
 
 
+def test_a_rank_that_slurm_cannot_start_is_named_instead_of_those_that_it_kills():
+    lines = "srun: error: n1: task 2: Killed\nsrun: error: task 1 launch failed: Unspecified error"
+    killed = {2: cause.Death(1.0, signal=9)}
+    first = cause.first_cause({}, killed, set(), PROCESSES, cause.said(lines, PROCESSES))
+    assert first.line(3).startswith("rank 1 of 3 could not be started by Slurm (Unspecified error)")
+
+
 def test_a_lost_node_is_named_with_its_ranks():
     there = {**PROCESSES, 4: Process(4, "n2.site.org", 1), 5: Process(5, "n2.site.org", 2)}
     assert cause.lost_node("srun: error: Node failure on n2") == "n2"
