@@ -37,6 +37,17 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("repetition", range(count))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Show the ends of Slurm's logs with a failure, because they are removed after the session."""
+    report = yield
+    if report.failed and (slurm := item.funcargs.get("slurm")):
+        for log in sorted(slurm.logs.glob("slurm*.log")):
+            lines = log.read_text(errors="replace").splitlines()
+            report.sections.append((log.name, "\n".join(lines[-40:])))
+    return report
+
+
 @pytest.fixture(autouse=True)
 def no_job_left(request):
     """Cancel what a test has left in the session's queue: it would hold up the following ones."""

@@ -114,8 +114,9 @@ start_munge() {
 }
 
 revive() {
-    # A killed step leaves its PMIx socket, and 24.11 reuses step numbers after a requeue.
+    # A killed step leaves its PMIx files, and Slurm reuses step numbers after a requeue.
     rm -rf "$home/spool.node$1"/{stepd.slurm.pmix.*,pmix.*}
+    on "$1" sh -c 'rm -rf /dev/shm/spmix_appdir_*'
     start_munge "$1"
     on "$1" "$prefix/usr/sbin/slurmd" -N "node$1" -d "$prefix/usr/sbin/slurmstepd"
 }
