@@ -173,8 +173,9 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
 
 
 @pytest.mark.stopping
-@pytest.mark.parametrize("hosts", [["node2"], ["node2", "node3"]])
+@pytest.mark.parametrize("hosts", [["node2"], ["node1", "node3"]])
 def test_the_doctor_tries_gpu_transports_on_the_nodes_of_its_step(slurm, tmp_path, hosts):
+    """A pair without node1 can deadlock in Slurm's PMIx plugin: see jobs/README.md."""
     is_open_mpi = command.find_mpi().vendor == "Open MPI"
     output = slurm.run(
         *("salloc", "--quiet", "--nodes=3", "--ntasks-per-node=2"),
