@@ -104,14 +104,17 @@ CI = [  # after TEST
     ),
 ]
 
-SYSTEM_PARTS = OTHER_COMMANDS, "frameworks", "restarts", "exits", "faults"
+SYSTEM_PARTS = "frameworks", "restarts", "exits", "faults"
 PARTS = {  # of `make test-all`
     "all-commands": [
         Stage(
             Suite("pure"),
+            *(Suite("system", f"not rare and {OTHER_COMMANDS}", mpi) for mpi in ENVIRONMENTS),
             *(Suite("system", part, mpi) for mpi in ENVIRONMENTS for part in SYSTEM_PARTS),
             parallel=3,
-        )
+        ),
+        # Alone: the memory benchmarks and the many ranks need both cores.
+        Stage(*(Suite("system", f"rare and {OTHER_COMMANDS}", mpi) for mpi in ENVIRONMENTS)),
     ],
     "all-ranks": [
         Stage(*(Suite(ranks, mpi=mpi) for mpi in ENVIRONMENTS for ranks in "2345")),

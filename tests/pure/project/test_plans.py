@@ -27,7 +27,7 @@ def test_ci_runs_the_tests_that_are_marked_long():
     marked = {folder for folder in folders if {"long", "few"} & markers_in(f"{folder}/**/*.py")}
     long = [suite for stage in plans.CI for suite in stage.suites if plans.LONG in suite.markers]
     assert {"mpi" if suite.name == "2" else suite.name for suite in long} == marked
-    for part in plans.SYSTEM_PARTS:
+    for part in (*plans.SYSTEM_PARTS, plans.OTHER_COMMANDS):
         assert plans.Suite("system", f"{plans.LONG} and {part}") in long
 
 
