@@ -21,13 +21,13 @@ from mpitrain.runtime import records
 from mpitrain.utils.node_state import page_directory, token_of
 
 pytestmark = pytest.mark.rare
-NODES = 5
+NODES = 6
 LAUNCH = [sys.executable, "-m", "mpitrain", "launch", "--timeout=200"]
 PROGRAM = HERE / "programs" / "places.py"
 
 
 @pytest.fixture(scope="module")
-def five():
+def six():
     subprocess.run([str(HERE / "install.sh")], check=True)
     with Cluster(NODES, f"mtnodes{os.getpid()}") as cluster, Slurm(cluster) as slurm:
         yield slurm
@@ -113,8 +113,8 @@ class Run:
 
 
 @pytest.fixture
-def run(five, tmp_path):
-    run = Run(five, tmp_path)
+def run(six, tmp_path):
+    run = Run(six, tmp_path)
     for node in range(1, NODES + 1):
         run.on(node, "sh", "-c", "rm -rf /dev/shm/sem.mp-* /dev/shm/mpitrain-* /dev/shm/mpich_*")
     with run.undo:
@@ -148,13 +148,14 @@ def test_two_nodes_are_lost_at_once_and_slurm_finds_out_by_itself(run):
 
 
 def test_the_node_of_rank_0_is_replaced_and_a_lost_spare_is_passed_over(run):
+    """On three nodes, because a pair without node1 can deadlock in Slurm's PMIx plugin."""
     (run.folder / "exclude").write_text("node1")
-    run.submit("--max-restarts 1 --nodes 2", 5)
-    assert run.nodes(0) == [2, 2, 3, 3]
-    run.lose(4, 2)
-    assert run.nodes(1) == [5, 5, 3, 3]
+    run.submit("--max-restarts 1 --nodes 3", 6)
+    assert run.nodes(0) == [2, 2, 3, 3, 4, 4]
+    run.lose(5, 2)
+    assert run.nodes(1) == [6, 6, 3, 3, 4, 4]
     run.finish()
-    assert sorted(run.excluded()) == ["node1", "node2", "node4"]
+    assert sorted(run.excluded()) == ["node1", "node2", "node5"]
 
 
 def test_a_node_and_a_spare_that_are_cut_off_are_left_out_though_slurm_sees_nothing(run):
