@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from typing import Any
 
+import numpy
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -68,7 +69,8 @@ class ShardedTensor:
         contiguous = len(own) == self.box.numel and self.local.is_contiguous()
         if contiguous and lo in own and hi - 1 in own:
             return self.local.as_strided((len(own),), (1,))[lo - own.start : hi - own.start], []
-        flat, missing = torch.empty(hi - lo, dtype=self.local.dtype, device="cpu"), []
+        raw = numpy.empty(span.hi - span.lo, "u1")  # glibc reuses torch's aligned blocks badly
+        flat, missing = torch.from_numpy(raw).view(self.local.dtype), []
         for box in self.holders:
             for part, outer, offset in dtensors.overlaps(self.shape, lo, hi, box):
                 view = dtensors.view_of(flat, part, outer, offset)
