@@ -25,7 +25,7 @@ import time
 import numpy
 
 from mpitrain.checkpoint import files
-from mpitrain.cli.common.args import Parser, parse_names
+from mpitrain.cli.common.args import BenchParser, parse_names
 from mpitrain.cli.common.statistics import median, quartiles, ratios
 from mpitrain.errors import UsageError
 
@@ -39,10 +39,8 @@ ROOFS = {"save": "raw_write", "sharded": "raw_write", "async": "copy", "load": "
 
 def check(argv):
     """Return the options of `mpitrain bench ckpt ...`; raises UsageError. Local."""
-    parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s ckpt [options]",
-                    description="Time saving and loading a checkpoint against raw file access.")
+    parser = BenchParser("ckpt", "Time saving and loading a checkpoint against raw file access.")
     add = parser.add_argument
-    add("benchmark")
     add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--mib", type=int, default=1024, help="state in MiB (%(default)s)")
     add("--tensors", type=int, default=96, help="number of tensors (%(default)s)")

@@ -9,10 +9,10 @@ import shlex
 from argparse import Namespace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mpitrain import config
-from mpitrain.cli.common.args import Parser
+from mpitrain.cli.common.args import BenchParser
 from mpitrain.cli.common.statistics import median, quartiles
 from mpitrain.errors import UsageError
 
@@ -26,18 +26,10 @@ HEADER = "target", "steps", "seconds", "loss", "step s", "quartiles", "sent MB",
 
 def check(argv: list[str]) -> Namespace:
     """Return the options of `mpitrain bench finetune ...`, or raise UsageError."""
-    parser = Parser(
-        prog="mpitrain bench",
-        allow_abbrev=False,
-        usage="%(prog)s finetune [options]",
-        description="Time the fine-tune of a Hugging Face language model to a held-out loss.",
+    parser = BenchParser(
+        "finetune", "Time the fine-tune of a Hugging Face language model to a held-out loss."
     )
-
-    def add(flag: str, default: Any, text: str) -> None:
-        shown = " (%(default)s)" if default != "" else ""
-        parser.add_argument(flag, default=default, type=type(default), help=text + shown)
-
-    parser.add_argument("benchmark")
+    add = parser.add_option
     parser.add_argument("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add(
         "--contenders",

@@ -5,7 +5,7 @@ from pathlib import Path
 from mpitrain import config
 from mpitrain.cli.bench.contenders import BOUND, MAPPED, REPRODUCIBLE
 from mpitrain.cli.bench.report import baseline
-from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
+from mpitrain.cli.common.args import BenchParser, parse_names, parse_sizes
 from mpitrain.collectives import TABLE
 from mpitrain.errors import UsageError
 
@@ -16,9 +16,8 @@ PEERS = ("library", "mpi", "gloo", "torch")
 
 def parse(argv):
     """Return the options of `mpitrain bench BENCHMARK ...`."""
-    parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s BENCHMARK [options]")
+    parser = BenchParser("BENCHMARK")
     add = parser.add_argument
-    add("benchmark")
     add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--sizes", default="8..64M", help="bytes of the whole buffer: 8..64M, with :2 after it "
         "for steps of 2 instead of 4; or a list: 1K,64K,4M")

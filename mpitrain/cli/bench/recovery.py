@@ -21,7 +21,7 @@ from typing import Any
 from mpitrain.cli.bench import recovery_jobs
 from mpitrain.cli.bench.provenance import local_provenance
 from mpitrain.cli.bench.recovery_jobs import CONTENDERS, PHASES, Job, JobFailed, Kill
-from mpitrain.cli.common.args import Parser, parse_names
+from mpitrain.cli.common.args import BenchParser, parse_names
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.launcher.command import find_mpi
 from mpitrain.cli.launcher.ranks import in_ranks
@@ -34,19 +34,12 @@ Recoveries = Mapping[str, Sequence[Mapping[str, float]]]  # contender: seconds b
 
 def check(argv: list[str]) -> Namespace:
     """Return the options of `mpitrain bench recovery ...`, or raise UsageError."""
-    parser = Parser(
-        prog="mpitrain bench",
-        allow_abbrev=False,
-        usage="%(prog)s recovery [options]",
-        description="Kill a rank and time the restart, on this host. Then time the snapshots of "
+    parser = BenchParser(
+        "recovery",
+        "Kill a rank and time the restart, on this host. Then time the snapshots of "
         "jobs/train_text.py.",
     )
-
-    def add(flag: str, default: Any, text: str) -> None:
-        shown = " (%(default)s)" if default != "" else ""
-        parser.add_argument(flag, default=default, type=type(default), help=text + shown)
-
-    parser.add_argument("benchmark")
+    add = parser.add_option
     parser.add_argument("-n", "--ranks", type=int, default=2, help="ranks of each job (2)")
     add(
         "--contenders",

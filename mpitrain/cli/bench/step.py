@@ -17,7 +17,7 @@ import numpy
 from mpitrain import config
 from mpitrain.cli.bench import stragglers
 from mpitrain.cli.bench.measure import Wrong
-from mpitrain.cli.common.args import Parser, parse_names, parse_size, split_commas
+from mpitrain.cli.common.args import BenchParser, parse_names, parse_size, split_commas
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.perfmodel import profiles
 from mpitrain.errors import UsageError
@@ -31,10 +31,8 @@ ALONE, FREE = "alone", "no_exchange"
 
 def check(argv):
     """Return the options of `mpitrain bench step ...`; raises UsageError. Local."""
-    parser = Parser(prog="mpitrain bench", allow_abbrev=False, usage="%(prog)s step [options]",
-                    description="Time a training step with each schedule, and with DDP.")
+    parser = BenchParser("step", "Time a training step with each schedule, and with DDP.")
     add = parser.add_argument
-    add("benchmark")
     add("-n", "--ranks", help="ranks to start, outside a job; default 2")
     add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), resnet50 "
         "(25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or replay:PROFILE, whose layers sleep "

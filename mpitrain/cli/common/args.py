@@ -24,6 +24,19 @@ class Parser(argparse.ArgumentParser):
         return options
 
 
+class BenchParser(Parser):
+    """The parser of `mpitrain bench NAME [options]`."""
+
+    def __init__(self, name: str, description: str | None = None) -> None:
+        usage = f"%(prog)s {name} [options]"
+        super().__init__("mpitrain bench", usage, description, allow_abbrev=False)
+        self.add_argument("benchmark")
+
+    def add_option(self, flag: str, default: Any, text: str) -> None:
+        shown = " (%(default)s)" if default != "" else ""
+        self.add_argument(flag, default=default, type=type(default), help=text + shown)
+
+
 def add_options(parser: argparse.ArgumentParser, helps: Mapping[str, str], **defaults: Any) -> None:
     """Add options from {"--flag [METAVAR]": help}. The default, "" if none, sets the type."""
     for key, text in helps.items():
