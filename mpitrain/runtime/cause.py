@@ -32,7 +32,7 @@ _EXITED = (
 _LOST = re.compile(r"^srun: error: (?:Node failure on |Task launch for \S+ failed on node "
                    r"(?=\S+: Communication connection failure))(?P<host>[\w.-]+)")
 _NOT_STARTED = re.compile(r"srun: error: task (\d+) launch failed: (.+)")  # it kills the others
-# what MPI_Abort makes a rank itself print
+# what a rank itself prints after MPI_Abort, and in MPICH after a fatal error of MPI
 _ABORTED = re.compile(r"^(?:Abort\(\d+\) on node|MPI_ABORT was invoked on rank)")
 # what an error begins with that every rank raises because of one: see `checkpoint.agree`
 _SHARED = re.compile(r"\brank (\d+) of \d+: ")
@@ -165,7 +165,8 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None, 
         what = f"{first.kind}: {message}" if first.kind else message
         return Cause(rank, host, f"failed: {what}", first.trace, first.code)
     if aborted is not None and aborted not in failures:  # MPICH lets it go on, to a regular end
-        return Cause(aborted, _host(aborted, processes), "called MPI_Abort", "", 0)
+        text = "called MPI_Abort, or MPI aborted it after an error such as a lost peer"
+        return Cause(aborted, _host(aborted, processes), text, "", 0)
     if not failures and quiet_code not in (0, signal.SIGKILL, 128 + signal.SIGKILL):
         # after MPI_Abort, MPICH's mpiexec kills every rank and may lose the line that names it
         silent = {rank: death for rank, death in silent.items() if death.signal != signal.SIGKILL}

@@ -336,40 +336,13 @@ def test_an_announced_absence_outlasts_the_deadline():
     ],
 )
 def test_a_kill_at_a_random_moment_never_hangs_and_never_sums_wrong(algorithm, tmp_path):
-    moment = random.Random(algorithm).uniform(0.05, 0.6)
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "mpitrain",
-            "launch",
-            "-n",
-            "3",
-            "--run-dir",
-            str(tmp_path),
-            str(PROGRAM),
-            "none",
-            str(LONG),
-            algorithm,
-        ],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        stdin=subprocess.DEVNULL,
-    )
-    victim = started(tmp_path, rank=1)
-    time.sleep(moment)
-    os.kill(victim, signal.SIGKILL)
-    output, _ = process.communicate(timeout=LIMIT)
-    assert "wrong sum" not in output
-    assert process.returncode != 0
-    assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)|rank 1 .*gone", last_line(output)), (
-        output[-3000:]
-    )
-
-
-def started(run_dir, rank):
-    """Return the process id of a rank as soon as it has started."""
-    record = run_dir / f"rank.{rank}"
-    until(record.exists)
-    return json.loads(record.read_text())["pid"]
+    with Launch(3, PROGRAM.name, ["none", LONG, algorithm], (), os.environ, tmp_path) as started:
+        until((started.run_dir / "failing").exists)  # the ranks are in their loop of all-reduces
+        victim = json.loads((started.run_dir / "rank.1").read_text())["pid"]
+        time.sleep(random.Random(algorithm).uniform(0.05, 0.6))
+        os.kill(victim, signal.SIGKILL)
+        ended = started.finish()
+    assert "wrong sum" not in repr(ended)
+    assert ended.code != 0
+    named = r"rank 1 of 3 .*(SIGKILL|exited silently)|rank 1 .*gone"
+    assert re.search(named, ended.errors[-1]), ended

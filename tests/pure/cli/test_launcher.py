@@ -193,6 +193,13 @@ def test_ranks_that_mpiexec_killed_after_an_abort_are_not_blamed():
         assert (first.rank, first.code) == (2, 137)
 
 
+def test_a_fatal_error_of_mpi_is_offered_as_the_cause_of_an_abort():
+    assert cause.aborts("Abort(338838799) on node 0: Fatal error in internal_Init_thread")
+    killed = {1: Death(1.0, signal=9), 0: Death(1.1, signal=9)}
+    first = cause.first_cause({}, killed, set(), PROCESSES, None, aborted=0)
+    assert first.rank == 0 and "MPI aborted it after an error" in first.text
+
+
 def collect(mark, pieces, prefix=True, terminal=False):
     """Return what an Output writes and what it takes for mpiexec's own lines."""
     written, own = io.BytesIO(), []
