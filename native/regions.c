@@ -127,9 +127,10 @@ static void after_fork_in_child(void)
 {
     for (struct region *region = regions; region < regions_end; region++) {
         if (!has_file(region)) continue;
+        /* Not mremap(): UCX 1.13 replaces it with a function that fails for MREMAP_FIXED. */
         if (!region->snapshot
-            || mremap(region->snapshot, region->nbytes, region->nbytes,
-                      MREMAP_MAYMOVE | MREMAP_FIXED, region->address) == MAP_FAILED)
+            || syscall(SYS_mremap, region->snapshot, region->nbytes, region->nbytes,
+                       (long)(MREMAP_MAYMOVE | MREMAP_FIXED), region->address) == -1)
             make_private(region, 0, region->nbytes);
         close((int)region->location.descriptor);
         region->location.descriptor = -1;
