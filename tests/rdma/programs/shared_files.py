@@ -19,7 +19,7 @@ for run in ("/nfs3/files3", "/nfs4/files4"):
             with open(f"{run}/bad", "a") as file:
                 print(f"n{version}", file=file)
             outcome.write(run, outcome.Outcome("done", version))
-            outcome.ask(run, "stop", version)
+            outcome.ask(run, "requeue", version)  # a request to stop would not be replaced
             status.publish_page(status.page_path(run, 0), {"rank": 0, "step": version})
         comm.barrier()
         assert exclude.read(f"{run}/bad")[-1] == f"n{version}"
