@@ -277,7 +277,8 @@ RENAMED = {
     "bench.codes": "LATE=STEP measured=measure talked=time_exchange",
     "bench.main": "in_ranks=cli.launcher.ranks:in_ranks",
     "bench.options": "UNITS=cli.common.args:UNITS listed=cli.common.args:split_commas "
-    "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes",
+    "names=parse_names nbytes=cli.common.args:parse_size sizes=parse_sizes "
+    "Parser=cli.common.args:Parser",
     "bench.pauses": "expected=expected_seconds late=with_pauses read=parse_pauses "
     "seconds_of=makespan told=describe",
     "bench.report": "size=format_size",
