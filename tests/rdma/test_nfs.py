@@ -51,7 +51,6 @@ def test_the_read_back_finds_what_two_writers_of_one_file_lose(bed):
         verify_file(str(path))
 
 
-@pytest.mark.rare
 def test_another_node_sees_each_version_of_the_files_of_a_run(bed):
     assert bed.launch("shared_files.py").count("all versions seen") == 2
 
