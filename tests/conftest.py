@@ -6,7 +6,10 @@ else those of tests/pure and tests/system. The other folders run only if they ar
 
 import gc
 import os
+import secrets
+import shutil
 import sys
+import tempfile
 from collections import Counter
 from pathlib import Path
 
@@ -14,12 +17,22 @@ import pytest
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
 TESTS = Path(__file__).parent
+# Each process has its own. By default all ranks and suites would clean up one shared directory,
+# and pytest fails if two of them remove its link `pytest-current` at once.
+BASETEMP = Path(tempfile.gettempdir(), f"pytest-{secrets.token_hex(6)}")
 
 
 def pytest_configure(config):
     selected = config.option.markexpr or config.option.keyword
     if config.args_source != config.ArgsSource.ARGS and not selected:
         config.option.markexpr = "not long"
+    config.option.basetemp = config.option.basetemp or str(BASETEMP)
+
+
+def pytest_sessionfinish(session, exitstatus):
+    """Remove the temporary files of a run that passed, once all ranks have finished."""
+    if exitstatus == pytest.ExitCode.OK:
+        session.config.add_cleanup(lambda: shutil.rmtree(BASETEMP, ignore_errors=True))
 
 
 def pytest_ignore_collect(collection_path, config):

@@ -1,7 +1,10 @@
 """The plans select by markers that exist, and the runner counts no empty suite as passed."""
 
+import os
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import plans
@@ -60,3 +63,18 @@ def test_a_suite_passes_only_if_its_tests_do(
     shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
     assert run.main(["mine"]) == (not expected.startswith("=== 1 passed"))
     assert expected in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("passes", [True, False])
+def test_a_run_has_its_own_temporary_directory_and_keeps_it_after_a_failure(tmp_path, passes):
+    source = f"def test(tmp_path):\n    (tmp_path / 'log').touch()\n    assert {passes}"
+    (tmp_path / "test_it.py").write_text(source)
+    shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
+    root = tmp_path / "root"
+    root.mkdir()
+    command = [sys.executable, "-m", "pytest", "test_it.py"]
+    environ = dict(os.environ, TMPDIR=str(root))
+    result = subprocess.run(command, cwd=tmp_path, env=environ, timeout=60)
+    assert result.returncode == (0 if passes else 1)
+    kept = [(folder / "test0/log").exists() for folder in root.iterdir()]
+    assert kept == ([] if passes else [True])
