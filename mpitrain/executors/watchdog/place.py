@@ -1,4 +1,4 @@
-"""Place: where the main thread is, for the status page; told without touching its frames.
+"""Place: where the main thread is, for the status page.
 
 sys._current_frames() hands out frames that the other thread goes on to use while they are looked
 at: under Python 3.11 that has ended a run with a segmentation fault. faulthandler reads them in one
@@ -65,6 +65,8 @@ def _dumper():
     while a C thread, such as one of torch's, enters Python. There only the main thread is read.
     """
     main, api = threading.main_thread(), ctypes.pythonapi
+    if sys.version_info[:3] == (3, 13, 0):
+        return _dump_frames
     if (sys.version_info[:2] != (3, 11) or threading.current_thread() is not main
             or not hasattr(api, "_Py_DumpTraceback")):
         return faulthandler.dump_traceback
@@ -74,6 +76,17 @@ def _dumper():
         os.write(file, f"Thread 0x{main.ident:016x} ".encode())
         api._Py_DumpTraceback(file, ctypes.c_void_p(state))
     return dump
+
+
+def _dump_frames(file):
+    """Avoid faulthandler, which crashes in 3.13.0 while a function returns to C (gh-123967)."""
+    ident = threading.main_thread().ident
+    frame, lines = sys._current_frames().get(ident), [f"Thread 0x{ident:016x} "]
+    while frame is not None:
+        code = frame.f_code
+        lines.append(f'  File "{code.co_filename}", line {frame.f_lineno} in {code.co_name}')
+        frame = frame.f_back
+    os.write(file, "\n".join(lines).encode(errors="replace"))
 
 
 def innermost(told, thread):
