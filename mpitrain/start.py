@@ -98,6 +98,9 @@ def main(argv):
         if stop.code not in (None, 0, *outcome.WELL):
             code = stop.code if isinstance(stop.code, int) else 1
             message = f"exit code {code}" if isinstance(stop.code, int) else str(stop.code)
+            raised_in = traceback.extract_tb(stop.__traceback__)[-1].filename
+            if raised_in.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before Python 3.14
+                message = NO_INPUT + _place(stop)
             _fail(run_dir, me, "", message, "", code)
         exit_code = stop.code or 0
         raise
