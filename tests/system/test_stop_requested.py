@@ -44,6 +44,7 @@ def saved_steps(folder):
 @pytest.mark.parametrize("name", ["SIGINT", pytest.param("SIGTERM", marks=pytest.mark.long)])
 def test_it_saves_though_its_loader_workers_get_the_signal_too(environ, tmp_path, name):
     workers = "batch_sampler=sampler, num_workers=1, persistent_workers=True"
+    workers += ", multiprocessing_context='fork'"  # the default before Python 3.14
     code = LOOP.replace("batch_sampler=sampler", workers)
     with training([sys.executable], code, tmp_path, environ) as process:
         os.killpg(process.pid, signal.Signals[name])
