@@ -97,11 +97,7 @@ def main(argv):
             raise SystemExit from None
         if stop.code not in (None, 0, *outcome.WELL):
             code = stop.code if isinstance(stop.code, int) else 1
-            message = f"exit code {code}" if isinstance(stop.code, int) else str(stop.code)
-            raised_in = traceback.extract_tb(stop.__traceback__)[-1].filename
-            if raised_in.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before Python 3.14
-                message = NO_INPUT + _place(stop)
-            _fail(run_dir, me, "", message, "", code)
+            _fail(run_dir, me, "", _exit_message(stop), "", code)
         exit_code = stop.code or 0
         raise
     except BaseException as error:
@@ -209,6 +205,14 @@ def run(argv):
     with open(script, "rb") as file:
         code = compile(file.read(), program.__file__, "exec", dont_inherit=True)
     exec(code, vars(program))
+
+
+def _exit_message(stop):
+    """Return the cause to report for a SystemExit."""
+    raised_in = traceback.extract_tb(stop.__traceback__)[-1].filename
+    if raised_in.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before Python 3.14
+        return NO_INPUT + _place(stop)
+    return f"exit code {stop.code}" if isinstance(stop.code, int) else str(stop.code)
 
 
 def _trace(error):
