@@ -209,8 +209,8 @@ def run(argv):
 
 def _exit_message(stop):
     """Return the cause to report for a SystemExit."""
-    raised_in = traceback.extract_tb(stop.__traceback__)[-1].filename
-    if raised_in.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before Python 3.14
+    frame, _ = list(traceback.walk_tb(stop.__traceback__))[-1]
+    if frame.f_code.co_filename.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before 3.14
         return NO_INPUT + _place(stop)
     return f"exit code {stop.code}" if isinstance(stop.code, int) else str(stop.code)
 

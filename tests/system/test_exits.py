@@ -163,3 +163,10 @@ def test_the_outcome_lies_in_the_run_directory_wherever_the_program_has_gone(env
         check=True,
     )
     assert (tmp_path / "outcome").read_text().startswith("done")
+
+
+def test_a_program_that_hides_tracebacks_keeps_its_exit_code(environ, tmp_path):
+    program = tmp_path / "quiet.py"
+    program.write_text("import sys\nsys.tracebacklimit = 0\nsys.exit(3)")
+    ended = mpitrain("launch", "-n", 1, program, environ=environ)
+    assert ended.returncode == 3 and ended.stderr.endswith("exit code 3\n"), ended
