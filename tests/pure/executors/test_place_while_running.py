@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from line_counts import without_gc
 
 from mpitrain.executors.watchdog.place import Place
 
@@ -67,6 +68,7 @@ def test_the_reader_for_python_3_13_0_agrees_with_faulthandler(monkeypatch):
         readers.append(Place())
     places = set()
     for read in readers:
-        places.add(read()[0])
+        with without_gc():  # a collection inside sys._current_frames() can crash Python 3.11
+            places.add(read()[0])
         read.close()
     assert len(places) == 1 and places.pop().startswith("test_place_while_running.py:")
