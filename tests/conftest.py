@@ -17,6 +17,10 @@ import pytest
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
 TESTS = Path(__file__).parent
+os.environ["PYTHONPATH"] = os.pathsep.join(  # see its sitecustomize.py
+    filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "support" / "startup")])
+)
+RARE_FOLDERS = [TESTS / "torch", TESTS / "torture"]
 # Each process has its own. By default all ranks and suites would clean up one shared directory,
 # and pytest fails if two of them remove its link `pytest-current` at once.
 BASETEMP = Path(tempfile.gettempdir(), f"pytest-{secrets.token_hex(6)}")
@@ -45,11 +49,15 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Import the tests without garbage collections, which take a fifth of torch's import."""
+    """Import the tests without garbage collections, which take a fifth of torch's import.
+
+    Later collections, and the product's search for schedulers, skip what has been imported.
+    """
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.enable()
 
 
@@ -68,6 +76,8 @@ def pytest_collection_modifyitems(items):
             if place:
                 item.add_marker("long" if place == 1 else "rare")
             seen[case] += 1
+        if item.path.parent in RARE_FOLDERS:
+            item.add_marker("rare")
         if item.get_closest_marker("rare"):
             item.add_marker("long")
 

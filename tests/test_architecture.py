@@ -64,10 +64,15 @@ def modules():
         yield ".".join(path.relative_to(ROOT / "mpitrain").with_suffix("").parts), parsed(path)
 
 
+@cache
+def nodes(tree):
+    return list(ast.walk(tree))
+
+
 def imported(tree):
     """Return the dotted names that a source imports, anywhere in it."""
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -111,7 +116,7 @@ def reads_environment(tree):
     names = {"environ", "environb", "getenv"}
     return [
         node.lineno
-        for node in ast.walk(tree)
+        for node in nodes(tree)
         if (
             isinstance(node, ast.Attribute)
             and node.attr in names
@@ -130,7 +135,7 @@ def long_functions(tree, most):
     """Return the names of the functions of more than `most` lines."""
     return [
         node.name
-        for node in ast.walk(tree)
+        for node in nodes(tree)
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
         and node.end_lineno - node.lineno + 1 > most
     ]

@@ -1,14 +1,21 @@
 """For the tests without MPI."""
 
-import gc
+import ctypes
+import os
 
 import pytest
 
+THREADED = {"compressors", "gradients", "optim", "synchronizers"}  # folders whose ranks are threads
 
-def pytest_collection_finish():
-    """Leave out what was imported where the product looks through all objects: for schedulers."""
-    gc.collect()
-    gc.freeze()
+
+@pytest.fixture(autouse=True)
+def one_core(request):
+    """Keep threaded ranks on the current core: passing the GIL between cores doubles their time."""
+    cores = os.sched_getaffinity(0)
+    if request.path.parent.name in THREADED:
+        os.sched_setaffinity(0, [ctypes.CDLL(None).sched_getcpu()])
+    yield
+    os.sched_setaffinity(0, cores)
 
 
 @pytest.fixture(params=["Python", "native/again.c"])

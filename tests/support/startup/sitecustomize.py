@@ -1,0 +1,36 @@
+"""Imports torch and the frameworks without garbage collection, in processes that tests start.
+
+Most of such a process's time goes into these imports, and a third of that into collections that
+free nothing. Afterwards the collector runs as usual, and skips what has been imported.
+"""
+
+import gc
+import sys
+from functools import partial
+from importlib.machinery import PathFinder
+
+SLOW_MODULES = {"torch", "torch._dynamo", "transformers", "transformers.trainer", "lightning"}
+
+
+def execute_without_gc(execute, module):
+    if not gc.isenabled():
+        return execute(module)
+    gc.disable()
+    try:
+        return execute(module)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+class Finder:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        spec = PathFinder.find_spec(name, path) if name in SLOW_MODULES else None
+        if spec is None or spec.origin is None:
+            return None
+        spec.loader.exec_module = partial(execute_without_gc, spec.loader.exec_module)
+        return spec
+
+
+sys.meta_path.insert(0, Finder)
