@@ -156,6 +156,20 @@ def test_a_save_in_the_block_holds_the_evaluated_model_and_resumes_exactly(start
     assert resumed.train(range(6, 11)).equal(expected)
 
 
+def test_a_save_in_the_block_holds_the_generators_that_training_continues_with(start, shared_path):
+    run = start(DILOCO)
+    run.train(range(2))
+    parts = {"model": run.model, "optimizer": run.optimizer}
+    parts["state"] = {} if run.method is run.optimizer else {"method": run.method}
+    with mt.Checkpoints(shared_path) as checkpoints:
+        with run.method.averaged_model():
+            torch.rand(3)  # as the DataLoader of an evaluation does
+            checkpoints.save(2, **parts)
+        expected = torch.rand(3)
+        checkpoints.load(**parts)
+    assert torch.rand(3).equal(expected)
+
+
 @pytest.mark.parametrize("steps", [2, 4])
 def test_weights_written_in_the_block_count_as_written_after_synchronize(start, steps):
     run, expected = start(DILOCO), start(DILOCO)

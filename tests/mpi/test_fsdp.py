@@ -29,7 +29,7 @@ from mpitrain.checkpoint.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim import fsdp_hook, fsdp_internals
 
-pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp]
+pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp, pytest.mark.four_ranks]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9}
 GLOO = pytest.param("gloo", marks=pytest.mark.gloo_mesh)
@@ -176,7 +176,7 @@ def error(model, expected):
     return (weights(model) - expected).norm() / (expected - weights(Net())).norm()
 
 
-@pytest.mark.six_ranks
+@pytest.mark.many_ranks
 @BOTH_BACKENDS
 def test_top_k_with_clipping_matches_the_simulation(mesh):
     model, optimizer, state = build(mesh, mt.TopK(0.1))
@@ -187,7 +187,7 @@ def test_top_k_with_clipping_matches_the_simulation(mesh):
     assert_close(weights(model), simulate(mesh, encode=top_k(mesh, 0.1), clip=True))
 
 
-@pytest.mark.six_ranks
+@pytest.mark.many_ranks
 @BOTH_BACKENDS
 def test_diloco_with_clipping_matches_the_simulation(mesh):
     model, optimizer, _ = build(mesh, None, mt.DiLoCo(every=2, **OUTER))
@@ -201,7 +201,7 @@ def test_torchs_step_that_only_creates_optimizer_state_does_not_count(mesh):
     assert_close(weights(train(model, optimizer)), simulate(mesh, every=2))
 
 
-@pytest.mark.six_ranks
+@pytest.mark.many_ranks
 def test_a_1d_mesh_matches_the_simulation_also_after_close(mesh):
     model = shard(Net(seed=mesh.get_local_rank(0)), mesh["shard"])  # the first replica counts
     state = mt.register_compression(model, None, replicas=mesh.get_group(0))
@@ -262,6 +262,55 @@ def two_forwards(model, x):
 def test_gradients_that_come_twice_are_both_averaged(mesh, backward):
     model, optimizer, _ = build(mesh, mt.TopK(1.0))
     assert_close(weights(train(model, optimizer, backward=backward)), simulate(mesh))
+
+
+class HalfRecomputed(Net):
+    def forward(self, x):
+        losses = []
+        for reentrant, half in zip([None, True], x.chunk(2), strict=True):
+            self.reentrant = reentrant
+            losses.append(super().forward(half))
+        return sum(losses) / 2
+
+
+def test_a_gradient_may_come_again_while_the_first_is_in_flight(mesh):
+    """A reentrant checkpoint is a backward of its own, so its units reduce-scatter twice."""
+    model = shard(HalfRecomputed(), mesh)
+    mt.register_compression(model, mt.TopK(1.0))
+    assert_close(weights(train(model, sgd(model))), simulate(mesh))
+
+
+def test_a_replica_that_has_not_used_a_parameter_adds_zeros(mesh, monkeypatch):
+    model, empty, is_first = Net(), torch.empty, mesh.get_local_rank(0) == 0
+    if is_first:
+        model.register_forward_hook(lambda net, _, loss: loss + net.unused.bias.sum())
+    monkeypatch.setattr(fsdp_hook, "SMALL_BYTES", 1 << 20)  # one bucket, sent at the end
+    mt.register_compression(shard(model, mesh), None)
+    monkeypatch.setattr(torch, "empty", lambda *args, **keys: empty(*args, **keys).fill_(100))
+    once(model, batch(0))
+    if is_first:
+        assert_close(whole(model.unused.bias.grad), torch.full((16,), 1 / mesh.size(0)))
+
+
+def test_training_continues_after_a_backward_that_raised(mesh):
+    def fail(*_):
+        raise MemoryError
+
+    model, optimizer, _ = build(mesh, mt.TopK(0.1))
+    with model.first.register_full_backward_pre_hook(fail), pytest.raises(MemoryError):
+        once(model, batch(9))
+    getattr(model, "reset_iter_state", lambda: pytest.skip("this FSDP2 cannot recover"))()
+    assert_close(weights(train(model, optimizer)), simulate(mesh, encode=top_k(mesh, 0.1)))
+
+
+def test_an_overflow_in_one_shard_leaves_no_residual_in_the_others(mesh):
+    def overflow_in_row_0(module, args, output):
+        output.register_hook(lambda grad: grad.index_fill(1, torch.tensor(0), math.inf))
+
+    model, optimizer, _ = build(mesh, mt.TopK(0.1))
+    with model.first.register_forward_hook(overflow_in_row_0):
+        once(model, batch(9))
+    assert_close(weights(train(model, optimizer)), simulate(mesh, encode=top_k(mesh, 0.1)))
 
 
 def test_a_divide_factor_and_offloading_keep_their_meaning_until_after_close(mesh):
@@ -350,7 +399,6 @@ METHODS = [
 ]
 
 
-@pytest.mark.six_ranks
 @pytest.mark.parametrize("method", METHODS, ids=lambda pair: f"{pair[0]!s:.8}-{pair[1]!s:.8}")
 def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
     saved, loaded = (build(mesh, *method, seed, adam) for seed in (0, 1))
@@ -381,7 +429,6 @@ def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):
     assert torch.equal(*(weights(train(*run[:2], [3])) for run in (saved, loaded)))
 
 
-@pytest.mark.six_ranks
 @pytest.mark.parametrize("name", [*compressors.TABLE, "auto"])
 def test_every_compressor_keeps_the_replicas_equal(comm, mesh, name):
     result = weights(train(*build(mesh, name)[:2], range(1)))

@@ -29,6 +29,15 @@ def job(tmp_path, monkeypatch):
     return start
 
 
+def refuse_locks(monkeypatch):
+    def control(file, command, *arguments, original=fcntl.fcntl):
+        if command in (fcntl.F_OFD_SETLK, fcntl.F_OFD_GETLK):
+            raise OSError(errno.ENOLCK, "No locks available")
+        return original(file, command, *arguments)
+
+    monkeypatch.setattr(fcntl, "fcntl", control)
+
+
 def save(checkpoints, author, *steps, **options):
     for step in steps:
         checkpoints.save(step, extra={"author": author}, **options)
@@ -44,6 +53,7 @@ def authors(path):
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode, blocking", [("shared", False), ("sharded", True)])
 def test_the_step_of_a_running_job_is_refused(job, tmp_path, mode, blocking):
     first, second = job("a", mode=mode), job("b", mode=mode)
@@ -66,13 +76,8 @@ def test_of_two_saves_at_once_one_is_refused(job, tmp_path):
 def test_a_job_that_may_be_dead_blocks_nobody_and_loses_nothing(
     job, tmp_path, monkeypatch, caplog, case
 ):
-    def control(file, command, *arguments, original=fcntl.fcntl):
-        if command in (fcntl.F_OFD_SETLK, fcntl.F_OFD_GETLK):
-            raise OSError(errno.ENOLCK, "No locks available")
-        return original(file, command, *arguments)
-
     if case == "no locks":
-        monkeypatch.setattr(fcntl, "fcntl", control)
+        refuse_locks(monkeypatch)
     first, second = job("a"), job("b")
     save(first, "a", 1)
     if case == "ended meanwhile":
@@ -92,6 +97,15 @@ def test_checkpoints_are_pruned_only_when_their_job_has_ended(job, tmp_path, cap
     first.close()
     save(second, "b", 5)
     assert steps_in(tmp_path) == [4, 5]
+
+
+def test_without_locks_what_another_job_saves_meanwhile_is_not_pruned(job, tmp_path, monkeypatch):
+    refuse_locks(monkeypatch)
+    save(job("earlier"), "earlier", 1)
+    first, second = job("a"), job("b", keep=2)
+    save(first, "a", 2)
+    save(second, "b", 3, 4, 5)
+    assert steps_in(tmp_path) == [2, 4, 5]
 
 
 def test_a_checkpoint_of_another_job_does_not_stand_for_a_snapshot(job, tmp_path):
