@@ -5,7 +5,9 @@ import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
+STARTUP = Path(__file__).parents[1] / "support" / "startup" / "sitecustomize.py"
 # Only the trials' ranks need kernels; importing torch would slow the launchers down.
 SITECUSTOMIZE = """
 import sys
@@ -19,7 +21,7 @@ if {"mpitrain.start", "mpitrain.cli.doctor.transport_trial"} <= set(sys.orig_arg
 
 
 def test_the_doctor_times_the_transports_that_work_and_names_the_one_that_crashes(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    (tmp_path / "sitecustomize.py").write_text(STARTUP.read_text() + SITECUSTOMIZE)
     env = os.environ | {
         "PYTHONPATH": f"{tmp_path}:{os.environ['PYTHONPATH']}",
         "MPITRAIN_DEVICE_BACKEND": "nccl",  # must not affect the MPI trials

@@ -11,17 +11,17 @@ Model = lambda: torch.nn.Linear(4, 1)
 dataset = TensorDataset(torch.randn(640, 4), torch.randn(640, 1))
 loss_of = torch.nn.functional.mse_loss
 """
-# 500 steps, which are slow until the file `fast` exists.
+# 200 steps, which are slow until the file `fast` exists.
 PACED = """
 import os, pathlib, time
-dataset = TensorDataset(torch.randn(3200, 4), torch.randn(3200, 1))
+dataset = TensorDataset(torch.randn(1280, 4), torch.randn(1280, 1))
 calls = []
 def loss_of(output, target):
     calls.append(1)
     if len(calls) == 2 and comm.rank == 0:
         with open("starts", "a") as file:
             print(step - 1, file=file)
-    time.sleep(0 if os.path.exists("fast") else 0.3)
+    time.sleep(0 if os.path.exists("fast") else 0.6)
     return torch.nn.functional.mse_loss(output, target)
 """
 RESULT = """

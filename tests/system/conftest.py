@@ -6,12 +6,18 @@ from launched import Launch
 from mpitrain.runtime import launch
 
 
-@pytest.fixture
-def environ():
+@pytest.fixture(scope="session")
+def shell():
     """The environment of this process as a shell would have it: not that of a rank."""
     environ = launch.rank_environment({})
     environ.pop("OMP_NUM_THREADS", None)  # what the tests themselves run with
     return environ
+
+
+@pytest.fixture
+def environ(shell):
+    """A copy of `shell` that the test may change."""
+    return dict(shell)
 
 
 @pytest.fixture

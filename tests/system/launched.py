@@ -7,6 +7,8 @@ import sys
 import time
 from pathlib import Path
 
+from shared_launch import SharedLaunch
+
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 LIMIT = 300  # seconds that any command may take: on a busy machine torch alone needs 30
 COMMAND = [sys.executable, "-m", "mpitrain"]
@@ -25,6 +27,15 @@ def mpitrain(*arguments, environ, code=None, **options):
     )
     assert code is None or ended.returncode == code, ended
     return ended
+
+
+def in_turn(ranks, programs, folder, environ):
+    """Return the SharedLaunch of {name: source}. Each program runs in `folder / name`."""
+    for name, source in programs.items():
+        (folder / name).mkdir()
+        (folder / name / "train.py").write_text(source)
+    words = "launch", "-n", ranks, PROGRAMS / "in_turn.py", folder
+    return SharedLaunch(ranks, programs, lambda cases: mpitrain(*words, *cases, environ=environ))
 
 
 class Launch:
@@ -73,6 +84,10 @@ class Launch:
             assert time.monotonic() < deadline, f"{text!r} was not printed"
             assert self.process.poll() is None, self.read(self.errors)
             time.sleep(0.02)
+
+    def processes(self):
+        """Return the ids of mpiexec, the ranks and their children."""
+        return processes_with(f"MPITRAIN_RUN_DIR={self.run_dir}")
 
     def read(self, file):
         return Path(file.name).read_text()

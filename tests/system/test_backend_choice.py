@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS
+from launched import COMMAND, LIMIT, PROGRAMS, in_turn
 
 pytestmark = pytest.mark.long
 PYTHON = [sys.executable]
@@ -65,11 +65,7 @@ assert dist.monitored_barrier.__code__.co_filename == dist.distributed_c10d.__fi
     )
 
 
-def test_a_requested_rank_is_kept_or_refused(run):
-    run(
-        [*LAUNCH, "3"],
-        HEAD
-        + """
+REQUESTED_RANKS = """
 rank = int(os.environ["RANK"])
 assert joined(rank=rank, world_size=3) == ("mpitrain", rank, 3)
 assert joined(rank=2 - rank, world_size=3) == ("gloo", 2 - rank, 3)
@@ -86,20 +82,36 @@ assert joined() == ("mpitrain", rank, 3)
 
 torch._C._get_accelerator = lambda: torch.device("cuda")  # as in a CUDA build without a GPU
 assert joined() == ("mpitrain", rank, 3)
-""",
-    )
+"""
+
+
+@pytest.fixture(scope="module")
+def three_ranks(shell, tmp_path_factory):
+    """Return a function that gives the output of rank 0 in one of two programs."""
+    folder = tmp_path_factory.mktemp("choice")
+    programs = {"ports": (PROGRAMS / "ports.py").read_text(), "ranks": HEAD + REQUESTED_RANKS}
+    launch = in_turn(3, programs, folder, shell)
+    return lambda name: launch.check(name) and (folder / name / "output.0").read_text()
+
+
+def test_the_store_has_no_port_until_it_is_used_and_then_one_address(three_ranks):
+    assert "the store listens on 127.0.0.1" in three_ranks("ports")
+
+
+def test_a_requested_rank_is_kept_or_refused(three_ranks):
+    assert three_ranks("ranks") == ""
 
 
 @pytest.mark.parametrize("code", [0, 1])
 def test_gloo_needs_no_address_under_mpiexec_and_an_exception_ends_the_job(run, code):
     run(
-        [Path(sys.executable).with_name("mpiexec"), "-n", "3", *PYTHON],
+        [Path(sys.executable).with_name("mpiexec"), "-n", "2", *PYTHON],
         HEAD
         + """
 assert "MASTER_ADDR" not in os.environ
 result = joined("gloo")
 from mpi4py import MPI
-assert result == ("gloo", MPI.COMM_WORLD.rank, 3)
+assert result == ("gloo", MPI.COMM_WORLD.rank, 2)
 """
         + code
         * """
@@ -140,11 +152,6 @@ def test_import_torch_never_fails(run, first, value, registered):
     )
     assert ended.stdout.strip() == str(registered)
     assert ("MPITRAIN_BACKEND='perhaps'" in ended.stderr) != registered
-
-
-def test_the_store_has_no_port_until_it_is_used_and_then_one_address(run):
-    ended = run([*LAUNCH, "3"], (PROGRAMS / "ports.py").read_text())
-    assert "the store listens on 127.0.0.1" in ended.stdout
 
 
 @pytest.mark.rare

@@ -104,6 +104,7 @@ def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     assert "mpitrain tune --sizes 64,64K" in ended.stdout
 
 
+@pytest.mark.each_mpi
 @pytest.mark.parametrize("names", [("recursive_doubling", "ring"), ("ring", "recursive_doubling")])
 def test_open_mpi_obeys_the_exported_rules(environ, tmp_path, names):
     """Its release builds do not print which algorithm they take, so the sums tell.

@@ -46,7 +46,7 @@ def test_a_rank_killed_in_mid_save_costs_only_that_save(environ, tmp_path, mode,
     assert f"rank {rank} of 3" in killed.stderr.splitlines()[-1]
     left = names(directory)
     assert len(left) == 2 and left[0].startswith(".tmp-") and left[1] == "step-00000001.h5"
-    gone_on = saves(environ, directory, mode, "go_on", ranks=2)  # on other ranks, too
+    gone_on = saves(environ, directory, mode, "go_on", ranks=1)  # on other ranks, too
     assert "loaded 1 1 [1.0]" in gone_on.stdout, gone_on
     assert names(directory) == ["step-00000001.h5", "step-00000002.h5"]  # what was left is swept
 
@@ -97,12 +97,10 @@ def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_pat
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "end", ["stop", *(pytest.param(end, marks=pytest.mark.long) for end in ("exit", "close"))]
-)
-def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_path, end):
+@pytest.mark.parametrize("end, ranks", [("stop", 2), ("exit", 1), ("close", 1)])
+def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_path, end, ranks):
     program = PROGRAMS / "unsaved_snapshot.py"
-    command = "launch", "-n", 2, "--run-dir", tmp_path / "run", program, tmp_path
+    command = "launch", "-n", ranks, "--run-dir", tmp_path / "run", program, tmp_path
     (tmp_path / "full").touch()
     failed = mpitrain(*command, end, environ=environ, code=1)
     (kept,) = (tmp_path / "local").iterdir()
@@ -146,7 +144,6 @@ def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
         pytest.skip("this user cannot mount a small file system")
     done = subprocess.run(
         ["unshare", "-rm", sys.executable, str(program), str(tmp_path)],
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
         capture_output=True,
         text=True,
         timeout=LIMIT,

@@ -11,7 +11,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from launched import LIMIT, Launch, mpitrain
+from launched import LIMIT, Launch, in_turn, mpitrain
 
 import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
@@ -46,49 +46,32 @@ def losses(text):
     return [float(loss) for _, loss in found]
 
 
-def launched(program, environ, folder, ranks=2):
-    """Run a program on `ranks` ranks; return the losses it prints."""
-    folder.mkdir()
-    script = folder / "train.py"
-    script.write_text(f"import os\nos.chdir({str(folder)!r})\n{program}")
-    with Launch(ranks, [str(script)], (), (), environ, folder) as running:
-        ended = running.finish()
-    assert ended.code == 0, ended
-    return losses("\n".join(ended.output))
-
-
-def torchrun(program, environ, folder):
-    """Run a program on 2 ranks of torch's own; return the losses it prints."""
-    # Skip Python's shutdown, in which gloo's thread may free the last result and abort.
-    (folder / "ddp.py").write_text(f"{program}\nimport os\nprint(end='', flush=True)\nos._exit(0)")
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            "--standalone",
-            "--nproc-per-node=2",
-            "ddp.py",
-        ],
-        cwd=folder,
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    return losses(done.stdout)
+@pytest.fixture(scope="module")
+def run(shell, tmp_path_factory):
+    """Return a function that gives the directory in which a program has run on two ranks."""
+    folder = tmp_path_factory.mktemp("docs")
+    programs = {
+        "ddp": DDP,
+        "ours": OURS,
+        "horovod": STAND_IN + HOROVOD + "hvd.shutdown()",
+        "validation": VALIDATION,
+        "schedules": SCHEDULE_SETUP + "".join(map(with_a_step, snippets("schedules.md"))),
+        "wrong_resume": WRONG_RESUME_PROGRAM,
+        "methods": METHODS,
+        "hdf5": HDF5.replace("START_METHOD", "fork"),
+    }
+    launch = in_turn(2, programs, folder, shell)
+    write_images(folder / "hdf5")
+    return lambda name: launch.check(name) and folder / name
 
 
 @pytest.mark.long
-def test_the_three_programs_print_the_same_losses(environ, tmp_path):
-    expected = torchrun(DDP, environ, tmp_path)
-    assert launched(OURS, environ, tmp_path / "ours") == pytest.approx(expected, abs=2e-5)
-    assert launched(STAND_IN + HOROVOD, environ, tmp_path / "horovod") == pytest.approx(
-        expected, abs=2e-5
+def test_the_three_programs_print_the_same_losses(run):
+    expected, *others = (
+        losses((run(name) / "output.0").read_text()) for name in ("ddp", "ours", "horovod")
     )
-    assert list((tmp_path / "ours" / "runs" / "mine").glob("step-*.h5"))
+    assert others == [pytest.approx(expected, abs=2e-5)] * 2
+    assert list((run("ours") / "runs" / "mine").glob("step-*.h5"))
 
 
 def validated_in_one_process(epochs):
@@ -113,16 +96,14 @@ def validated_in_one_process(epochs):
 
 
 @pytest.mark.long
-def test_validation_on_two_ranks_is_that_of_one_process(environ, tmp_path):
-    (tmp_path / "train.py").write_text(f"import os\nos.chdir({str(tmp_path)!r})\n{VALIDATION}")
-    with Launch(2, [str(tmp_path / "train.py")], (), (), environ, tmp_path) as running:
-        ended = running.finish()
-    assert ended.code == 0, ended
-    found = [float(line.partition("validation ")[2]) for line in ended.output]
+def test_validation_on_two_ranks_is_that_of_one_process(run, environ):
+    folder = run("validation")
+    lines = (folder / "output.0").read_text().splitlines()
+    found = [float(line.partition("validation ")[2]) for line in lines]
     assert found == pytest.approx(validated_in_one_process(5), abs=2e-4)
     assert found[-1] < found[0] / 10
-    assert list((tmp_path / "runs/mine/best").glob("step-*.h5"))
-    page = mpitrain("report", tmp_path / "runs/mine", environ=environ, code=0).stdout
+    assert list((folder / "runs/mine/best").glob("step-*.h5"))
+    page = mpitrain("report", folder / "runs/mine", environ=environ, code=0).stdout
     assert "over steps 1 to 60" in page
 
 
@@ -134,35 +115,24 @@ def test_the_drawing_is_what_the_command_prints(environ):
     assert printed == drawing
 
 
+SCHEDULE_SETUP = """
+import torch, mpitrain as mt
+comm = mt.init()
+model = torch.nn.Linear(4, 1)
+batches = [(torch.randn(2, 4), torch.randn(2, 1))]
+backbone = torch.nn.Linear(4, 4)
+sgd = torch.optim.SGD(model.parameters())
+"""
+
+
+def with_a_step(snippet):
+    step = r"\1torch.nn.functional.mse_loss(model(x), y).backward(); optimizer.step()"
+    return re.sub(r"(?m)^( *)\.\.\.$", step, snippet)
+
+
 @pytest.mark.long
-def test_the_snippets_of_the_schedules_run():
-    """In one process: each schedule is made as the page makes it."""
-    program = [
-        "import torch, mpitrain as mt",
-        "comm = mt.init()",
-        "model = torch.nn.Linear(4, 1)",
-        "batches = [(torch.randn(2, 4), torch.randn(2, 1))]",
-        "backbone = torch.nn.Linear(4, 4)",
-        "sgd = torch.optim.SGD(model.parameters())",
-    ]
-    for snippet in re.findall("```python\n(.*?)```", SCHEDULES, re.DOTALL):
-        program.append(
-            re.sub(
-                r"^( *)\.\.\.$",
-                r"\1torch.nn.functional.mse_loss(model(x), y)"
-                r".backward(); optimizer.step()",
-                snippet,
-                flags=re.MULTILINE,
-            )
-        )
-    done = subprocess.run(
-        [sys.executable, "-c", "\n".join(program)],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+def test_the_snippets_of_the_schedules_run(run):
+    assert "DistributedOptimizer" in (run("schedules") / "train.py").read_text()
 
 
 def test_the_names_of_the_table_exist():
@@ -196,22 +166,17 @@ def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp
     assert sorted(line for stop in (7, 40, 0) for line in printed("parts", stop)) == expected
 
 
-def run_on_two_ranks(program, environ, folder):
-    """Run a program in `folder`, check that it succeeds, and return how it ended."""
-    script = folder / "train.py"
-    script.write_text(f"import os\nos.chdir({str(folder)!r})\n{program}")
-    with Launch(2, [str(script)], (), (), environ, folder) as running:
-        ended = running.finish()
-    assert ended.code == 0, ended
-    return ended
+WRONG_RESUME_PROGRAM = f"""
+import logging
+logging.getLogger().addHandler(handler := logging.FileHandler("warnings.log"))
+{RESUME.partition("for epoch in")[0]}{WRONG_RESUME.replace("...", "step += 1")}
+logging.getLogger().removeHandler(handler)
+"""
 
 
 @pytest.mark.long
-def test_the_wrong_loop_of_the_resume_page_gets_a_warning(environ, tmp_path):
-    setup = RESUME.partition("for epoch in")[0]
-    log = "import logging\nlogging.basicConfig(filename='warnings.log')\n"
-    run_on_two_ranks(log + setup + WRONG_RESUME.replace("...", "step += 1"), environ, tmp_path)
-    assert "scheduler.step()" in (tmp_path / "warnings.log").read_text()
+def test_the_wrong_loop_of_the_resume_page_gets_a_warning(run):
+    assert "scheduler.step()" in (run("wrong_resume") / "warnings.log").read_text()
 
 
 METHOD_SETUP = """
@@ -240,34 +205,22 @@ for batch in micro_batches:
 """
 
 
-@pytest.mark.long
-def test_the_examples_of_the_methods_leave_equal_replicas(environ, tmp_path):
-    examples = [
+METHODS = METHOD_SETUP + "".join(
+    f"model = make_model()\n{example}check_replicas()\n"
+    for example in (
         snippets("compressors.md")[0] + ACCUMULATION,
         snippets("local-sgd.md")[0].replace("...", THREE_STEPS),
         snippets("stragglers.md")[0],
-    ]
-    program = METHOD_SETUP + "".join(
-        f"model = make_model()\n{example}check_replicas()\n" for example in examples
     )
-    run_on_two_ranks(program, environ, tmp_path)
-    assert list((tmp_path / "runs/mine").glob("step-*.h5"))
+)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "start_method", ["fork", pytest.param("forkserver", marks=pytest.mark.rare)]
-)
-def test_the_hdf5_dataset_is_read_by_workers(start_method, environ, tmp_path):
-    with h5py.File(tmp_path / "images.h5", "w") as file:
-        file["labels"] = numpy.arange(32)
-        file.create_dataset(
-            "images",
-            data=numpy.arange(32.0).repeat(4).reshape(32, 2, 2),
-            chunks=(1, 2, 2),
-            compression="gzip",
-        )
-    program = f"""
+def test_the_examples_of_the_methods_leave_equal_replicas(run):
+    assert list((run("methods") / "runs/mine").glob("step-*.h5"))
+
+
+HDF5 = f"""
 import h5py
 import torch
 import mpitrain as mt
@@ -276,12 +229,31 @@ if __name__ == "__main__":
     comm = mt.init()
     dataset = Images("images.h5")
     loader = torch.utils.data.DataLoader(dataset, batch_sampler=mt.Sampler(len(dataset), 4),
-                                         num_workers=1, multiprocessing_context={start_method!r})
+                                         num_workers=1, multiprocessing_context="START_METHOD")
     images, labels = map(torch.cat, zip(*loader))
     assert torch.equal(images[:, 1, 1].long(), labels)
-    assert sorted(comm.all_gather(labels).flatten().tolist()) == list(range(32))
+    print(sorted(comm.all_gather(labels).flatten().tolist()))
 """
-    run_on_two_ranks(program, environ, tmp_path)
+
+
+def write_images(folder):
+    with h5py.File(folder / "images.h5", "w") as file:
+        file["labels"] = numpy.arange(32)
+        images = numpy.arange(32.0).repeat(4).reshape(32, 2, 2)
+        file.create_dataset("images", data=images, chunks=(1, 2, 2), compression="gzip")
+
+
+@pytest.mark.long
+def test_the_hdf5_dataset_is_read_by_forked_workers(run):
+    assert (run("hdf5") / "output.1").read_text() == f"{list(range(32))}\n"
+
+
+@pytest.mark.rare
+def test_the_hdf5_dataset_is_read_by_workers_of_a_forkserver(environ, tmp_path):
+    write_images(tmp_path)
+    (tmp_path / "train.py").write_text(HDF5.replace("START_METHOD", "forkserver"))
+    ended = mpitrain("launch", "-n", 2, "train.py", environ=environ, cwd=tmp_path, code=0)
+    assert f"[1] {list(range(32))}" in ended.stdout
 
 
 DDP_SETUP = """

@@ -61,8 +61,8 @@ def unmarked(text):
     return re.sub(r"\[mpitrain:\d+\] ", "", text)
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 @pytest.mark.parametrize("loaded_by", ["mpitrain", "mpi4py"])
 def test_an_uncaught_exception_ends_all_ranks_at_once(environ, leaving, loaded_by):
     ended = run(environ, "uncaught", loaded_by)
@@ -72,14 +72,12 @@ def test_an_uncaught_exception_ends_all_ranks_at_once(environ, leaving, loaded_b
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_failed_communicator_that_is_shut_down_keeps_nobody_at_the_exit(environ, leaving):
     assert exit_code_of_rank_0(environ, leaving, "shutdown") == 3
     assert since(leaving) < SOON
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_an_interrupt_inside_a_blocking_call_breaks_the_communicator_and_ends_the_job(
     environ, leaving
 ):
@@ -102,8 +100,8 @@ def test_at_the_end_the_others_wait_for_a_rank_that_still_works(environ):
     assert "results" in ended.stdout
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_the_message_of_the_rank_that_aborts_is_never_lost(environ, leaving):
     """Without `mpitrain launch`: the rank prints it, then ends all ranks by MPI_Abort."""
     printed = mpitrain(
@@ -133,8 +131,8 @@ def test_a_worker_that_runs_the_program_again_is_told_how_to_guard_it(environ):
     assert len(others) < 9 and "Traceback" not in ended.stderr  # Python may warn of semaphores
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_the_end_of_a_forked_child_is_not_that_of_its_rank(environ):
     ended = run(environ, "fork")
     assert ended.returncode == 0, ended.stderr
@@ -142,7 +140,6 @@ def test_the_end_of_a_forked_child_is_not_that_of_its_rank(environ):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_bound_call_after_the_shutdown_says_so_each_time(environ):
     said = mpitrain(
         "launch", "-n", 2, "--no-tag-output", PROGRAMS / "bound_after.py", environ=environ, code=0

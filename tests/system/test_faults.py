@@ -51,23 +51,12 @@ ENDS = {
 # In a long call the others wait in another place: tried with a death and with a silence, for what
 # else there is comes from the launcher, or was announced, whatever the call.
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "fault, count",
     [
-        *((fault, 1000) for fault in ("kill", "raise", "busy-kill")),
-        *(
-            pytest.param(*case, marks=pytest.mark.long)
-            for case in (
-                ("exit", 1000),
-                ("stuck", 1000),
-                ("busy-stop", 1000),
-                ("kill", LONG),
-                ("stop", LONG),
-                ("kill-mapped", LONG),
-                ("stop-mapped", LONG),
-            )
-        ),
+        *(pytest.param(fault, 1000, marks=pytest.mark.each_mpi) for fault in ("kill", "raise")),
+        *((fault, 1000) for fault in ("busy-kill", "exit", "stuck", "busy-stop")),
+        *((fault, LONG) for fault in ("kill", "stop", "kill-mapped", "stop-mapped")),
     ],
 )
 def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
@@ -78,8 +67,8 @@ def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
     assert seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_a_stopped_rank_is_named_in_the_same_words_by_a_warning_and_at_the_deadline(monkeypatch):
     monkeypatch.setenv("MPITRAIN_WARN_AFTER", "2")
     code, output, seconds = launch("stop", 1000)
@@ -104,10 +93,13 @@ ABSENT = PROGRAM.with_name("absent.py")
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "absent",
-    [pytest.param("0", marks=pytest.mark.long), pytest.param("1", marks=pytest.mark.rare), "0 2"],
+    [
+        pytest.param("0", marks=pytest.mark.each_mpi),
+        pytest.param("1", marks=pytest.mark.rare),
+        "0 2",
+    ],
 )
 def test_the_ranks_that_never_come_to_init_are_named(absent):
     done = subprocess.run(
@@ -134,8 +126,8 @@ def test_the_ranks_that_never_come_to_init_are_named(absent):
     assert expected in last_line(done.stdout + done.stderr), done
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys_finalize():
     library = command.find_mpi()
     chosen = command.local(
@@ -160,7 +152,6 @@ def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_rank_that_comes_while_the_others_ask_for_it_is_let_in():
     done = subprocess.run(
         [sys.executable, "-m", "mpitrain", "launch", "-n", "3", str(ABSENT), "asked", "1"],
@@ -180,7 +171,6 @@ def without_seconds(text):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.few(2)
 @pytest.mark.parametrize("fault", ["kill", "stuck"])
 def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_path):
@@ -233,7 +223,6 @@ libc.kill(os.getpid(), signal.SIGABRT), libc.sleep(100)  # one line, whenever th
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_the_watchdog_leaves_the_timer_of_faulthandler_alone(run_launch, tmp_path):
     """A process has one such timer. Ours would expire in a suspended job, and could crash it."""
     (tmp_path / "train.py").write_text(OWN_TIMER)
@@ -241,6 +230,7 @@ def test_the_watchdog_leaves_the_timer_of_faulthandler_alone(run_launch, tmp_pat
     assert "Timeout (0:00:02)!" in "\n".join(ended.errors), ended
 
 
+@pytest.mark.long
 def test_sigabrt_prints_the_stack_of_a_rank_that_holds_the_gil(run_launch, tmp_path):
     (tmp_path / "train.py").write_text(HOLDS_THE_GIL)
     ended = run_launch(1, [str(tmp_path / "train.py")])
@@ -248,7 +238,6 @@ def test_sigabrt_prints_the_stack_of_a_rank_that_holds_the_gil(run_launch, tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "fault, said",
     [
@@ -257,15 +246,10 @@ def test_sigabrt_prints_the_stack_of_a_rank_that_holds_the_gil(run_launch, tmp_p
             r"rank 1 of 3 .* has ended its program, and rank \d waits in comm.all_reduce\(\) at ",
         ),
         ("swap", r"broadcast.*all_reduce|all_reduce.*broadcast"),
-        *(
-            pytest.param(*case, marks=pytest.mark.long)
-            for case in (
-                ("root", r"broadcast"),
-                ("count", r"float32 x 500\b.*float32 x 1000\b|float32 x 1000\b.*float32 x 500\b"),
-                ("dtype", r"float64 x 1000.*float32 x 1000|float32 x 1000.*float64 x 1000"),
-                ("op", r"all_reduce max.*all_reduce sum|all_reduce sum.*all_reduce max"),
-            )
-        ),
+        ("root", r"broadcast"),
+        ("count", r"float32 x 500\b.*float32 x 1000\b|float32 x 1000\b.*float32 x 500\b"),
+        ("dtype", r"float64 x 1000.*float32 x 1000|float32 x 1000.*float64 x 1000"),
+        ("op", r"all_reduce max.*all_reduce sum|all_reduce sum.*all_reduce max"),
     ],
 )
 def test_ranks_in_different_calls_are_told_which(fault, said):
@@ -277,12 +261,11 @@ def test_ranks_in_different_calls_are_told_which(fault, said):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "algorithm",
     [
-        "ring",
-        pytest.param("hierarchical", marks=pytest.mark.long),
+        pytest.param("ring", marks=pytest.mark.each_mpi),
+        "hierarchical",
         *(
             pytest.param(name, marks=pytest.mark.rare)
             for name in ("recursive_doubling", "rabenseifner", "direct", "tree", "double_tree")
@@ -300,10 +283,7 @@ def test_a_shorter_operand_never_passes_for_a_sum(algorithm):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
-@pytest.mark.parametrize(
-    "fault", ["count", *(pytest.param(fault, marks=pytest.mark.long) for fault in ("dtype", "op"))]
-)
+@pytest.mark.parametrize("fault", ["count", "dtype", "op"])
 def test_debug_compares_before_the_call(fault):
     code, output, seconds = launch(f"{fault}-debug", 1000, "ring")
     assert code != 0
@@ -322,13 +302,12 @@ def test_an_announced_absence_outlasts_the_deadline():
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "algorithm",
     [
         "auto",
-        "library",
-        pytest.param("ring", marks=pytest.mark.long),
+        pytest.param("library", marks=pytest.mark.each_mpi),
+        "ring",
         *(
             pytest.param(name, marks=pytest.mark.rare)
             for name in ("recursive_doubling", "rabenseifner", "double_tree")

@@ -1,38 +1,14 @@
-"""jobs/finetune.py with a tiny model and no download."""
+"""jobs/finetune.py with a tiny model and no download. On ranks: see hsdp_trainer_cases.py."""
 
-import math
 import re
 import shutil
 from pathlib import Path
 
 import pytest
 import tiny_gpt2
-from safetensors.numpy import load_file
 
 pytestmark = pytest.mark.frameworks
 JOBS = Path(__file__).resolve().parents[2] / "jobs"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("shard", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_finetune_learns_a_text_with_a_compressor_and_writes_the_model(run_launch, tmp_path, shard):
-    out, program = tmp_path / "out", [str(JOBS / "finetune.py")]
-    options = [*tiny_gpt2.arguments(tmp_path), "--steps=20", "--compressor=int8", f"--out={out}"]
-    ended = run_launch(
-        2 * shard, program, *options, f"--shard={shard}", variables={"HF_HUB_OFFLINE": "1"}
-    )
-    assert ended.code == 0, ended
-    output = "\n".join(ended.output)
-    blocks = len(tiny_gpt2.TEXT) // 16
-    assert f"{blocks - blocks // 10} blocks of 16 tokens to train on" in output
-    before, after = map(float, re.search(r"loss (\S+) before, (\S+) after", output).groups())
-    assert before == pytest.approx(math.log(30), abs=0.1) and after < before - 0.5  # 30 tokens
-    assert 25 < float(re.search(r"(\S+) % of dense", output)[1]) < 40  # vectors stay dense
-    final, last = (
-        load_file(out / name / "model.safetensors") for name in ("model", "checkpoint-20")
-    )
-    assert final.keys() == last.keys() and all((final[key] == last[key]).all() for key in last)
-    assert (out / "model" / "tokenizer.json").exists()
 
 
 @pytest.fixture

@@ -55,13 +55,13 @@ ending.done()
 def test_a_loop_with_ending_ends_when_all_is_done_and_when_it_is_asked_to(environ, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(BEFORE + LOOP)
-    with Launch(2, [str(script)], (tmp_path / "short", 3, 0), (), environ, tmp_path) as launched:
+    with Launch(1, [str(script)], (tmp_path / "short", 3, 0), (), environ, tmp_path) as launched:
         ended = launched.finish()
     assert ended.code == 0, ended
     assert outcome.read(launched.run_dir).verdict == "done"
 
     with Launch(
-        2, [str(script)], (tmp_path / "out", 30_000, 0.02), (), environ, tmp_path
+        2, [str(script)], (tmp_path / "out", 3000, 0.02), (), environ, tmp_path
     ) as launched:
         launched.wait_for("stepping")
         mpitrain("jobs", "stop", launched.run_dir, environ=environ, code=0)

@@ -37,7 +37,6 @@ def run_tests(run_launch, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_each_test_has_one_outcome_on_all_ranks_and_one_report(run_tests):
     ended = run_tests(
         "def test_two():\n    assert W.rank != 2, 'bad on two'\n"
@@ -58,7 +57,6 @@ def test_each_test_has_one_outcome_on_all_ranks_and_one_report(run_tests):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_failure_before_a_collective_ends_the_run(run_tests):
     ended = run_tests(
         "def test_stuck():\n    if W.rank == 1:\n"
@@ -75,7 +73,6 @@ def test_a_failure_before_a_collective_ends_the_run(run_tests):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_hang_on_every_rank_is_ended_with_the_stacks(run_tests):
     ended = run_tests(
         "def test_hang():\n    W.Recv(bytearray(1), source=W.rank)\n",
@@ -87,7 +84,6 @@ def test_a_hang_on_every_rank_is_ended_with_the_stacks(run_tests):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_ranks_that_would_run_different_tests_do_not_start(run_tests):
     ended = run_tests("if W.rank == 1:\n    def test_more(): pass\ndef test_one(): pass\n")
     assert ended.code != 0

@@ -1,21 +1,9 @@
-"""The program of docs/fsdp.md, and `mpitrain bench hsdp`."""
-
-import re
-from pathlib import Path
+"""`mpitrain bench hsdp`. The program of docs/fsdp.md runs in recipe_cases.py."""
 
 import pytest
 from launched import mpitrain
 
 pytestmark = [pytest.mark.long, pytest.mark.frameworks]
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "fsdp.md"
-
-
-def test_the_program_of_the_manual_trains_and_saves(run_launch, tmp_path):
-    program = re.search("```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
-    (tmp_path / "train.py").write_text(program.replace("runs/hsdp", str(tmp_path / "out")))
-    ended = run_launch(4, [str(tmp_path / "train.py")])
-    assert ended.code == 0, ended
-    assert (tmp_path / "out" / "step-00000040.h5").exists()
 
 
 def bench(environ, *options):

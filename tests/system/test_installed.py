@@ -132,7 +132,7 @@ def test_each_way_installs_the_same_files(install):
 def test_outside_a_checkout_the_example_trains_saves_and_goes_on(install, environ, tmp_path):
     site = install(sdist)
     (tmp_path / "text.txt").write_text("".join(f"{n} times {n} is {n * n}.\n" for n in range(300)))
-    environ["PYTHONPATH"] = str(site)
+    environ["PYTHONPATH"] = f"{site}:{environ['PYTHONPATH']}"
     options = {"environ": environ, "cwd": tmp_path, "code": 0}
     first = mpitrain("launch", "-n", 2, "jobs/train_text.py", "--steps=2", *SMALL, **options)
     assert f"the installed one is run, {site}" in first.stderr

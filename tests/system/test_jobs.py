@@ -25,7 +25,6 @@ def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     start_launch, environ, tmp_path
 ):
     out = tmp_path / "out"
-    environ["PYTHONPATH"] = str(ROOT)
     launched = start_launch(2, TRAIN, "--steps=100000", "--save-every=100000", f"--out={out}")
     metrics = out / "metrics.jsonl"
     until(lambda: metrics.exists() and '"step"' in metrics.read_text())

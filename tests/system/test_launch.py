@@ -17,6 +17,7 @@ from mpitrain.utils import rdma
 pytestmark = pytest.mark.exits
 
 
+@pytest.mark.each_mpi
 @pytest.mark.smoke
 def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ended = run_launch(3, "who.py", "--steps", "7", variables={"OMP_NUM_THREADS": "2"})
@@ -28,8 +29,8 @@ def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ]
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_threads_and_ranks_together_fill_the_cores_and_no_more(run_launch):
     cores = len(os.sched_getaffinity(0))
     for ranks in (1, cores + 1):
@@ -37,6 +38,8 @@ def test_threads_and_ranks_together_fill_the_cores_and_no_more(run_launch):
         assert f" {max(1, cores // ranks)} True" in ended.output[0], ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_the_hosts_of_horovodrun_may_be_this_one(environ):
     ended = mpitrain(
         "launch",
@@ -66,12 +69,13 @@ def test_a_module_runs_like_a_script(run_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
     ended = run_launch(2, ["-m", "torch.version"])
     assert ended.code == 0 and "none of the 2 ranks joined a group" in ended.errors[-1], ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_after_two_dashes_any_program_runs(environ, tmp_path):
     text = "echo ${OMPI_COMM_WORLD_RANK:-$PMI_RANK} says $1"
     ended = mpitrain(
@@ -93,6 +97,7 @@ def test_after_two_dashes_any_program_runs(environ, tmp_path):
     mpitrain("launch", "-n", 2, "--", "sh", "-c", "exit 3", environ=environ, code=3)
 
 
+@pytest.mark.each_mpi
 def test_what_a_rank_says_of_another_stays_its_own_words(environ):
     ended = mpitrain(
         "launch",
@@ -110,7 +115,6 @@ def test_what_a_rank_says_of_another_stays_its_own_words(environ):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_output_into_a_full_disk_ends_no_job(environ, tmp_path):
     words = [*COMMAND, "launch", "-n", "1", "--", "sh", "-c", "echo word; sleep 1; touch done"]
     with open("/dev/full", "w") as full:
@@ -120,8 +124,8 @@ def test_output_into_a_full_disk_ends_no_job(environ, tmp_path):
     assert ended.returncode == 0 and (tmp_path / "done").exists()
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 @pytest.mark.smoke
 @pytest.mark.parametrize("options, prefix", [((), "[{}] "), (("--no-tag-output",), "")])
 def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
@@ -140,7 +144,6 @@ def test_lines_stay_whole_and_carry_their_rank(run_launch, options, prefix):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "arguments, said",
     [
@@ -174,7 +177,6 @@ def test_an_unknown_command_is_told_the_nearest(environ):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_ranks_that_do_not_see_each_others_processes_exchange_messages(environ):
     if os.geteuid() != 0:
         pytest.skip("only root makes a PID namespace")

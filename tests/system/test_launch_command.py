@@ -12,6 +12,7 @@ from mpitrain.cli.launcher import command
 pytestmark = pytest.mark.exits
 
 
+@pytest.mark.each_mpi
 def test_another_mpis_mpiexec_on_path_is_not_taken(environ, tmp_path):
     fake(tmp_path, "mpiexec", "print('Intel(R) MPI Library for Linux* OS')")
     environ["PATH"] = f"{tmp_path}{os.pathsep}{environ['PATH']}"
@@ -20,6 +21,7 @@ def test_another_mpis_mpiexec_on_path_is_not_taken(environ, tmp_path):
     assert str(tmp_path) not in printed.stdout
 
 
+@pytest.mark.each_mpi
 def test_an_mpiexec_of_another_mpi_is_refused(environ, tmp_path):
     other = fake(tmp_path, "mpiexec", "print('Intel(R) MPI Library for Linux* OS')")
     ended = mpitrain(
@@ -28,6 +30,7 @@ def test_an_mpiexec_of_another_mpi_is_refused(environ, tmp_path):
     assert "belongs to Intel MPI" in ended.stderr
 
 
+@pytest.mark.each_mpi
 def test_what_is_printed_runs(environ):
     printed = mpitrain("launch", "-n", 2, "--print", PROGRAMS / "who.py", environ=environ, code=0)
     ended = subprocess.run(
@@ -42,6 +45,7 @@ def test_what_is_printed_runs(environ):
     assert ended.stdout.count("__main__") == 2
 
 
+@pytest.mark.each_mpi
 def test_singletons_are_refused_and_both_sizes_named(environ):
     ours = command.find_mpi().vendor
     environ |= (
@@ -65,6 +69,8 @@ def test_singletons_are_refused_and_both_sizes_named(environ):
     assert "--mpi=pmix" in line
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_job_of_two_programs_is_no_job_of_singletons(environ):
     library = command.find_mpi()
     one = [sys.executable, str(PROGRAMS / "init.py")]
@@ -96,6 +102,8 @@ sys.exit(max(process.returncode for process in ranks))
 """
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_inside_an_allocation_of_several_nodes_srun_starts_the_ranks(environ, tmp_path):
     fake(tmp_path, "srun", FAKE_SRUN)
     program = tmp_path / "told.py"
@@ -117,7 +125,6 @@ def test_inside_an_allocation_of_several_nodes_srun_starts_the_ranks(environ, tm
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_of_two_launches_in_one_allocation_each_ends_for_itself(environ, tmp_path):
     fake(tmp_path, "srun", FAKE_SRUN)
     (tmp_path / "fails.py").write_text("raise SystemExit(3)")
@@ -197,6 +204,8 @@ def test_what_the_site_says_of_srun_s_mpi_is_left_alone(environ, tmp_path):
     assert not any(word.startswith("--mpi=") for word in words)
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_launcher_that_the_user_names_starts_the_ranks(environ, run_launch, tmp_path):
     mpiexec = command.own_mpiexec(command.find_mpi())
     is_open = "Open" in command.find_mpi().vendor

@@ -22,8 +22,8 @@ if "-n" in sys.argv:
 """
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 @WAYS
 def test_a_hanging_mpi_init_is_warned_of_and_ends_the_job(run_launch, program):
     ended = run_launch(2, program, "init", variables={"MPITRAIN_WARN_AFTER": "1"})
@@ -32,8 +32,8 @@ def test_a_hanging_mpi_init_is_warned_of_and_ends_the_job(run_launch, program):
         assert f"MPI_Init has not returned after {seconds} s; either another rank" in str(ended)
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 @WAYS
 def test_a_finished_run_is_done_although_mpi_finalize_hangs(run_launch, tmp_path, program):
     ended = run_launch(3, program, "finalize", variables={"MPITRAIN_FINALIZE_TIMEOUT": "1"})
@@ -45,8 +45,8 @@ def test_a_finished_run_is_done_although_mpi_finalize_hangs(run_launch, tmp_path
         assert run_launch(2, "fail.py", "kill").code != 0  # the next launch is judged by itself
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_a_failed_run_fails_although_mpi_finalize_and_mpiexec_hang(run_launch, tmp_path):
     real = command.own_mpiexec(command.find_mpi())
     mpiexec = fake(tmp_path, "mpiexec", HANGING_MPIEXEC.format(real=real))
@@ -62,6 +62,7 @@ def test_a_failed_run_fails_although_mpi_finalize_and_mpiexec_hang(run_launch, t
     assert re.match(r"mpitrain launch: rank 0 of 3 (on \S+ )?failed", ended.errors[-1]), ended
 
 
+@pytest.mark.each_mpi
 def test_a_killed_mpiexec_leaves_no_session_directory(run_launch, tmp_path):
     if command.find_mpi().vendor != "Open MPI":
         pytest.skip("only Open MPI has a session directory")
@@ -70,8 +71,8 @@ def test_a_killed_mpiexec_leaves_no_session_directory(run_launch, tmp_path):
     assert ended.code == 137 and not list(tmp_path.glob("ompi.*")), ended
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_one_rank_may_call_mpi_finalize_itself(run_launch):
     ended = run_launch(3, "deadlines.py", "direct")
     assert ended.code == 0 and not ended.errors, ended

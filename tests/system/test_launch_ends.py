@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, processes_with, until
+from launched import COMMAND, LIMIT, PROGRAMS, until
 
 from mpitrain.cli.launcher import tree
 from mpitrain.runtime.preemption import outcome
@@ -26,6 +26,7 @@ DEATHS = {  # how rank 1 fails: exit code, and what the last line must say of it
 }
 
 
+@pytest.mark.each_mpi
 @pytest.mark.few(3)
 @pytest.mark.parametrize("how", DEATHS)
 def test_a_failing_rank_ends_all_and_is_named_last_and_once(run_launch, how):
@@ -38,6 +39,7 @@ def test_a_failing_rank_ends_all_and_is_named_last_and_once(run_launch, how):
     assert sum("mpitrain launch: rank" in line for line in ended.errors) == 1
 
 
+@pytest.mark.each_mpi
 def test_the_signal_that_killed_the_only_rank_is_named(run_launch, tmp_path):
     """With more ranks, mpiexec may reap this one first and name another."""
     (tmp_path / "killed.py").write_text("import os; os.kill(os.getpid(), 9)")
@@ -53,6 +55,7 @@ def test_the_signal_of_a_process_is_known_until_it_is_reaped():
     assert tree.exit_status(process.pid) is None
 
 
+@pytest.mark.each_mpi
 def test_an_mpi_abort_ends_all_with_its_code(run_launch):
     ended = run_launch(4, "fail.py", "abort")  # MPICH may lose what says which rank it was
     assert ended.code == 5, ended
@@ -62,6 +65,8 @@ def test_an_mpi_abort_ends_all_with_its_code(run_launch):
     assert re.match(f"mpitrain launch: ({last})", ended.errors[-1]), ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_usage_error_on_every_rank_is_one_line(run_launch):
     ended = run_launch(4, "fail.py", "raise_usage_error", "everywhere")
     assert ended.code == 1
@@ -70,6 +75,7 @@ def test_a_usage_error_on_every_rank_is_one_line(run_launch):
     assert ended.output == []
 
 
+@pytest.mark.long
 def test_of_other_errors_one_traceback_is_shown(run_launch):
     ended = run_launch(4, "fail.py", "divide_by_zero", "everywhere")
     assert sum("Traceback" in line for line in ended.errors) == 1, ended
@@ -79,7 +85,6 @@ def test_of_other_errors_one_traceback_is_shown(run_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "how, told",
     [
@@ -124,14 +129,16 @@ def test_if_they_do_not_finish_that_rank_is_the_cause_and_not_one_that_is_killed
     assert re.search("rank 1 of 2 .* failed: Timeout: .* the program has ended", ended.errors[-1])
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_ranks_that_ignore_the_request_to_end_are_killed(run_launch):
     ended = run_launch(3, "fail.py", "divide_by_zero", "deaf")
     assert ended.seconds < 2 * FAILURE_SECONDS, ended  # they would sleep for 150
     assert ended.errors[-1].endswith("ZeroDivisionError: division by zero")
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
     asked = start_launch(2, "steps.py")
     asked.wait_for("stepping")
@@ -152,7 +159,6 @@ def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize("before", ["", "echo x; sleep 1; rm -r $MPITRAIN_RUN_DIR;"])
 def test_ranks_save_though_nobody_reads_on_or_the_run_directory_is_gone(environ, tmp_path, before):
     """A Ctrl-C also ends the `tee` behind the launch, and /tmp is tidied up in long runs."""
@@ -171,6 +177,7 @@ def test_ranks_save_though_nobody_reads_on_or_the_run_directory_is_gone(environ,
     assert (tmp_path / "saved").exists()
 
 
+@pytest.mark.long
 def test_a_sigterm_that_comes_twice_is_one(start_launch):
     """As make passes on what was sent to its whole group."""
     asked = start_launch(2, "steps.py", "held")
@@ -184,26 +191,28 @@ def test_a_sigterm_that_comes_twice_is_one(start_launch):
     assert "[0] saved" in ended.output and len(ended.errors) == 1, ended
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_ranks_have_time_to_save_when_a_scheduler_signals_mpiexec_too(start_launch, environ):
     environ["PBS_JOBID"] = "7.server"
     launched = start_launch(2, "slow_save.py")
     for rank in "01":
         launched.wait_for(f"[{rank}] stepping")
-    for pid in [launched.process.pid, *processes_with(f"MPITRAIN_RUN_DIR={launched.run_dir}")]:
+    for pid in [launched.process.pid, *launched.processes()]:
         os.kill(pid, signal.SIGTERM)
     ended = launched.finish()
     assert ended.code == 76 and {"[0] saved", "[1] saved"} <= set(ended.output), ended
 
 
+@pytest.mark.each_mpi
 def test_ranks_that_outlive_mpiexec_are_killed(start_launch):
     launched = start_launch(2, "slow_save.py")
     launched.wait_for("stepping")
+    assert launched.processes()
     children = Path(f"/proc/{launched.process.pid}/task/{launched.process.pid}/children")
     os.kill(int(children.read_text()), signal.SIGKILL)
     assert launched.finish().code != 0
-    assert not processes_with(f"MPITRAIN_RUN_DIR={launched.run_dir}")
+    assert not launched.processes()
 
 
 def test_a_terminate_signal_asks_for_a_stop(start_launch):
@@ -216,7 +225,6 @@ def test_a_terminate_signal_asks_for_a_stop(start_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_after_nohup_the_end_of_the_terminal_is_not_heard(environ, tmp_path):
     code = "touch begun; sleep 1; test ! -e $MPITRAIN_RUN_DIR/stop"
     with subprocess.Popen(
@@ -243,7 +251,6 @@ def test_a_warning_asks_for_a_stop_and_a_requeue(start_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_request_of_an_earlier_launch_is_forgotten(start_launch):
     first = start_launch(1, "steps.py")
     first.run_dir.mkdir(exist_ok=True)
@@ -256,6 +263,7 @@ def test_a_request_of_an_earlier_launch_is_forgotten(start_launch):
     assert not (second.run_dir / "stop").exists()
 
 
+@pytest.mark.long
 def test_a_request_that_is_to_be_kept_is_heeded(start_launch, tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "stop").touch()
@@ -265,37 +273,40 @@ def test_a_request_that_is_to_be_kept_is_heeded(start_launch, tmp_path):
 
 @pytest.mark.long
 def test_a_timeout_ends_all_ranks_and_leaves_no_process(start_launch):
-    launched = start_launch(3, "steps.py", options=("--timeout", "60"))
+    launched = start_launch(3, "steps.py", options=("--timeout", "25"))
     launched.wait_for("stepping")
-    mark = f"MPITRAIN_RUN_DIR={launched.run_dir}"
-    assert len(processes_with(mark)) >= 3
+    assert len(launched.processes()) >= 3
     ended = launched.finish()
     assert ended.code == 124, ended
-    assert "--timeout 60 s" in ended.errors[-1]
-    until(lambda: not processes_with(mark))
+    assert "--timeout 25 s" in ended.errors[-1]
+    until(lambda: not launched.processes())
 
 
+@pytest.mark.each_mpi
 def test_killing_one_rank_from_outside_ends_the_others(start_launch):
     launched = start_launch(3, "steps.py")
     launched.wait_for("stepping")
-    mark = f"MPITRAIN_RUN_DIR={launched.run_dir}"
+    assert len(launched.processes()) >= 3
     record = (launched.run_dir / "rank.2").read_text()
     os.kill(int(record.partition('"pid": ')[2].rstrip("}")), signal.SIGKILL)
     ended = launched.finish()
     assert ended.code == 128 + signal.SIGKILL, ended
     assert ended.errors[-1].startswith("mpitrain launch: rank 2 of 3 on ")
-    until(lambda: not processes_with(mark))
+    until(lambda: not launched.processes())
 
 
+@pytest.mark.each_mpi
 @pytest.mark.parametrize("variables", [{}, {"PBS_JOBID": "7.server"}], ids=["shell", "batch job"])
 def test_killing_the_launcher_itself_leaves_no_rank(start_launch, environ, variables):
     environ.update(variables)
     launched = start_launch(2, "steps.py")
     launched.wait_for("stepping")
+    assert len(launched.processes()) >= 2
     launched.process.kill()
-    until(lambda: not processes_with(f"MPITRAIN_RUN_DIR={launched.run_dir}"))
+    until(lambda: not launched.processes())
 
 
+@pytest.mark.each_mpi
 def test_output_that_nobody_reads_ends_the_job(environ):
     """Else chatter.py would talk for ever."""
     line = f"{sys.executable} -m mpitrain launch -n 2 {PROGRAMS / 'chatter.py'} | head -3"

@@ -32,11 +32,14 @@ def assert_finished(ended, tmp_path, first_steps):
     found = [line.partition(", standby")[0] for line in starts(tmp_path)]
     assert found == [f"attempt {n} from {step}, old []" for n, step in enumerate(first_steps)]
     assert outcome.read(tmp_path / "run").verdict == outcome.DONE
-    assert not processes_with(f"MPITRAIN_RUN_DIR={tmp_path / 'run'}")
+    mark = f"MPITRAIN_RUN_DIR={tmp_path / 'run'}"
+    environments = [path.read_bytes() for path in tmp_path.glob("pid-*")]
+    assert environments and all(mark.encode() in each for each in environments)
+    assert not processes_with(mark)
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_a_killed_rank_and_one_exception_at_two_steps_are_survived(run_launch, tmp_path):
     faults = ["SIGKILL@2", "raise@4", "raise@7"]
     ended = run_launch(3, "restarted.py", tmp_path, *faults, options=restarts(3))
@@ -48,7 +51,6 @@ def test_a_killed_rank_and_one_exception_at_two_steps_are_survived(run_launch, t
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.few(1)
 @pytest.mark.parametrize(
     "fault, words", [("raise@2", "twice after step 2"), ("raise-untold@2", "mt.note_step")]
@@ -131,7 +133,7 @@ def test_standby_ranks_take_over_and_ignore_a_warning_before(start_launch, tmp_p
     launch = start_launch(3, "restarted.py", tmp_path, "wait@2", options=options)
     launch.wait_for("waiting")
     launch.wait_for("the standby ranks are ready", errors=True)
-    mine = set(processes_with(f"MPITRAIN_RUN_DIR={launch.run_dir}"))
+    mine = set(launch.processes())
     standby = mine.intersection(processes_with("MPITRAIN_STANDBY="))
     ranks = standby.intersection(processes_with("PMI_RANK=") + processes_with("PMIX_RANK="))
     assert len(ranks) == 3

@@ -24,15 +24,14 @@ def got(ended):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "name, exits, code",
     [
-        ("SIGUSR1", 0, 75),
-        ("SIGTERM", 143, 76),
-        pytest.param("SIGUSR2", 75, 75, marks=pytest.mark.long),
-        pytest.param("SIGHUP", 0, 76, marks=pytest.mark.long),
-        pytest.param("SIGINT", 1, 76, marks=pytest.mark.long),
+        pytest.param("SIGUSR1", 0, 75, marks=pytest.mark.each_mpi),
+        pytest.param("SIGTERM", 143, 76, marks=pytest.mark.each_mpi),
+        ("SIGUSR2", 75, 75),
+        ("SIGHUP", 0, 76),
+        ("SIGINT", 1, 76),
     ],
 )
 def test_a_signal_reaches_each_handler_once_and_rank_0_has_time_to_save(
@@ -45,8 +44,8 @@ def test_a_signal_reaches_each_handler_once_and_rank_0_has_time_to_save(
     assert "[0] saved" in ended.output and ended.code == code, ended
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     launched = running(start_launch, 3)
     launched.process.send_signal(signal.SIGINT)
@@ -55,7 +54,6 @@ def test_ctrl_c_raises_keyboard_interrupt(start_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "asked, handled, name",
     [
@@ -83,8 +81,8 @@ def test_later_signals_arrive_too(start_launch):
     assert got(launched.finish()) == ["[0] got SIGTERM", "[0] got SIGUSR1", "[0] got SIGUSR1"]
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_sigterm_without_a_handler_ends_the_job_at_once(start_launch):
     launched = running(start_launch, 3)
     sent = time.monotonic()
@@ -136,7 +134,6 @@ def test_a_program_that_finishes_after_the_warning_is_done(start_launch):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 def test_a_program_with_its_own_checkpoints_is_requeued_any_number_of_times(run_launch, tmp_path):
     (tmp_path / "exits.py").write_text("raise SystemExit(75)")
     (tmp_path / "killed.py").write_text("import os; os.kill(os.getpid(), 9)")

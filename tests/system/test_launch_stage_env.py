@@ -23,8 +23,8 @@ def marker(tmp_path, monkeypatch, environ):
     return tmp_path / "env" / small_venv.PACKAGES / "marker.py"
 
 
-@pytest.mark.long
 @pytest.mark.each_mpi
+@pytest.mark.long
 def test_a_restart_runs_from_its_copy_while_later_jobs_get_a_new_one(start_launch, marker, environ):
     def later_job():
         return launched.mpitrain(
@@ -51,7 +51,6 @@ def test_a_restart_runs_from_its_copy_while_later_jobs_get_a_new_one(start_launc
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "number, code", [(signal.SIGINT, 76), (signal.SIGUSR1, 75)], ids=["stop", "requeue"]
 )
@@ -61,6 +60,7 @@ def test_a_signal_during_staging_starts_no_ranks(start_launch, tmp_path, number,
     with copies.partial(other, 0):
         running = start_launch(2, "staged.py", options=[OPTION])
         running.wait_for("waiting for another job", errors=True)
+        assert launched.processes_with(str(tmp_path / "env"))
         running.process.send_signal(number)
         ended = running.finish()
         launched.until(lambda: not launched.processes_with(str(tmp_path / "env")))

@@ -107,6 +107,7 @@ def session(environ, tmp_path):
         )
 
 
+@pytest.mark.each_mpi
 def test_a_tqdm_bar_is_live_and_complete_and_stays_one_row(session, tmp_path):
     terminal = session(2, "tqdm", 0)
     terminal.expect(r"^\[0\] training: +50%.* 5/10 \[.*<.*(it/s|s/it)\]$")
@@ -131,10 +132,12 @@ def test_the_bars_of_rich_are_live_and_fill_the_width(session, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.each_mpi
 @pytest.mark.parametrize(
     "how, rank",
-    [("breakpoint", 0), ("breakpoint", 2), pytest.param("dist", 1, marks=pytest.mark.long)],
+    [
+        *(pytest.param("breakpoint", rank, marks=pytest.mark.each_mpi) for rank in (0, 2)),
+        ("dist", 1),
+    ],
 )
 def test_a_debugger_prompts_and_reads_the_terminal(session, how, rank):
     terminal = session(3, how, rank)

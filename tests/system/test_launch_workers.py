@@ -49,6 +49,8 @@ def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_
     assert ended.stderr.count("fork() after MPI_Init can corrupt memory") == 2
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_killed_rank_ends_the_job_although_its_forked_worker_lives(run_launch):
     ended = run_launch(3, "orphan.py")
     assert ended.code == 137 and ended.output == [], ended
@@ -56,6 +58,8 @@ def test_a_killed_rank_ends_the_job_although_its_forked_worker_lives(run_launch)
     assert re.search(r"rank 1 of 3 .*(SIGKILL|exited silently)", ended.errors[-1]), ended
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
 def test_a_plain_mpiexec_ends_such_a_job_too(environ):
     printed = mpitrain("launch", "-n", 3, "--print", PROGRAMS / "orphan.py", environ=environ).stdout
     ended = subprocess.run(

@@ -24,6 +24,7 @@ def others(tmp_path):
         file.unlink(missing_ok=True)
 
 
+@pytest.mark.long
 def test_what_killed_ranks_share_is_removed_and_nothing_else(run_launch, tmp_path, others):
     ended = run_launch(2, "leaves.py", variables={"TMPDIR": str(tmp_path / "tmp")})
     lines = [(tmp_path / "run" / f"shares.{rank}").read_text() for rank in range(2)]

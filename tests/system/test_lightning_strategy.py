@@ -1,60 +1,64 @@
-"""MPITrainStrategy with the real Lightning. A launch runs many cases, because imports are slow."""
+"""MPITrainStrategy with the real Lightning. The cases are in lightning_cases.py."""
 
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 from launched import COMMAND, LIMIT, PROGRAMS
+from shared_launch import SharedLaunch, selected
 
-pytestmark = pytest.mark.frameworks
-CASES = "plain,methods,scaler,optimizers,resume,sampler,history,model_checkpoint"
-CASES += ",raised_max_steps,other_batch_size,evaluation,finished,whole_epochs,partial_epochs"
-CASES += ",unusual_positions,combined_loaders,derived_weights,replaced_optimizer,devices"
-CASES += ",pauses,fabric,requeued"
+pytestmark = [pytest.mark.frameworks, pytest.mark.long]
+NAMES = """plain methods scaler optimizers resume sampler history model_checkpoint raised_max_steps
+other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
+derived_weights replaced_optimizer devices pauses fabric requeued"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
-def check(command, environ, out, *runs):
-    words = [*command, str(PROGRAMS / "lightning_cases.py"), str(out), *runs]
-    ended = subprocess.run(
-        words, env=environ, capture_output=True, text=True, timeout=LIMIT, check=False
-    )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    backend, cases = runs[-1].split(":")
-    assert f"passed {backend} {cases.split(',')[-1]}" in ended.stdout
+def on(backend, names):
+    return [f"{backend}:{name}" for name in names.split()]
 
 
-@pytest.mark.long
-def test_it_matches_the_references_and_resumes_on_gloo_and_our_backend(environ, tmp_path):
-    runs = "gloo:plain,methods", f"mpitrain:{CASES},released"
-    check([*COMMAND, "launch", "-n", "2"], environ, tmp_path, *runs)
+CASES = on("gloo", "plain methods") + on("mpitrain", f"{NAMES} released")
 
 
-@pytest.mark.long
+def start(command, environ, out, cases):
+    words = [*command, PROGRAMS / "lightning_cases.py", out, *cases]
+    return subprocess.run(words, env=environ, capture_output=True, text=True, timeout=LIMIT)
+
+
+def check(command, environ, out, cases):
+    ended = start(command, environ, out, cases)
+    assert ended.returncode == 0 and f"passed: {cases[-1]}" in ended.stdout, ended.stderr
+
+
+@pytest.fixture(scope="module")
+def launch(request, shell, tmp_path_factory):
+    command, out = [*COMMAND, "launch", "-n", "2"], tmp_path_factory.mktemp("lightning")
+    return SharedLaunch(2, selected(request, CASES), partial(start, command, shell, out))
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_on_two_ranks(launch, case):
+    launch.check(case)
+
+
 @pytest.mark.rare
 def test_it_works_on_three_ranks_with_every_kind_of_loader(environ, tmp_path):
-    runs = f"mpitrain:{CASES},sampler_options,loaders"
-    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, runs)
+    cases = on("mpitrain", f"{NAMES} sampler_options loaders")
+    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, cases)
 
 
-@pytest.mark.long
 @pytest.mark.rare
 def test_a_run_under_torchrun_resumes_in_a_single_process(environ, tmp_path):
-    check(TORCHRUN, environ, tmp_path, "gloo:scaler,resume,stop_for_other_ranks")
-    check([sys.executable], environ, tmp_path, "gloo:resume_on_other_ranks")
-    check([sys.executable], environ, tmp_path / "alone", "gloo:plain,methods,resume")
+    check(TORCHRUN, environ, tmp_path, on("gloo", "scaler resume stop_for_other_ranks"))
+    check([sys.executable], environ, tmp_path, on("gloo", "resume_on_other_ranks"))
+    check([sys.executable], environ, tmp_path / "alone", on("gloo", "plain methods resume"))
 
 
-@pytest.mark.long
 @pytest.mark.rare
 def test_without_lightning_the_error_names_the_extra(environ):
     code = "import sys; sys.modules['lightning'] = None; import mpitrain.lightning"
-    ended = subprocess.run(
-        [sys.executable, "-c", code],
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    command = [sys.executable, "-c", code]
+    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
     assert "pip install 'mpitrain[lightning]'" in ended.stderr

@@ -1,22 +1,15 @@
 """The README is true: its diff is a program that runs."""
 
-import subprocess
-import sys
-
-import pytest
-from launched import LIMIT, Launch
+from launched import Launch
 from support.readme import program
 
 AFTER = "\nprint('steps', step, 'weights', *model.weight.flatten().tolist())\n"
 
 
-@pytest.mark.long
 def test_the_loop_before_the_diff_runs():
-    code = program("-").replace("optimizer.step()", "optimizer.step(); step = 0") + AFTER
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=LIMIT, check=False
-    )
-    assert done.returncode == 0, done.stderr
+    names = {}
+    exec(program("-"), names)
+    assert names["optimizer"].state[names["model"].weight]["step"] == 100
 
 
 def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ, tmp_path):

@@ -14,6 +14,7 @@ def launch(environ, run_dir, ranks, how, code):
     return ": ".join(outcome.read(run_dir))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "ranks, how, code, expected",
     [

@@ -49,7 +49,7 @@ def test_it_saves_though_its_loader_workers_get_the_signal_too(environ, tmp_path
     with training([sys.executable], code, tmp_path, environ) as process:
         os.killpg(process.pid, signal.Signals[name])
         assert process.wait(LIMIT) == 0
-    assert 0 < saved_steps(tmp_path)[0] < 500
+    assert 0 < saved_steps(tmp_path)[0] < 200
 
 
 @pytest.mark.long
@@ -60,7 +60,7 @@ def test_it_saves_under_mpiexec(environ, tmp_path):
     with training(started.argv, LOOP, tmp_path, environ | started.settings) as process:
         process.send_signal(signal.SIGUSR1)  # which every mpiexec passes on
         assert process.wait(LIMIT) == 0
-    assert 0 < saved_steps(tmp_path)[0] < 500
+    assert 0 < saved_steps(tmp_path)[0] < 200
 
 
 @pytest.mark.long
@@ -91,7 +91,7 @@ def test_the_handlers_of_the_program_still_run(environ, tmp_path):
         until((tmp_path / "SIGUSR1").exists)
         process.terminate()
         assert process.wait(LIMIT) == 0
-    assert (tmp_path / "SIGTERM").exists() and 0 < saved_steps(tmp_path)[0] < 500
+    assert (tmp_path / "SIGTERM").exists() and 0 < saved_steps(tmp_path)[0] < 200
 
 
 @pytest.mark.long

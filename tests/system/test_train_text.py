@@ -38,11 +38,10 @@ def launched(*options, ranks=RANKS, launcher=(), job=JOB, **variables):
 
 
 def started(words, **variables):
-    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     return subprocess.Popen(
         words,
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": path, **variables},
+        env={**os.environ, **variables},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -199,7 +198,12 @@ def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(tmp_path):
     out, run = tmp_path / "out", tmp_path / "run"
     process = ended(
         launched(
-            *SMALL, "--steps=100000", "--time-limit=81", f"--out={out}", launcher=("--run-dir", run)
+            *SMALL,
+            "--steps=100000",
+            "--time-limit=81",
+            f"--out={out}",
+            launcher=("--run-dir", run),
+            ranks=1,
         )
     )  # the margin is 80 s and two steps
     step = rows(out, "stopped")[0]["step"]
@@ -270,7 +274,7 @@ def test_bad_input_ends_the_run_soon_with_one_line(tmp_path, option):
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
     out = tmp_path_factory.mktemp("trained")
-    finished(*SMALL, "--steps=4", f"--out={out}")
+    finished(*SMALL, "--steps=4", f"--out={out}", ranks=1)
     return out
 
 

@@ -1,14 +1,16 @@
 """The Trainer of Transformers through mpitrain.transformers; the cases are in trainer_cases.py."""
 
+import re
 import subprocess
 import sys
 
 import pytest
-from launched import LIMIT, PROGRAMS
+from launched import LIMIT, PROGRAMS, mpitrain
+from shared_launch import SharedLaunch, selected
 
 pytestmark = pytest.mark.frameworks
 CASES = PROGRAMS / "trainer_cases.py"
-COUNT = CASES.read_text().count("@case\n")
+NAMES = re.findall(r"@case\ndef (\w+)", CASES.read_text())
 
 
 def python(*words, environ):
@@ -16,12 +18,17 @@ def python(*words, environ):
     return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
 
 
+@pytest.fixture(scope="module", params=[2, pytest.param(3, marks=pytest.mark.rare)])
+def launch(request, shell, tmp_path_factory):
+    words = "launch", "-n", request.param, CASES, tmp_path_factory.mktemp("trainer")
+    names = selected(request, NAMES)
+    return SharedLaunch(request.param, names, lambda cases: mpitrain(*words, *cases, environ=shell))
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.rare)])
-def test_trainer_cases_pass(run_launch, tmp_path, ranks):
-    ended = run_launch(ranks, CASES.name, tmp_path / "out")
-    assert ended.code == 0, ended
-    assert sum("passed on mpi" in line for line in ended.output) == ranks * COUNT, ended
+@pytest.mark.parametrize("case", NAMES)
+def test_on_ranks(launch, case):
+    assert re.search(rf"mpi\w* passed: {case}\n", launch.check(case).stdout)
 
 
 @pytest.mark.long
@@ -34,7 +41,7 @@ def test_trainer_cases_pass_under_torchrun_and_gloo_gives_the_same_bits(
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     ended = python(*torchrun, "--nproc-per-node=2", CASES, tmp_path / "gloo", environ=environ)
     assert ended.returncode == 0, ended.stderr
-    assert ended.stdout.count("passed on gloo") == 2 * COUNT
+    assert ended.stdout.count("gloo passed") == 2 * len(NAMES)
     ours = run_launch(2, CASES.name, tmp_path / "mpi", "without_a_method_it_is_plain_trainer")
     assert ours.code == 0, ours
     assert torch.equal(*(torch.load(tmp_path / name / "plain.pt") for name in ("gloo", "mpi")))

@@ -1,15 +1,23 @@
 """Trainer and plain Accelerate with FSDP2, which the lowest supported Accelerate lacks."""
 
+import re
+
 import pytest
-from launched import PROGRAMS
+from launched import PROGRAMS, mpitrain
+from shared_launch import SharedLaunch, selected
 
-pytestmark = pytest.mark.frameworks
+pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 CASES = PROGRAMS / "hsdp_trainer_cases.py"
+NAMES = re.findall(r"@case\ndef (\w+)", CASES.read_text())
 
 
-@pytest.mark.long
-def test_methods_train_and_resume_on_two_replicas_of_two_shards(run_launch, tmp_path):
-    ended = run_launch(4, CASES.name, tmp_path / "out")
-    assert ended.code == 0, ended
-    passed = sum("passed: " in line for line in ended.output)
-    assert passed == 4 * CASES.read_text().count("@case\n"), ended
+@pytest.fixture(scope="module")
+def launch(request, shell, tmp_path_factory):
+    words = "launch", "-n", 4, CASES, tmp_path_factory.mktemp("hsdp")
+    names, environ = selected(request, NAMES), {**shell, "HF_HUB_OFFLINE": "1"}
+    return SharedLaunch(4, names, lambda cases: mpitrain(*words, *cases, environ=environ))
+
+
+@pytest.mark.parametrize("case", NAMES)
+def test_on_two_replicas_of_two_shards(launch, case):
+    launch.check(case)

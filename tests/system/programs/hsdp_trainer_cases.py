@@ -1,9 +1,13 @@
 """Trainer and plain Accelerate on 4 ranks, with FSDP2: hsdp_trainer_cases.py FOLDER [CASE...]."""
 
 import gc
+import io
+import math
 import os
+import re
 import signal
 import sys
+from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +20,7 @@ from accelerate import Accelerator, DistributedType, ParallelismConfig
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import FullyShardedDataParallelPlugin
 from accelerate_resume import check_exact_resume, run
+from safetensors.torch import load_file
 from trainer_cases import At, save_at
 from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainingArguments
 
@@ -24,6 +29,7 @@ from mpitrain.runtime import launch
 from mpitrain.transformers import train
 from mpitrain.utils.dtensors import reshard
 
+ROOT = Path(__file__).resolve().parents[3]
 FOLDER, RANK, STEPS = Path(sys.argv[1]), int(os.environ["RANK"]), 5
 TOKENS = torch.randint(33, (64, 4), generator=torch.Generator().manual_seed(1))
 DATA = [{"input_ids": row, "labels": row} for row in TOKENS]
@@ -167,6 +173,31 @@ def plain_accelerate_resumes_exactly():
     on_rank_0(lambda: [path.unlink() for path in folder.glob("mpitrain_*")])
     with pytest.raises(mt.errors.Mismatch, match="saved without a method"):
         run(make_accelerator(), None, folder, resume=True)
+
+
+@case
+def finetune_learns_a_text_with_a_compressor_and_writes_the_model():
+    sys.path += [str(ROOT / "jobs"), str(ROOT / "tests" / "support")]
+    import tiny_gpt2
+
+    import finetune
+
+    AcceleratorState._reset_state(reset_partial_state=True)
+    out, arguments = FOLDER / "finetune", [tiny_gpt2.arguments(FOLDER) if RANK == 0 else None]
+    dist.broadcast_object_list(arguments)
+    options = ["--steps=20", "--compressor=int8", "--shard=2", f"--out={out}"]
+    with redirect_stdout(io.StringIO()) as printed:
+        finetune.main([*map(str, arguments[0]), *options])
+    if RANK:
+        return
+    output, blocks = printed.getvalue(), len(tiny_gpt2.TEXT) // 16
+    assert f"{blocks - blocks // 10} blocks of 16 tokens to train on" in output
+    before, after = map(float, re.search(r"loss (\S+) before, (\S+) after", output).groups())
+    assert before == pytest.approx(math.log(30), abs=0.1) and after < before - 0.5  # 30 tokens
+    assert 25 < float(re.search(r"(\S+) % of dense", output)[1]) < 40  # vectors stay dense
+    final, last = (load_file(out / x / "model.safetensors") for x in ("model", "checkpoint-20"))
+    torch.testing.assert_close(final, last, rtol=0, atol=0)
+    assert (out / "model" / "tokenizer.json").exists()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Checks MPITrainStrategy: lightning_cases.py OUT BACKEND:CASE,CASE... BACKEND:CASE...
+"""Checks MPITrainStrategy: lightning_cases.py OUT BACKEND:CASE...
 
 The references simulate all ranks in this process, in plain torch.
 """
@@ -13,6 +13,7 @@ import shutil
 import signal
 import sys
 import warnings
+from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -716,10 +717,10 @@ if __name__ == "__main__":
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
-    for backend, cases in (word.split(":") for word in sys.argv[2:]):
-        for case in cases.split(","):
-            globals()[case]()
+    for backend, words in groupby(sys.argv[2:], lambda word: word.split(":")[0]):
+        for word in words:
+            globals()[word.split(":")[1]]()
             assert dist.get_backend() == backend
-            print("passed", backend, case, flush=True)
+            print(f"passed: {word}", flush=True)
         dist.barrier()
         dist.destroy_process_group()

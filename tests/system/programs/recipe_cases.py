@@ -22,7 +22,8 @@ import mpitrain as mt
 from mpitrain import cli
 from mpitrain.runtime.launch import LAUNCHERS
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "recipes.md").read_text()
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+PAGE = (DOCS / "recipes.md").read_text()
 PROGRAMS = dict(re.findall(r"(?ms)^## (.*?)$.*?```python\n(.*?)```", PAGE))
 comm = mt.init()
 EPOCH = 512 // 16 // comm.size  # steps
@@ -161,6 +162,8 @@ def fsdp2(source):
         model = new_task().net
         model.load_state_dict(torch.load("model.pt"))
         assert_close(flat(model.parameters()), expected)
+    start(re.search("(?s)```python\n(.*?)```", (DOCS / "fsdp.md").read_text())[1], "manual")
+    assert Path("manual/hsdp/step-00000040.h5").exists()
 
 
 def lightning(source):

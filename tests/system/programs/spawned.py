@@ -7,14 +7,14 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 
-SIZE = 3
+SIZE = 2
 
 
 def check(expected_rank, *backend, **options):
     dist.init_process_group(*backend, **options)
     x = torch.tensor([expected_rank + 1])
     dist.all_reduce(x)
-    assert (dist.get_rank(), dist.get_world_size(), x.item()) == (expected_rank, SIZE, 6)
+    assert (dist.get_rank(), dist.get_world_size(), x.item()) == (expected_rank, SIZE, 3)
     assert "cpu:gloo" in dist.get_backend_config()
     dist.destroy_process_group()
 

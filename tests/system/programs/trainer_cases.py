@@ -626,4 +626,4 @@ if __name__ == "__main__":
     gc.freeze()  # Trainer collects garbage in every train()
     for name in sys.argv[2:] or CASES:
         (CASES.get(name) or globals()[name])()
-        print(f"passed on {dist.get_backend() if SIZE > 1 else 'no backend'}: {name}", flush=True)
+        print(f"{dist.get_backend() if SIZE > 1 else 'no backend'} passed: {name}", flush=True)
