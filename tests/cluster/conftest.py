@@ -1,18 +1,15 @@
 """The cluster of this session: four nodes, taken down at its end. Root and Debian packages needed.
 
-Without root the tests fail rather than skip: `make cluster-test` is the only one to run them.
+Without root the tests fail rather than skip: `make cluster-test` installs what they need.
 """
 
-import subprocess
-
 import pytest
-from cluster.emulated import HERE, Cluster
+from cluster.emulated import Cluster
 
 
 @pytest.fixture(scope="session")
 def nodes():
     """The nodes, up for the whole session."""
-    subprocess.run([str(HERE / "install.sh")], check=True)
     with Cluster(4) as cluster:
         yield cluster
 

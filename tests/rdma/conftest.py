@@ -53,6 +53,7 @@ class Bed:
             "-n",
             str(2 * ppn),
             "env",
+            f"PYTHONPATH={HERE.parent / 'support' / 'startup'}",
             *env,
         ]
         return shlex.join(
@@ -86,14 +87,22 @@ class Bed:
 
 
 @pytest.fixture(scope="session")
-def bed(tmp_path_factory):
+def bed():
     compileall.compile_dir(plans.ROOT / "mpitrain", quiet=1)  # the nodes cannot cache bytecode
-    nodes = Bed(tmp_path_factory.mktemp("bed"))
+    nodes = Bed(plans.ROOT / "build" / "rdma")
+    assert (nodes.folder / "release").exists(), "the nodes' packages are missing: `make rdma-test`"
+    nodes.call("down")  # the nodes of a run that was killed
+    shutil.rmtree(nodes.out, ignore_errors=True)
     folders = ["mpitrain", "jobs", "tests", *plans.ENVIRONMENTS.values()]
     try:
-        nodes.call("prepare")
         nodes.call("up", sys.base_prefix, *(plans.ROOT / name for name in folders))
         yield nodes
     finally:
         nodes.call("down")
-        shutil.rmtree(nodes.folder)
+        (nodes.folder / "disk").unlink(missing_ok=True)
+
+
+@pytest.fixture(scope="session")
+def shared_launch(bed):
+    """The output of three programs in one launch, because a start takes most of their time."""
+    return bed.launch("in_turn.py")

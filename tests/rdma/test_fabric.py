@@ -29,8 +29,11 @@ def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
 
 
 @pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
-def test_workers_are_forked_and_neither_they_nor_the_sums_are_corrupted(bed, mpi):
-    output = bed.launch("fork.py", mpi=mpi)
+def test_workers_are_forked_and_neither_they_nor_the_sums_are_corrupted(bed, request, mpi):
+    is_shared = mpi == "openmpi"
+    output = (
+        request.getfixturevalue("shared_launch") if is_shared else bed.launch("fork.py", mpi=mpi)
+    )
     assert output.count("workers started by fork.") == 2
     assert "MPI_Init" not in output and "over TCP" not in output
 

@@ -19,8 +19,11 @@ from mpitrain.checkpoint.verify import verify_blocks, verify_file
     [(2, []), pytest.param(25, ["resume"], marks=pytest.mark.rare)],
     ids=["8", "200"],
 )
-def test_every_save_is_whole_on_the_server(bed, count, options):
-    bed.launch("saves.py", f"saves{count}", count, *options)
+def test_every_save_is_whole_on_the_server(bed, request, count, options):
+    if options:
+        bed.launch("saves.py", f"saves{count}", count, *options)
+    else:
+        request.getfixturevalue("shared_launch")
     folder = bed.server_copy(f"saves{count}")
     for case in saves.CASES if options else saves.PAIRWISE:
         for step in range(1, count + 1):
@@ -51,8 +54,8 @@ def test_the_read_back_finds_what_two_writers_of_one_file_lose(bed):
         verify_file(str(path))
 
 
-def test_another_node_sees_each_version_of_the_files_of_a_run(bed):
-    assert bed.launch("shared_files.py").count("all versions seen") == 2
+def test_another_node_sees_each_version_of_the_files_of_a_run(shared_launch):
+    assert shared_launch.count("all versions seen") == 2
 
 
 @pytest.mark.rare

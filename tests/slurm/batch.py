@@ -4,7 +4,7 @@
         job = slurm.submit(folder, steps=60)
         job.wait("COMPLETED")
 
-What a Job is: see `job`, which the stand-in for Slurm in tests/system uses, too.
+What a Job is: see `job`.
 """
 
 import os

@@ -1,20 +1,17 @@
 """The Slurm of this session: three nodes, taken down at its end. Root and Debian packages needed.
 
-Without root the tests fail rather than skip: `make slurm-test` is the only one to run them.
+Without root the tests fail rather than skip: `make slurm-test` installs what they need.
 """
-
-import subprocess
 
 import pytest
 from cluster.emulated import Cluster
 from slurm.batch import Slurm
-from slurm.job import HERE, STEPS, bits
+from slurm.job import STEPS, bits
 
 
 @pytest.fixture(scope="session")
 def slurm():
     """Slurm on three nodes, up for the whole session."""
-    subprocess.run([str(HERE / "install.sh")], check=True)
     with Cluster(3) as cluster, Slurm(cluster) as slurm:
         yield slurm
 

@@ -7,10 +7,8 @@
 set -euo pipefail
 [ "$(id -u)" = 0 ] || { echo "Slurm on emulated nodes needs root" >&2; exit 1; }
 folder=/opt/mpitrain-slurm-24.11
-exec 9> "$folder.lock"  # suites start side by side
-flock 9
 "$(dirname "$0")/../install.sh" slurm-wlm slurmctld slurmd munge libpmix-dev iproute2 iptables \
-    shellcheck patchelf 9>&-
+    shellcheck patchelf
 [ "${TEST_SLURM:-}" != 22.05 ] && [ ! -e $folder/complete ] || exit 0
 
 rm -rf $folder

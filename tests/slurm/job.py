@@ -1,8 +1,7 @@
-"""A job in a queue, as Python sees it: submit, look, wait, hurt; in a real Slurm or its stand-in.
+"""A job in a queue, as Python sees it: submit, look, wait, hurt.
 
-A queue is anything whose `run(*words, cwd=None)` runs a command where sbatch and scontrol are found
-and returns its output. Every job is what `mpitrain submit` makes of a small configuration; nothing
-here knows the script.
+The queue is a `batch.Slurm`. Every job is what `mpitrain submit` makes of a small configuration;
+nothing here knows the script.
 """
 
 import contextlib
@@ -44,7 +43,7 @@ def submit_all(queue, folder, steps, nodes=2, minutes=10, words=(), **of_run):
     return [Job(queue, int(number), folder, name, shared) for number in numbers]
 
 
-def submit(queue, folder, nodes, minutes, *words, site="generic-ethernet"):
+def submit(queue, folder, nodes, minutes, *words):
     """Run `mpitrain submit` in `folder`; return what it prints."""
     return queue.run(
         sys.executable,
@@ -53,7 +52,7 @@ def submit(queue, folder, nodes, minutes, *words, site="generic-ethernet"):
         "submit",
         "run.toml",
         "--site",
-        site,
+        "generic-ethernet",
         "--nodes",
         nodes,
         "--time",

@@ -82,6 +82,8 @@ END
 
 up() {
     local count=$1 node
+    [ -x "$prefix/usr/sbin/slurmctld" ] ||
+        { echo "Slurm ${TEST_SLURM:-24.11} is not installed: run make test-beds" >&2; exit 1; }
     mkdir "$home" "$home/state" "$home/log"
     mkdir -m 711 "$home/munge"
     chmod 711 "$home"

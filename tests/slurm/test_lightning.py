@@ -6,7 +6,6 @@ from collections import defaultdict
 import pytest
 from slurm.job import HERE, Job
 
-pytestmark = pytest.mark.faults
 LIT = str(HERE / "programs" / "lit.py")
 
 

@@ -20,7 +20,6 @@ from slurm.job import HERE, Job, wait_for
 from mpitrain.runtime import records
 from mpitrain.utils.node_state import page_directory, token_of
 
-pytestmark = pytest.mark.rare
 NODES = 6
 LAUNCH = [sys.executable, "-m", "mpitrain", "launch", "--timeout=200"]
 PROGRAM = HERE / "programs" / "places.py"
@@ -28,7 +27,6 @@ PROGRAM = HERE / "programs" / "places.py"
 
 @pytest.fixture(scope="module")
 def six():
-    subprocess.run([str(HERE / "install.sh")], check=True)
     with Cluster(NODES, f"mtnodes{os.getpid()}") as cluster, Slurm(cluster) as slurm:
         yield slurm
 
@@ -113,15 +111,41 @@ class Run:
 
 
 @pytest.fixture
-def run(six, tmp_path):
-    run = Run(six, tmp_path)
-    for node in range(1, NODES + 1):
+def run(request, tmp_path):
+    """The rare tests need six nodes; the others take the three of the session."""
+    slurm = request.getfixturevalue("six" if request.node.get_closest_marker("rare") else "slurm")
+    run = Run(slurm, tmp_path)
+    for node in range(1, slurm.cluster.nodes + 1):
         run.on(node, "sh", "-c", "rm -rf /dev/shm/sem.mp-* /dev/shm/mpitrain-* /dev/shm/mpich_*")
     with run.undo:
         yield run
     print(run.job.text() if hasattr(run, "job") else "")
 
 
+@pytest.mark.old_slurm
+def test_a_spare_takes_the_ranks_of_a_lost_node(run):
+    run.submit("--max-restarts 1 --spare-nodes 1", 3)
+    assert run.nodes(0) == [1, 1, 2, 2]
+    run.lose(2)
+    assert run.nodes(1) == [1, 1, 3, 3]
+    run.finish()
+    assert run.excluded() == ["node2"] and "node3 replaces node2" in run.job.text()
+
+
+@pytest.mark.old_slurm
+def test_without_a_spare_the_job_shrinks_but_not_below_its_minimum(run):
+    run.submit("--max-restarts 2 --min-nodes 2", 3)
+    assert run.nodes(0) == [1, 1, 2, 2, 3, 3]
+    run.lose(2)
+    assert run.nodes(1) == [1, 1, 3, 3]
+    run.lose(3)
+    run.job.wait("FAILED")
+    verdict, why = run.job.outcome()
+    assert verdict == "requeue" and "node3 is lost" in why and "2 nodes are needed" in why
+    assert "4 ranks instead of 6" in run.job.text() and not run.shared_memory(1)
+
+
+@pytest.mark.rare
 def test_spares_take_the_ranks_of_lost_nodes_then_the_job_shrinks_then_it_is_requeued(run):
     run.submit("--max-restarts 9 --spare-nodes 1 --min-nodes 3", 5)
     assert run.nodes(0) == [1, 1, 2, 2, 3, 3, 4, 4]
@@ -138,6 +162,7 @@ def test_spares_take_the_ranks_of_lost_nodes_then_the_job_shrinks_then_it_is_req
     assert "out of memory" not in run.job.text() and not run.shared_memory(1, 5)
 
 
+@pytest.mark.rare
 def test_two_nodes_are_lost_at_once_and_slurm_finds_out_by_itself(run):
     run.submit("--max-restarts 1 --nodes 3", 5)
     assert run.nodes(0) == [1, 1, 2, 2, 3, 3]
@@ -147,6 +172,7 @@ def test_two_nodes_are_lost_at_once_and_slurm_finds_out_by_itself(run):
     assert sorted(run.excluded()) == ["node2", "node3"]
 
 
+@pytest.mark.rare
 def test_the_node_of_rank_0_is_replaced_and_a_lost_spare_is_passed_over(run):
     """On three nodes, because a pair without node1 can deadlock in Slurm's PMIx plugin."""
     (run.folder / "exclude").write_text("node1")
@@ -158,6 +184,7 @@ def test_the_node_of_rank_0_is_replaced_and_a_lost_spare_is_passed_over(run):
     assert sorted(run.excluded()) == ["node1", "node2", "node5"]
 
 
+@pytest.mark.rare
 def test_a_node_and_a_spare_that_are_cut_off_are_left_out_though_slurm_sees_nothing(run):
     run.submit("--max-restarts 1 --spare-nodes 2", 4)
     assert run.nodes(0) == [1, 1, 2, 2]
@@ -170,6 +197,7 @@ def test_a_node_and_a_spare_that_are_cut_off_are_left_out_though_slurm_sees_noth
     assert "leaving out node2: no answer" in run.job.text()
 
 
+@pytest.mark.rare
 def test_a_node_is_lost_before_the_start_and_another_during_the_recovery(run):
     wait = "touch waits; until [ -e go ]; do sleep 0.1; done"
     run.submit("--max-restarts 2 --spare-nodes 2 --min-nodes 2", 5, before=wait)
@@ -183,6 +211,7 @@ def test_a_node_is_lost_before_the_start_and_another_during_the_recovery(run):
     run.finish()
 
 
+@pytest.mark.rare
 def test_lost_nodes_are_left_out_though_the_job_still_lists_them(run):
     sbatch = ("--no-kill", "--requeue", "--nodelist=node1")
     run.submit("--max-restarts 1 --nodes 2 --min-nodes 1", 4, sbatch=sbatch)
@@ -195,6 +224,7 @@ def test_lost_nodes_are_left_out_though_the_job_still_lists_them(run):
     assert sorted(run.excluded()) == ["node2", "node3"]
 
 
+@pytest.mark.rare
 def test_the_batch_host_is_found_lost_though_the_job_still_lists_it(run):
     program = ["--", "bash", "-c", "echo began ${SLURM_RESTART_COUNT:-0}; sleep 600"]
     keys = {"program": program, "max_restarts": 1, "directives": ["--exclude=node1"]}
@@ -207,6 +237,7 @@ def test_the_batch_host_is_found_lost_though_the_job_still_lists_it(run):
     assert "the batch host node2 is lost" in run.job.text()
 
 
+@pytest.mark.rare
 def test_a_node_on_which_python_starts_slowly_stays(run):
     slow = "import os, time\nif os.uname().nodename == 'node2' and 'cleanup' in "
     slow += "open('/proc/self/cmdline').read():\n    time.sleep(14)\n"
@@ -217,6 +248,7 @@ def test_a_node_on_which_python_starts_slowly_stays(run):
     assert run.nodes(1) == [1, 1, 2, 2] and not run.excluded()
 
 
+@pytest.mark.rare
 def test_standby_ranks_take_over_from_a_failed_rank(run):
     run.submit("--max-restarts 1 --standby json", 3)
     run.nodes(0)
@@ -229,6 +261,7 @@ def test_standby_ranks_take_over_from_a_failed_rank(run):
     run.finish()
 
 
+@pytest.mark.rare
 def test_standby_ranks_on_a_lost_node_are_discarded(run):
     run.submit("--max-restarts 1 --spare-nodes 1 --standby json", 3)
     run.nodes(0)
@@ -238,6 +271,7 @@ def test_standby_ranks_on_a_lost_node_are_discarded(run):
     run.finish()
 
 
+@pytest.mark.rare
 def test_a_job_without_no_kill_ends_with_its_node_and_blames_no_other(run):
     run.submit("--max-restarts 1 --spare-nodes 1", 3, sbatch=(), before="trap : TERM")
     run.nodes(0)
@@ -246,6 +280,7 @@ def test_a_job_without_no_kill_ends_with_its_node_and_blames_no_other(run):
     assert len(run.places()) == 1 and set(run.excluded()) <= {"node2"}
 
 
+@pytest.mark.rare
 @pytest.mark.parametrize("minimum", [2, 3])
 def test_with_too_many_nodes_excluded_the_job_starts_on_fewer_or_is_requeued(run, minimum):
     (run.folder / "exclude").write_text("node[2-3]\n")
@@ -258,6 +293,7 @@ def test_with_too_many_nodes_excluded_the_job_starts_on_fewer_or_is_requeued(run
         assert run.job.outcome()[0] == "requeue" and not run.places()
 
 
+@pytest.mark.rare
 def test_after_a_failed_rank_all_nodes_are_cleaned_up_and_stay(run):
     run.submit("--max-restarts 1", 3, "--snapshots")
     run.nodes(0)
@@ -271,6 +307,7 @@ def test_after_a_failed_rank_all_nodes_are_cleaned_up_and_stay(run):
     assert not run.shared_memory(1, 2, 3)
 
 
+@pytest.mark.rare
 @pytest.mark.parametrize("snapshots", [True, False])
 def test_without_restarts_only_snapshots_cause_another_step(run, snapshots):
     count = "trap 'srun --nodes=1 --ntasks=1 printenv SLURM_STEP_ID > steps' EXIT"
@@ -281,6 +318,7 @@ def test_without_restarts_only_snapshots_cause_another_step(run, snapshots):
     assert not run.shared_memory(1, 2, 3)
 
 
+@pytest.mark.rare
 @pytest.mark.parametrize("how", ["-H", "--by"])
 def test_hosts_outside_of_slurm_are_cleaned_up_and_a_silent_one_ends_the_launch(run, how):
     hosts, agent = "node1:1,node2:2,node3:1", str(CLUSTER / "agent")

@@ -1,11 +1,6 @@
 """Restarts inside a Slurm job, with a few of the faults of `make soak`. Checks: see `recovery`."""
 
-import os
-
-import pytest
 from slurm.recovery import KILL, LOSS, SHORT_TIMEOUT, STOP, Fault, Plan, Trial, undisturbed
-
-pytestmark = [pytest.mark.faults, pytest.mark.old_slurm]
 
 
 def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_path):
@@ -15,8 +10,7 @@ def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_pat
         Fault(KILL, "start-up", rank=0),
         Fault(KILL, "backward", rank=1, step=17),
     ]
-    staged = "TEST_SLURM" not in os.environ  # CI runs this on two releases, one for each case
-    plan = Plan(nodes=2, spare_nodes=1, faults=faults, stage_env=staged)
+    plan = Plan(nodes=2, spare_nodes=1, faults=faults, stage_env=True)
     reference = undisturbed(slurm, tmp_path / "undisturbed", plan.nodes, plan.steps)
     trial = Trial(slurm, tmp_path / "faults", plan)
     trial.run()
@@ -24,4 +18,4 @@ def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_pat
     assert [verdict for verdict in verdicts if verdict.problems] == [], trial.job.text()
     assert [v.remedy for v in verdicts[:-1]] == ["restart", "spare node", "restart", "restart"]
     (prefix,) = {event["prefix"] for event in trial.events("start")}
-    assert prefix.startswith(f"/dev/shm/staged-{trial.job.number}/") == staged
+    assert prefix.startswith(f"/dev/shm/staged-{trial.job.number}/")

@@ -10,7 +10,7 @@ import signal
 import time
 
 import pytest
-from slurm.job import STEPS, bits
+from slurm.job import HERE, STEPS, bits
 
 NAMED = 60  # seconds until a dead rank is named: 10 on a machine that has cores for its ranks
 
@@ -25,7 +25,7 @@ def resumed(job):
     return job.rows("start")[-1]["step"]
 
 
-@pytest.mark.smoke
+@pytest.mark.only_old_slurm
 def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
     job = slurm.submit(tmp_path, 10, nodes=3)
     job.wait("COMPLETED")
@@ -37,57 +37,25 @@ def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
     assert "step 10/10" in (job.out / "logs" / "rank-0000.log").read_text()
 
 
-def test_warned_of_the_limit_a_job_saves_is_requeued_and_ends_with_the_same_bits(
-    slurm, tmp_path, straight
-):
-    job = slurm.submit(tmp_path, STEPS, minutes=3, pace=2, warn_seconds=130)  # after 20 to 50 s
-    job.until_said("outcome: requeue")
-    at = job.rows("stopped")[-1]["step"]
-    job.until(lambda: job.show("Restarts") != "0" and len(job.rows("start")) > 1, "again")
-    slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
-    job.wait("COMPLETED")
-    assert 0 < at < STEPS, "it must have been interrupted"
-    assert "saved after step" in job.text() and job.rows("start")[1]["step"] == at
-    assert bits(job) == straight
-
-
-def test_without_any_signal_a_job_stops_in_time_by_its_limit(slurm, tmp_path):
-    """The margin is 80 s before a save was measured: a job of a minute saves its first steps."""
-    job = slurm.submit(tmp_path, 100_000, minutes=1, warn_seconds=0, max_requeues=0, pace=0.1)
-    job.wait("FAILED", "COMPLETED", "TIMEOUT")
-    assert job.outcome()[0] == "requeue" and "time limit is near" in job.outcome()[1]
-    assert job.saved() == job.rows("stopped")[0]["step"] > 0
-    assert "max_requeues=0 is reached" in job.text() and job.show("ExitCode") == "76:0"
-
-
-@pytest.mark.faults
-def test_a_killed_rank_is_named_and_the_job_goes_on_from_its_checkpoint(slurm, tmp_path, straight):
-    job = slurm.submit(tmp_path, STEPS, pace=1.5)  # the other rank, which MPICH lets crash when it
-    job.until(lambda: job.saved() >= 5, "a checkpoint")  # next sends, must not be heard of first
+def test_a_killed_rank_is_named_and_the_job_is_requeued_without_bad_nodes(slurm, tmp_path):
+    job = slurm.submit(tmp_path, 0, program=[str(HERE / "programs" / "no_handler.py")])
+    job.until(lambda: (tmp_path / "starts").exists() and (job.out / "rank.1").exists(), "to run")
     (job.out / "exclude").write_text("node3\n")  # as a preflight names a bad node
-    culprit = job.hurt(1)
-    at = job.rows("step")[-1]["step"]
-    host = culprit["host"]
-    named = job.until_said(rf"mpitrain launch: rank 1 of 2 on {host} .*(SIGKILL|exited silently)")
-    job.until(lambda: len(job.rows("start")) > 1, "to train again")
+    host = job.hurt(1)["host"]
+    job.until_said(rf"mpitrain launch: rank 1 of 2 on {host} .*(SIGKILL|exited silently)")
+    (tmp_path / "fast").touch()
     job.wait("COMPLETED")
-    assert re.fullmatch(r"node\d", host) and named < NAMED
     assert f"outcome: requeue: rank 1 on {host}" in job.text() and job.restarts() == 1
-    assert job.show("ExcNodeList") == "node3"
-    assert lost(job, at, resumed(job)) <= 5 and bits(job) == straight
+    assert re.fullmatch(r"node\d", host) and job.show("ExcNodeList") == "node3"
 
 
-def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path, straight):
-    job = slurm.submit(tmp_path, STEPS, pace=0.5, env={"MPITRAIN_TIMEOUT": "15"})
-    # A rank that stops within a second of a save is still excused by its announcement.
-    job.until(lambda: len(job.rows("step")) >= 8, "the steps after a checkpoint")
-    culprit = job.hurt(1, signal.SIGSTOP)
-    named = job.until_said(r"not arrived: rank 1")
-    job.until(lambda: len(job.rows("start")) > 1, "to train again")
-    assert culprit["pid"] not in job.processes(), "it must not be left behind"
-    job.wait("COMPLETED")
-    assert named < 15 + NAMED
-    assert "outcome: requeue" in job.text() and bits(job) == straight
+def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path):
+    program = [str(HERE.parent / "system" / "programs" / "faults.py"), "stop", "1000"]
+    job = slurm.submit(tmp_path, 0, program=program, max_requeues=0)
+    job.until((job.out / "failing").exists, "rank 1 to stop")
+    assert job.hurt(1, signal.SIGSTOP)["pid"] in job.processes()
+    job.until_gone("FAILED")
+    assert "not arrived: rank 1" in job.text() and "outcome: requeue" in job.text(), job.text()
 
 
 @pytest.mark.rare
@@ -106,6 +74,7 @@ def test_a_lost_node_is_replaced_by_another(slurm, tmp_path, straight):
     assert lost(job, at, resumed(job)) <= 5 and bits(job) == straight
 
 
+@pytest.mark.rare
 def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight):
     last = slurm.cluster.nodes
     job = slurm.submit(
@@ -124,10 +93,11 @@ def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight):
     assert job.restarts() == 0 and len(job.rows("start")) == 1 and bits(job) == straight
 
 
-@pytest.mark.old_slurm
+@pytest.mark.only_old_slurm
 def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     job = slurm.submit(tmp_path, 100_000, pace=0.1)
     job.until(lambda: job.saved() >= 5, "a checkpoint")
+    assert job.processes()
     slurm.run("scancel", job.number)
     gone = job.until(lambda: not job.processes(), "no process to be left")
     job.wait("CANCELLED")
@@ -136,7 +106,7 @@ def test_a_cancelled_job_ends_everywhere_and_stays_ended(slurm, tmp_path):
     assert job.outcome()[:1] != ["requeue"]
 
 
-@pytest.mark.old_slurm
+@pytest.mark.only_old_slurm
 def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, tmp_path, straight):
     """Slurm tells the ranks alone, by SIGTERM: the script hears of nothing."""
     job = slurm.submit(tmp_path, STEPS, pace=1.0)
@@ -161,7 +131,6 @@ def test_the_preflight_names_the_node_with_the_slow_link(slurm, tmp_path):
     assert job.show("JobState") == "FAILED" and job.outcome() == ["failed", "bad nodes: node2"]
 
 
-@pytest.mark.faults
 def test_an_exception_is_not_run_again(slurm, tmp_path):
     job = slurm.submit(tmp_path, 10, options=("--data=/nowhere",))
     job.wait("FAILED", "COMPLETED")

@@ -4,13 +4,13 @@ The jobs run side by side: the README's loop, the same with `optimizer.stop_requ
 DataLoader worker, plain DDP with `should_stop`, and a program with no signal handler.
 """
 
+import functools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from slurm.job import HERE, wait_for
+from slurm.job import HERE, STEPS, bits, wait_for
 from support import readme
 
-pytestmark = pytest.mark.stopping
 PROGRAMS = {
     "readme": readme.paced(),
     "flag": readme.paced("optimizer.stop_requested").replace(
@@ -46,6 +46,7 @@ def starts(job):
 def training(slurm, folder, name, *directives, **keys):
     job = submit(slurm, folder, name, directives, **keys)
     job.until(lambda: starts(job), "to train")
+    assert job.processes()
     return job
 
 
@@ -64,38 +65,39 @@ def assert_gone(job, *states):
 
 @pytest.fixture(scope="module")
 def undisturbed(slurm, tmp_path_factory):
+    """Return a function that gives the result of a program that nothing interrupts."""
     folder = tmp_path_factory.mktemp("undisturbed")
-    results = each(lambda name: finish(submit(slurm, folder, name)), ["readme", "ddp"])
-    return {**results, "flag": results["readme"], "no_handler": b"finished"}
+    return functools.cache(lambda name: finish(submit(slurm, folder, name)))
 
 
-def assert_resumes(slurm, folder, name, undisturbed):
-    job = submit(slurm, folder, name)
-    assert finish(job) == undisturbed[name]
-    assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
+def assert_saved(job):
+    """That such a checkpoint resumes exactly is tested after a preemption."""
+    saved = [*job.folder.glob("runs/mine/step-*.h5"), *job.folder.glob("saved.pt")]
+    assert bool(saved) == (job.folder.name in SAVING), job.text()
 
 
-def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path, undisturbed):
+def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path):
     def cancel(name):
         job = training(slurm, tmp_path, name)
         slurm.run("scancel", job.number)
         assert_gone(job, "CANCELLED")
         assert job.outcome()[0] == "stop", job.text()
-        if name in SAVING:
-            assert_resumes(slurm, tmp_path, name, undisturbed)
+        assert_saved(job)
 
     each(cancel)
 
 
-@pytest.mark.old_slurm
+@pytest.mark.only_old_slurm
 def test_a_cancelled_job_of_one_node_has_time_to_save(slurm, tmp_path, undisturbed):
     """There mpiexec starts the ranks, and Slurm signals it too."""
-    keys = {"nodes": 1, "ranks_per_node": 2, "source": PROGRAMS["readme"].replace("0.3", "2")}
+    keys = {"nodes": 1, "ranks_per_node": 2, "source": PROGRAMS["readme"].replace("0.6", "2")}
     job = training(slurm, tmp_path, "readme", "--nodelist=node1", **keys)
     slurm.run("scancel", job.number)
     assert_gone(job, "CANCELLED")
     assert job.outcome() == ["stop", "cancelled"], job.text()
-    assert_resumes(slurm, tmp_path, "readme", undisturbed)
+    job = submit(slurm, tmp_path, "readme")
+    assert finish(job) == undisturbed("readme")
+    assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
 
 
 @pytest.mark.parametrize("made", ["batch-job", "rank.0"])
@@ -103,6 +105,7 @@ def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
     def cancel(name):
         job = submit(slurm, tmp_path, name, max_restarts=int(name != "readme"))
         job.until(lambda: (job.out / made).exists(), made, every=0.02)
+        assert job.processes()
         slurm.run("scancel", job.number)
         assert_gone(job, "CANCELLED")
         assert job.outcome()[:1] != ["requeue"] and "restart 1" not in job.text(), job.text()
@@ -110,31 +113,37 @@ def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
     each(cancel)
 
 
-@pytest.mark.parametrize("names", ["readme ddp no_handler", "flag"])  # three jobs fill the nodes
-def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path, undisturbed, names):
-    jobs = each(lambda name: training(slurm, tmp_path, name), names.split())
+def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path, undisturbed):
+    nodes = {**NODES, "flag": "node[1,3]"}  # three jobs fill the nodes
+    expected = each(undisturbed, ["readme", "ddp"])
+    jobs = each(lambda name: training(slurm, tmp_path, name, f"--nodelist={nodes[name]}"), SAVING)
     slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
-    for name, job in jobs.items():
-        job.until(lambda job=job: len(starts(job)) == 2, "to train again")
+    for name, result in each(lambda name: finish(jobs[name]), SAVING).items():
+        job = jobs[name]
         assert "outcome: requeue: preempted" in job.text()
-        assert finish(job) == undisturbed[name]
-        assert len(starts(job)) == 2 and (starts(job)[1] > 0) == (name in SAVING), job.text()
+        assert result == expected.get(name, expected["readme"])
+        assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
         assert job.text().count("outcome: ") == 2, "Slurm 24.11 starts the script a third time"
 
 
-def test_a_job_that_outlasts_its_grace_time_is_requeued(slurm, tmp_path):
+def test_jobs_that_die_at_a_preemption_or_outlast_its_grace_time_are_requeued(slurm, tmp_path):
     ignore = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
-    job = training(slurm, tmp_path, "no_handler", source=ignore + PROGRAMS["no_handler"])
+    dies = training(slurm, tmp_path, "no_handler")
+    deaf = training(
+        slurm, tmp_path, "deaf", "--nodelist=node[1-2]", source=ignore + PROGRAMS["no_handler"]
+    )
     slurm.run("scontrol", "update", "PartitionName=train", "GraceTime=3")
     try:
         slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
     finally:
         slurm.run("scontrol", "update", "PartitionName=train", "GraceTime=60")
-    job.until(lambda: len(starts(job)) == 2, "to train again")
-    assert finish(job) == b"finished" and "cancelled" not in job.text(), job.text()
+    for job in dies, deaf:
+        job.until(lambda job=job: len(starts(job)) == 2, "to train again")
+        assert finish(job) == b"finished" and "cancelled" not in job.text(), job.text()
+    assert "outcome: requeue: preempted" in dies.text() and dies.text().count("outcome: ") == 2
 
 
-def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path, undisturbed):
+def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
     def stop(name):
         job = training(slurm, tmp_path, name)
         slurm.ask(3, job, "stop")
@@ -143,25 +152,42 @@ def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path, undisturbed):
             job.hurt(0)
         assert_gone(job, "FAILED")
         assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0", job.text()
-        if name in SAVING:
-            assert_resumes(slurm, tmp_path, name, undisturbed)
+        assert_saved(job)
 
     each(stop)
 
 
-def test_at_the_time_limit_jobs_are_requeued_without_a_warning(slurm, tmp_path, undisturbed):
-    """Before a save is measured the margin is 80 s, so the programs that ask stop at once."""
+def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight):
+    """The jobs share the minute and a half that Slurm takes to end the one without a handler."""
 
-    def time_out(name):
-        job = submit(slurm, tmp_path, name, minutes=1, warn_seconds=0)
-        reason = "the time limit is near" if name in SAVING else "ended at the time limit"
+    def until_requeued(job, reason):
         wait_for(lambda: job.show("Restarts") != "0", "the requeue", job.text, every=1, seconds=200)
         assert f"outcome: requeue: {reason}" in job.text(), job.text()
         slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
-        assert finish(job) == undisturbed[name]
-        assert (starts(job)[-1] > 0) == (name in SAVING), job.text()
 
-    each(time_out)
+    def run_warned():
+        (folder := tmp_path / "warned").mkdir()
+        job = slurm.submit(folder, STEPS, minutes=3, pace=2, warn_seconds=130)  # after 20 to 50 s
+        until_requeued(job, "warned of the time limit")
+        job.wait("COMPLETED")
+        stopped = job.rows("stopped")[-1]["step"]
+        assert 0 < stopped < STEPS and job.rows("start")[1]["step"] == stopped
+        assert bits(job) == straight
+
+    def run_unwarned(name):
+        """Before a save is measured the margin is 80 s, so the programs that ask stop at once."""
+        job = submit(slurm, tmp_path, name, minutes=1, warn_seconds=0, max_requeues=0)
+        job.wait("FAILED")
+        assert job.outcome()[0] == "requeue" and "time limit is near" in job.outcome()[1]
+        assert "max_requeues=0 is reached" in job.text() and job.show("ExitCode") == "76:0"
+        assert_saved(job)
+
+    keys = {"nodes": 1, "minutes": 1, "warn_seconds": 0}
+    killed = submit(slurm, tmp_path, "no_handler", ["--nodelist=node3"], **keys)
+    each(run_unwarned, SAVING)
+    run_warned()
+    until_requeued(killed, "ended at the time limit")
+    assert finish(killed) == b"finished"
 
 
 def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slurm, tmp_path):

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import subprocess
 import sys
 
 import pytest
@@ -20,7 +19,6 @@ SwitchName=top Switches=odd,even
 
 @pytest.mark.rare
 def test_a_ring_enters_each_switch_once(tmp_path):
-    subprocess.run([str(HERE / "install.sh")], check=True)
     (tmp_path / "topology.conf").write_text(TOPOLOGY)
     with (
         Cluster(4, f"mtswitches{os.getpid()}") as cluster,

@@ -2,11 +2,9 @@
 
 import re
 
-import pytest
 import tiny_gpt2
 from slurm.job import HERE
 
-pytestmark = pytest.mark.faults
 METHOD = ["--compressor=int8", "--synchronizer=diloco(every=5)", "--accumulate=2", "--steps=24"]
 
 

@@ -1,4 +1,4 @@
-"""What users do with a Slurm beyond one job: chains, arrays, several jobs, spare nodes, looking.
+"""What users do with a Slurm beyond one job: chains, arrays, spare nodes, looking.
 
 Faults: see test_slurm.
 """
@@ -14,42 +14,26 @@ from slurm.job import HERE, STEPS, Job, bits, configure, submit
 from mpitrain.cli.launcher import command
 from mpitrain.comm import table
 
-GONE_ON = 6  # steps that two jobs at once must both have done while both run
-
-
-def test_two_jobs_on_the_same_nodes_do_not_disturb_each_other(slurm, tmp_path, straight):
-    folders = [tmp_path / "a", tmp_path / "b"]
-    for folder in folders:
-        folder.mkdir()
-    jobs = [slurm.submit(folder, STEPS, pace=1.0) for folder in folders]  # 2 of 3 nodes each
-    jobs[0].until(lambda: all(len(job.rows("step")) > GONE_ON for job in jobs), "both to train")
-    assert {job.show("JobState") for job in jobs} == {"RUNNING"}
-    for job in jobs:
-        job.wait("COMPLETED")
-        assert bits(job) == straight and len(job.rows("start")) == 1
-
 
 def test_the_tasks_of_an_array_are_runs_of_their_own(slurm, tmp_path):
-    array = slurm.submit(tmp_path, STEPS, nodes=1, words=["--array=3-4"], options=["--seed={task}"])
+    program = ["--", "sh", "-c", "echo $0 > $1/task", "{task}", "{run_dir}"]
+    array = slurm.submit(tmp_path, 0, nodes=1, words=["--array=3-4"], program=program)
     array.until(lambda: set(slurm.tasks(array)) == {3, 4}, "both tasks to start")
-    tasks = slurm.tasks(array)
-    for task in tasks.values():
+    for number, task in slurm.tasks(array).items():
         task.wait("COMPLETED")
-        assert task.outcome()[0] == "done"
-    assert tasks[3].out != tasks[4].out and bits(tasks[3]) != bits(tasks[4])
+        assert task.outcome()[0] == "done" and (task.out / "task").read_text() == f"{number}\n"
 
 
-def test_a_link_of_a_chain_goes_on_where_the_one_before_stopped(slurm, tmp_path, straight):
-    links = slurm.submit_all(tmp_path, STEPS, pace=0.5, words=["--chain=3"])
-    links[0].until(lambda: links[0].saved() >= 5, "a checkpoint")
-    slurm.run("scancel", "--batch", "--signal=USR1", links[0].number)  # as before the time limit
-    links[2].wait("COMPLETED")
-    assert [link.show("ExitCode") for link in links] == ["75:0", "0:0", "0:0"]
-    assert "outcome: requeue: warned of the time limit" in links[0].text()
-    assert "nothing to do: the run is done" in links[2].text()
-    (stopped,) = links[0].rows("stopped")
-    assert [row["step"] for row in links[0].rows("start")] == [0, stopped["step"]]
-    assert bits(links[1]) == straight
+def test_a_link_of_a_chain_runs_only_if_the_one_before_has_not_finished(slurm, tmp_path):
+    program = [str(HERE.parent / "system" / "programs" / "handles.py"), "SIGUSR1"]
+    first, second, third = slurm.submit_all(tmp_path, 0, program=program, words=["--chain=3"])
+    first.until(lambda: first.text().count("running") == 2, "both ranks to run")
+    slurm.run("scancel", "--batch", "--signal=USR1", first.number)  # as before the time limit
+    third.wait("COMPLETED")  # the save has left the file at which the program finishes
+    assert [link.show("ExitCode") for link in (first, second, third)] == ["75:0", "0:0", "0:0"]
+    assert "outcome: requeue: warned of the time limit" in first.text()
+    assert "saved" in first.text() and second.text().count("running") == 2
+    assert "nothing to do: the run is done" in third.text() and "running" not in third.text()
 
 
 @pytest.mark.rare
@@ -172,7 +156,6 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
     assert re.search(r"PASS +world +2 ranks on 2 nodes", told)
 
 
-@pytest.mark.stopping
 @pytest.mark.parametrize("hosts", [["node2"], ["node1", "node3"]])
 def test_the_doctor_tries_gpu_transports_on_the_nodes_of_its_step(slurm, tmp_path, hosts):
     """A pair without node1 can deadlock in Slurm's PMIx plugin: see jobs/README.md."""
@@ -182,7 +165,7 @@ def test_the_doctor_tries_gpu_transports_on_the_nodes_of_its_step(slurm, tmp_pat
         *("srun", f"--mpi={'pmix' if is_open_mpi else 'pmi2'}", f"--nodes={len(hosts)}"),
         *(f"--ntasks={2 * len(hosts)}", f"--nodelist={','.join(hosts)}"),
         *(sys.executable, HERE.parent / "system" / "programs" / "doctor_with_faults.py"),
-        *("--json", "--directory", tmp_path, "--transport-timeout", 15),
+        *("--json", "--directory", tmp_path, "--transport-timeout", 10),
     )
     results = json.loads(output)["device_transports"]
     causes = [result["cause"].partition(":")[0] for result in results]

@@ -14,7 +14,7 @@ rank, first = dist.get_rank(), 0
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.AdamW(model.parameters())
-data = torch.randn(500, dist.get_world_size(), 8, 4)
+data = torch.randn(200, dist.get_world_size(), 8, 4)
 if os.path.exists("saved.pt"):
     first, weights, moments = torch.load("saved.pt")
     model.load_state_dict(weights)
@@ -24,7 +24,7 @@ for step in range(first, len(data)):
     if step == first + 1 and rank == 0:
         with open("starts", "a") as file:
             print(first, file=file)
-    time.sleep(0 if os.path.exists("fast") else 0.3)
+    time.sleep(0 if os.path.exists("fast") else 0.6)
     optimizer.zero_grad()
     (model(data[step, rank]) - 1).square().mean().backward()
     optimizer.step()
