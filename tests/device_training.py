@@ -66,6 +66,7 @@ def train(comm, device, net, optimizer, steps, clip=None):
     optimizer.synchronize()
 
 
+@pytest.mark.long
 @pytest.mark.each_transport
 @pytest.mark.few(4)
 @pytest.mark.parametrize(
@@ -99,6 +100,7 @@ def test_gradients_are_means_on_the_device_when_backward_returns(comm, device):
     assert all(not p.grad.is_cpu for p in net.parameters())
 
 
+@pytest.mark.long
 def test_ranks_that_are_done_follow_the_others_on_the_device(comm, device):
     """The oracle is the same program in host memory, which tests/mpi/test_joining.py proves."""
     ends = [joined(comm, where) for where in (device, None)]

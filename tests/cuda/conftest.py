@@ -84,10 +84,12 @@ def pytest_collection_modifyitems(items):
     """Keep this backend's tests. Those with gloo run last: its context would hide one of ours."""
     for item in [item for item in items if item.path.parent == Path(__file__).parent]:
         transport = item.callspec.params["device"]
+        if transport == "by_nccl":
+            item.add_marker("by_nccl")
+        if any(transport in mark.args for mark in item.iter_markers("one_transport")):
+            item.add_marker("each_transport")
         if not available(transport) or (SIMULATED and item.get_closest_marker("real_gpu")):
             items.remove(item)
-        elif any(transport in mark.args for mark in item.iter_markers("one_transport")):
-            item.add_marker("each_transport")
     items.sort(key=lambda item: "gloo" in item.fixturenames)
 
 

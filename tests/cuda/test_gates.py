@@ -25,22 +25,21 @@ pytestmark = [
 
 
 def late(comm):
-    """Let rank 1 be late; return when."""
+    """Let rank 1 be late."""
     comm.barrier()
-    began = time.monotonic()
     time.sleep(LATE if comm.rank == 1 else 0)
-    return began
 
 
 def test_wait_does_not_wait_for_the_other_ranks(comm, gates):
-    x = gates.on(torch.full((1000,), comm.rank + 1.0))
-    began = late(comm)
+    """The others begin only when rank 0 has returned from it."""
+    x, channel = gates.on(torch.full((1000,), comm.rank + 1.0)), comm.lane("go")
+    if comm.rank:
+        channel.all_reduce(torch.ones(1)).wait()
     comm.all_reduce(x, async_op=True).wait()
     x.mul_(2)
     if comm.rank == 0:
-        assert time.monotonic() - began < LATE / 2
+        channel.all_reduce(torch.ones(1)).wait()
     assert (gates.read(x) == comm.size * (comm.size + 1)).all()
-    assert time.monotonic() - began > LATE * 0.9
 
 
 @pytest.mark.parametrize("compressor", ["int8", "int4"])

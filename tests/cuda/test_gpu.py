@@ -63,6 +63,7 @@ def as_tensor(device, dtype, array):
     return device.on(made.view(torch.bfloat16) if dtype.name == "bfloat16" else made)
 
 
+@pytest.mark.rare
 @pytest.mark.real_gpu
 @pytest.mark.parametrize("op, name", PAIRS)
 @pytest.mark.parametrize("shift", [0, 1], ids=["aligned", "not aligned"])

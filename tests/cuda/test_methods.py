@@ -19,21 +19,18 @@ pytestmark = pytest.mark.mpi(min_size=2)
 ON_EACH_TRANSPORT = ("int8", "int4", "gossip+int8")
 
 
-def cases(names):
-    return [
-        pytest.param(name, marks=pytest.mark.each_transport) if name in ON_EACH_TRANSPORT else name
-        for name in names
-    ]
+def cases(names, others=()):
+    marks = dict.fromkeys(ON_EACH_TRANSPORT, pytest.mark.each_transport)
+    return [pytest.param(name, marks=marks.get(name, others)) for name in names]
 
 
-@pytest.mark.one_transport("by_gates")
 @pytest.mark.parametrize("name", cases(METHODS))
 def test_a_method_trains_as_on_the_cpu(comm, device, name):
     assert_trains_as_on_the_cpu(comm, device, with_optimizer, name)
 
 
 @pytest.mark.ddp_hook
-@pytest.mark.parametrize("name", cases(DDP_METHODS))
+@pytest.mark.parametrize("name", cases(DDP_METHODS, others=pytest.mark.rare))
 def test_the_ddp_hook_trains_as_on_the_cpu(comm, device, group, name):
     assert_trains_as_on_the_cpu(comm, device, with_ddp, name)
 

@@ -19,7 +19,6 @@ from mpitrain.utils.torch_compat import storage_use_count
 pytestmark = [
     pytest.mark.mpi(min_size=2),
     pytest.mark.parametrize("device", ["by_nccl"], indirect=True),
-    pytest.mark.nccl,
 ]
 
 
@@ -62,6 +61,7 @@ def test_asynchronous_methods_use_mpi(comm, device, counters, options, uses_nccl
         assert (counters.stand_in_nccl_calls() > before) == uses_nccl
 
 
+@pytest.mark.nccl
 @pytest.mark.parametrize("lengths", [(8, 8, 8), (9, 8, 8), (7, 9, 8), (0, 20, 1)], ids=str)
 def test_chunks_may_be_uneven_or_empty(comm, device, lengths):
     bounds = (0, *accumulate((lengths * comm.size)[: comm.size]))
@@ -72,6 +72,7 @@ def test_chunks_may_be_uneven_or_empty(comm, device, lengths):
     assert torch.equal(device.read(x), values * sum(range(comm.size + 1)))
 
 
+@pytest.mark.nccl
 def test_channels_and_overlapping_groups_are_used_in_any_order(comm, device):
     groups = [comm.split(None if comm.rank == left_out else 0) for left_out in range(comm.size)]
     groups = [comm, comm, comm.split(0, key=-comm.rank), *filter(None, groups)]
@@ -87,6 +88,7 @@ def test_channels_and_overlapping_groups_are_used_in_any_order(comm, device):
             assert (device.read(work.result()) == turn * size).all()
 
 
+@pytest.mark.nccl
 def test_a_rank_with_an_unused_layer_trains_beside_batch_norm(comm, device):
     """Rank 1 submits its buckets after the batch norm's backward, and the others before."""
 

@@ -141,6 +141,7 @@ def test_the_file_says_how_gradients_travelled(comm, shared_path, schedule):
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "sharded"])
 def test_a_run_continues_from_a_save_that_did_not_wait(comm, shared_path, mode):
     straight = Run(comm, seed=1).train(9)
@@ -229,6 +230,7 @@ def test_a_rank_at_another_position_is_named(comm, shared_path):
         mt.Checkpoints(shared_path, comm=comm).save(1, data=data)
 
 
+@pytest.mark.long
 def test_a_damaged_block_is_found_whichever_rank_reads_it(comm, shared_path):
     checkpoints = mt.Checkpoints(shared_path, comm=comm)
     model = torch.nn.Linear(1024, 1024, bias=False)  # 4 MiB, 4 blocks

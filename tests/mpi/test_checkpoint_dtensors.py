@@ -172,6 +172,7 @@ def test_the_shards_of_a_lost_node_come_from_its_partner(comm, shared_path):
     assert_file_holds(os.path.join(shared, "step-00000001.h5"), expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options, blocking",
     [
@@ -208,6 +209,7 @@ def fsdp_over_tensor_parallel(model):
     return fsdp(model, mesh["data"])
 
 
+@pytest.mark.four_ranks
 @pytest.mark.long
 @pytest.mark.parametrize(
     "shard, kind",
@@ -234,6 +236,8 @@ def test_an_unsharded_checkpoint_continues_sharded(comm, shared_path, shard, kin
         assert_file_holds(path, expected)
 
 
+@pytest.mark.long
+@pytest.mark.four_ranks
 def test_any_dimension_can_be_sharded(comm, shared_path):
     mesh = grid("a", "b")
     choices = [Replicate(), Shard(0), Shard(1), Shard(2)]
@@ -271,6 +275,7 @@ def test_a_failed_write_leaves_no_rank_waiting_for_shards(comm, shared_path, mon
     assert os.listdir(shared_path) == []
 
 
+@pytest.mark.long
 @pytest.mark.mpi(min_size=2)
 def test_what_cannot_be_stored_is_refused_on_all_ranks(comm, shared_path):
     mesh, checkpoints = init_device_mesh("cpu", (comm.size,)), mt.Checkpoints(shared_path)

@@ -143,6 +143,7 @@ class Counts(torch.autograd.Function):
         return grad, None
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "dear"])  # priority goes by the time
@@ -204,6 +205,7 @@ def test_no_hook_breaks_a_graph(comm, how, schedule):
         torch.testing.assert_close(p, q, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "how",

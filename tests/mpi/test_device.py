@@ -57,6 +57,7 @@ def test_what_is_bound_on_a_device_is_no_further_user_of_its_memory(comm, device
     assert storage_use_count(place_of(x)) == users
 
 
+@pytest.mark.many_ranks
 @pytest.mark.mpi(min_size=3)
 def test_segments_may_be_hierarchical_in_stages(comm, device):
     """Ranks that only say they are on several nodes: slots and messages take turns in a segment."""

@@ -11,7 +11,7 @@ from device_methods import trained, with_ddp, with_optimizer
 import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
 
-pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.many_ranks]
+pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.many_ranks, pytest.mark.four_ranks]
 SHAPES = (64, 128), (16, 16), (300, 512), (24, 32)
 
 

@@ -57,6 +57,7 @@ def lazy(seed):
     ).double()
 
 
+@pytest.mark.long
 def test_lazy_modules_train_and_resume_as_one_process(comm, shared_path):
     oracle = lazy(0)
     plain = adamw(oracle.parameters())

@@ -25,6 +25,7 @@ from mpitrain.optim.optimizer import DistributedOptimizer
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.long
 @pytest.mark.smoke
 @pytest.mark.odd_ranks
 @pytest.mark.many_ranks

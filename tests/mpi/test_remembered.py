@@ -128,6 +128,7 @@ def test_the_first_step_after_a_resume_has_the_buckets_that_were_saved(
     )
 
 
+@pytest.mark.long
 def test_what_was_taken_up_is_saved_again(comm, saved, cuts):
     where, _, earlier = saved("auto")
     model = Net()
@@ -193,6 +194,7 @@ def test_a_plan_for_other_ranks_or_of_no_sense_is_left(comm, saved, change):
     assert optimizer.gradients.places.remembered is None
 
 
+@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize("widths", [(3, 40, 7, 200, 11, 66), (3, 40, 7, 200, 11)])
 def test_a_plan_for_another_model_is_left(comm, saved, widths):
@@ -202,6 +204,7 @@ def test_a_plan_for_another_model_is_left(comm, saved, widths):
     assert optimizer.gradients.places.remembered is None
 
 
+@pytest.mark.long
 def test_ranks_that_remember_different_things_do_as_rank_0_does(comm, saved):
     _, _, earlier = saved("auto")
     for who in (0, comm.size - 1):
@@ -214,6 +217,7 @@ def test_ranks_that_remember_different_things_do_as_rank_0_does(comm, saved):
         assert len(set(comm.all_gather_object(str(layout(optimizer))))) == 1
 
 
+@pytest.mark.many_ranks
 @pytest.mark.mpi(min_size=3)
 def test_fewer_ranks_begin_anew(comm, saved):
     where, _, _ = saved("auto")

@@ -20,6 +20,7 @@ def explicit_only(monkeypatch):
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])
 def test_asynchronous_ranks_train_on_each_of_their_batches_once(
     comm, shared_path, synchronizer, explicit_only

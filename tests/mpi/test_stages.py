@@ -25,7 +25,7 @@ SHAPES = {
 LENGTHS = (0, 1, 2, 3, 5, 1000, 300_001)
 BETWEEN = [name for name in TABLE["all_reduce"] if name != "hierarchical"]
 
-pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.many_ranks]
+pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.many_ranks, pytest.mark.four_ranks]
 
 
 @functools.cache

@@ -3,6 +3,7 @@
 # NCCL is simulated too, by nccl.cpp. STAND_IN_DEVICES sets the number of GPUs; the default is 4.
 #
 #   tests/cuda/stand_in/run.sh                      tests/cuda and tests/simulated_gpu
+#   tests/cuda/stand_in/run.sh --packages           only install them; mpitrain is left alone
 #   tests/cuda/stand_in/run.sh COMMAND ...          python's own arguments; for example
 #   tests/cuda/stand_in/run.sh -m mpitrain launch -n 2 -m stand_in.kernels jobs/train_text.py
 #
@@ -15,6 +16,7 @@ built=$environment/stand-in
 torch=2.14.1  # the newest that was tried; what constraints.txt names may be a build without CUDA
 packages=("torch==$torch" setuptools numpy mpi4py mpich h5py pytest pytest-mpi
     lightning transformers accelerate)
+pip=("$python" -m pip --disable-pip-version-check --quiet)
 sources=tests/cuda/stand_in
 
 # build LIBRARY ARGUMENT ...: the rename keeps the old file intact for running processes.
@@ -30,11 +32,12 @@ flock 9
 if ! grep -qsxF "${packages[*]}" "$environment/.installed"; then
     echo "installing torch for CUDA and other packages into $environment: minutes" >&2
     test -e "$python" || "${PYTHON:-python3}" -m venv "$environment"
-    pip=("$python" -m pip --disable-pip-version-check --quiet)
     "${pip[@]}" install --no-compile -c <(grep -v '^torch==' constraints.txt) "${packages[@]}"
-    "${pip[@]}" install --no-deps --no-build-isolation -e .
     echo "${packages[*]}" >"$environment/.installed"
 fi
+[[ ${1:-} != --packages ]] || exit 0
+# Without a compiler, because all environments share the native library.
+test -e "$environment/bin/mpitrain" || CC=false "${pip[@]}" install --no-deps --no-build-isolation -e .
 test -e mpitrain/_native/libmpitrain.so || "$python" native/build.py
 
 checksum="$torch $(cat $sources/*.h $sources/*.cpp | cksum)"

@@ -61,6 +61,7 @@ def test_what_is_changed_after_the_call_is_not_in_the_checkpoint(tmp_path, mode,
         verify_file(str(tmp_path / name))
 
 
+@pytest.mark.long
 def test_the_same_file_comes_from_both_ways_to_save(tmp_path, monkeypatch):
     monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {})
     net, contents = model(1.0), []
@@ -77,6 +78,7 @@ def test_the_same_file_comes_from_both_ways_to_save(tmp_path, monkeypatch):
     assert contents[0] == contents[1]
 
 
+@pytest.mark.long
 def test_saves_in_the_background_are_pruned(tmp_path):
     def program(comm):
         with Checkpoints(tmp_path, keep=2, comm=comm) as checkpoints:
@@ -119,6 +121,7 @@ def test_the_checkpoint_comes_to_be_when_all_ranks_are_killed_right_after_the_ca
     assert verify_file(str(path)).step == 2
 
 
+@pytest.mark.long
 def test_a_failure_in_the_background_is_raised_by_the_next_save_on_all_ranks(tmp_path):
     def program(comm):
         checkpoints = Checkpoints(tmp_path / "here", comm=comm)
@@ -320,6 +323,7 @@ def test_a_writer_waits_on_while_nfs_has_a_stale_handle_for_a_report(tmp_path):
         assert exchange.ask(job, exchange.part(1)) == 7
 
 
+@pytest.mark.long
 def test_a_save_survives_the_signals_that_a_scheduler_sends_to_every_process(tmp_path):
     checkpoints = Checkpoints(tmp_path)
     path = checkpoints.save(1, model=model(1.0), blocking=False)

@@ -60,6 +60,7 @@ def test_every_way_is_zlibs_at_every_alignment():
             assert crc(room[at : at + 2000 + at]) == zlib.crc32(room[at : at + 2000 + at])
 
 
+@pytest.mark.long
 def test_every_way_is_zlibs_for_many_bytes():
     chance = random.Random(3)
     for _ in range(20):
@@ -170,6 +171,7 @@ def test_lustre_is_not_taken_for_a_local_disk(tmp_path, monkeypatch, kind):
         assert files.open_direct(tmp_path) == (None if kind == "lustre" else "direct")
 
 
+@pytest.mark.long
 def test_what_the_file_system_refuses_to_write_directly_goes_through_the_cache(
     tmp_path, monkeypatch
 ):
@@ -189,6 +191,7 @@ def test_what_the_file_system_refuses_to_write_directly_goes_through_the_cache(
     assert (tmp_path / "file").read_bytes() == whole
 
 
+@pytest.mark.long
 def test_direct_writes_are_whole_pages_at_whole_pages_from_whole_pages(tmp_path, monkeypatch):
     opened, seen = [], []
 

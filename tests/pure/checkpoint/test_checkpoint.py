@@ -36,6 +36,7 @@ def test_a_run_comes_back_bit_for_bit_on_any_number_of_ranks(tmp_path, before, a
         assert bits(other.extra) == bits(run.extra)
 
 
+@pytest.mark.long
 def test_the_file_does_not_depend_on_the_number_of_ranks_that_wrote_it(tmp_path):
     run = Run().train(2)
     paths = [saved(tmp_path / str(size), run, 7, size) for size in (1, 2, 5)]
@@ -184,6 +185,7 @@ class Wrapper(torch.nn.Module):
         self.module = module
 
 
+@pytest.mark.long
 def test_wrappers_leave_no_trace_in_the_names(tmp_path):
     run = Run().train(1)
     wrapped = Wrapper(torch.compile(run.model, backend="eager"))

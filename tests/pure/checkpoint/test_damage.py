@@ -347,6 +347,7 @@ def test_no_link_is_followed(tmp_path, sound, name, target):
         opening.open_index(path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changed", [False, True])
 def test_a_listing_begun_early_is_used_unless_the_file_has_changed_since(
     tmp_path, monkeypatch, changed

@@ -152,6 +152,7 @@ def test_background_writers_give_up_when_the_next_attempt_begins(tmp_path, begin
     assert not os.listdir(tmp_path / "out")
 
 
+@pytest.mark.long
 def test_the_launcher_finds_a_background_writer_only_with_restarts(begin, monkeypatch):
     begin(0)
     with_restarts, without = Background(), Background()

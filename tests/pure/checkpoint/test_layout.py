@@ -1,8 +1,7 @@
 """The layout: every block written by one rank, evenly; names that cannot collide."""
 
-import time
-
 import pytest
+from line_counts import count_lines
 
 from mpitrain.checkpoint import layout
 from mpitrain.checkpoint.layout import BLOCK, Entry, Span
@@ -110,7 +109,7 @@ def test_an_empty_share_is_no_span():
 
 def test_a_thousand_ranks_and_many_tensors_are_laid_out_at_once():
     entries = replicated([4096 * (k % 7) for k in range(5000)])
-    begun = time.process_time()
-    every = layout.spans(entries, 1000, BLOCK)
-    assert time.process_time() - begun < 2
+    with count_lines() as lines:
+        every = layout.spans(entries, 1000, BLOCK)
+    assert max(lines.values()) < 10 * (5000 + 1000), "the work grows with tensors times ranks"
     assert sum(hi - lo for own in every for _, lo, hi in own) == sum(e.nbytes for e in entries)

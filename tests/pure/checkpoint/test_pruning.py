@@ -23,6 +23,7 @@ from mpitrain.cli import inspect
 from mpitrain.errors import UsageError
 
 
+@pytest.mark.long
 def test_the_newest_are_kept_and_every_so_many_and_the_pinned(tmp_path):
     run = Run()
     saved(tmp_path, run, 1, keep=None)
@@ -164,6 +165,7 @@ def test_what_a_dead_save_left_is_removed_and_a_living_one_is_not(tmp_path):
     assert sorted(os.listdir(tmp_path)) == sorted([alive.name, foreign.name])
 
 
+@pytest.mark.long
 def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(tmp_path):
     runs = [Run(seed=1).train(1), Run(seed=2).train(1)]
 

@@ -57,6 +57,7 @@ def test_ranks_share_a_file_only_where_it_is_coherent(
     assert loaded(tmp_path)[0].digest() == run.digest()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("blocking", [True, False])
 def test_a_single_writer_saves_the_rows_of_every_rank(tmp_path, blocking):
     def program(comm):
@@ -157,6 +158,7 @@ def test_a_checkpoint_pinned_while_the_pruner_reads_is_kept(tmp_path, monkeypatc
     assert steps_in(tmp_path) == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_a_warning_of_a_writer_process_is_shown_by_its_rank(tmp_path, caplog):
     (tmp_path / "history.jsonl").mkdir()
     with Checkpoints(tmp_path) as checkpoints:

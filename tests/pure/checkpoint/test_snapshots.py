@@ -250,6 +250,7 @@ def test_nodes_that_share_the_local_directory_do_not_mix(cluster):
     assert cluster.load("abc") == 3
 
 
+@pytest.mark.long
 def test_close_saves_a_newer_snapshot_and_removes_all(cluster):
     cluster.write("abcd", 1, 2, saved=[1])
     assert cluster.run("xbcd", Rank.load, killed=False) == [2] * 4

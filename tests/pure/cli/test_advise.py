@@ -190,6 +190,7 @@ def test_a_model_shorter_than_what_prices_are_measured_with_has_a_step(nbytes):
         assert step(method, profile=tiny).seconds == pytest.approx(COMPUTING, rel=0.01)
 
 
+@pytest.mark.long
 def test_schedules_take_what_the_simulator_says():
     found = usual("10 Gbit/s, 50 us")
     price = network.make_cluster(network.parse_links("10 Gbit/s, 50 us"), 16, 1).cost
@@ -199,6 +200,7 @@ def test_schedules_take_what_the_simulator_says():
         assert row.waiting == pytest.approx(said.exposed / said.seconds)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("profile", ["gpt2", "six"])
 def test_a_faster_network_never_asks_for_more_compression(profile):
     taken = [

@@ -117,6 +117,7 @@ def test_what_must_come_out_is_what_numpy_makes_of_all_inputs(size):
             assert pattern.wrong(result, expected) == (0, None), name
 
 
+@pytest.mark.long
 def test_one_wrong_element_is_found_and_named():
     x = pattern.total(3)(0, 2_500_000)
     x[2_100_000] += 1

@@ -35,6 +35,7 @@ def clock(monkeypatch):
     return found
 
 
+@pytest.mark.long
 def test_resnet50_has_161_tensors_of_25557032_parameters():
     params = list(models.made("resnet50", 0)[0].parameters())
     assert (len(params), sum(p.numel() for p in params)) == (161, 25_557_032)
@@ -197,6 +198,7 @@ def test_the_ideal_is_that_of_the_papers():
     assert ideal("dear") == pytest.approx(0.125 + 0.25 + 0.01)
 
 
+@pytest.mark.long
 def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
     calls = []
 
@@ -228,6 +230,7 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
     assert calls == ["init", ("broadcast", names), ("wrap", names)]
 
 
+@pytest.mark.long
 def test_horovod_is_left_out_with_a_word_if_it_cannot(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "horovod", None)
     made = bench_ways.made(

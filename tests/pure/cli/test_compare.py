@@ -38,6 +38,7 @@ def pictures(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn.datasets", module)
 
 
+@pytest.mark.long
 def test_digits_are_learnt_and_classified():
     task = Digits(8, 2)
     assert task.evaluate(task.model(0))[1] < 0.5
@@ -256,6 +257,7 @@ def test_other_commands_refuse_an_optimizer():
         method_spec.options("sgd+int8")
 
 
+@pytest.mark.long
 def test_tuning_finds_each_best_rate_with_the_first_seed(monkeypatch, tmp_path, capsys):
     best = {"dense": 0.012, "int8": 0.108, "int4": 0.00133, "top_k": 100, "sgd+int8": 0.036}
     best["adamw(lr=0.05)"] = 0.012

@@ -96,6 +96,7 @@ def test_an_unknown_word_is_answered_with_the_nearest(command, words, told):
         command(words)
 
 
+@pytest.mark.long
 def test_a_library_that_does_not_initialise_is_a_finding_not_a_crash(monkeypatch):
     monkeypatch.setattr(doctor, "PROBE", "import os; os.abort()")
     assert "exit code" in doctor._probe()["mpi_error"]

@@ -27,6 +27,7 @@ def texts(tmp_path, monkeypatch):
     return read
 
 
+@pytest.mark.long
 def test_a_simulation_says_so_and_what_efficiency_is(texts, capsys):
     words = ["simulate", "step", "--ranks", "2..16", "--per-node", "4", "--plot"]
     found = texts(lambda path: main([*words, path]))

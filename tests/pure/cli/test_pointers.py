@@ -71,6 +71,7 @@ def tried(tmp_path, kind, seconds=PATIENCE):
     )
 
 
+@pytest.mark.long
 def test_an_mpi_that_is_right_is_said_to_be(tmp_path):
     assert tried(tmp_path, "right") == (True, "device pointers: right")
 

@@ -131,6 +131,7 @@ def test_the_papers_table_is_met_within_10_percent_but_in_one_place():
     assert all(row.best <= row.predicted * (1 + 1e-3) for row in rows)
 
 
+@pytest.mark.long
 @pytest.mark.few(3)
 @pytest.mark.parametrize("judged", published.LINKS)
 def test_a_model_is_judged_by_the_link_that_fits_the_others_best(judged):

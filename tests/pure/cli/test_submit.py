@@ -42,6 +42,7 @@ def test_every_template_is_rendered():
     }
 
 
+@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_bash_and_shellcheck_accept_it(name, tmp_path):

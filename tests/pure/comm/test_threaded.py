@@ -73,6 +73,7 @@ def early(synchronizer: Any, steps: int) -> list[int]:
     return run(3, program, seconds=600)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["backup", "asp"])
 def test_a_rank_that_returns_early_is_no_burden_to_who_can_do_without(synchronizer: str) -> None:
     assert early(synchronizer, 40) == [3, 40, 40]

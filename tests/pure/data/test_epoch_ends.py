@@ -254,6 +254,7 @@ def test_a_scheduler_that_steps_with_every_batch_says_nothing_of_epochs():
         assert first.did + done(program, first.saved).did == whole.did
 
 
+@pytest.mark.long
 def test_nor_does_one_that_is_told_the_epoch_with_every_batch():
     def program(run):
         for epoch in run.epochs:

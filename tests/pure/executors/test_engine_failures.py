@@ -225,6 +225,7 @@ def test_a_blocking_call_that_ends_after_another_threads_deadline_raises_its_cau
     assert engine.seat.driver is None
 
 
+@pytest.mark.long
 def test_a_wait_may_be_longer_than_the_engines_deadline():
     engine, _ = make_engine(timeout=0.2, background=False)  # else that thread may give it up first
     work = submit(engine, engine.lanes[0], Plan())

@@ -127,6 +127,7 @@ def numbers(size, count):
     return np.arange(count) * 7 + np.arange(size)[:, None] ** 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [3, 65, pytest.param(199, marks=pytest.mark.rare), 256])
 def test_every_collective_gives_numpys_result(library, size):
     ranks = Node(library, size)

@@ -2,7 +2,6 @@
 
 import itertools
 import random
-import time
 
 import pytest
 
@@ -41,6 +40,7 @@ def cases(seed, number, most=9):
         )
 
 
+@pytest.mark.long
 def test_no_cut_is_better_in_2000_random_cases():
     for ready, nbytes, cost, _ in cases(0, 2000):
         found = plan_buckets(ready, nbytes, cost)
@@ -91,21 +91,18 @@ def test_start_ups_without_end_make_one_bucket_and_none_at_all_as_many_as_pay():
     assert plan_buckets([], [], lambda size: 1.0) == ((), 0.0)
 
 
-def test_161_gradients_are_planned_in_a_moment():
-    generator = random.Random(3)
-    ready = list(itertools.accumulate(generator.expovariate(1000) for _ in range(161)))
-    nbytes = [generator.choice([256, 1024, 65536, 2359296]) for _ in range(161)]
-    began = time.process_time()
-    plan_buckets(ready, nbytes, lambda size: 1e-3 + 1e-9 * size)
-    plan_dear(
-        ready,
-        nbytes,
-        [1e-3] * 161,
-        ready[-1],
-        lambda size: 5e-4 + 5e-10 * size,
-        lambda size: 5e-4 + 5e-10 * size,
-    )
-    assert time.process_time() - began < 20  # some 1 s; a mistake in the order takes minutes
+@pytest.mark.long
+def test_planning_asks_for_a_polynomial_number_of_costs():
+    generator, count, asked = random.Random(3), 161, itertools.count()
+    ready = list(itertools.accumulate(generator.expovariate(1000) for _ in range(count)))
+    nbytes = [generator.choice([256, 1024, 65536, 2359296]) for _ in range(count)]
+
+    def cost(size):
+        assert next(asked) < count**3
+        return 5e-4 + 5e-10 * size
+
+    assert plan_buckets(ready, nbytes, cost).ends[-1] == count
+    assert plan_dear(ready, nbytes, [1e-3] * count, ready[-1], cost, cost).ends[-1] == count
 
 
 def dear_step(ends, ready, nbytes, forward, backward, scatter, gather):

@@ -58,6 +58,7 @@ def test_a_shorter_window_gives_the_same_predictions():
     torch.testing.assert_close(model(read)[:, :7], model(read[:, :7]))
 
 
+@pytest.mark.long
 def test_it_learns_a_text_by_heart():
     model, text = small(), random_bytes(1, 13)
     adamw = torch.optim.AdamW(model.parameters(), lr=0.01)

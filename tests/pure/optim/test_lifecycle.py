@@ -296,6 +296,7 @@ def test_every_method_keeps_its_state_and_trains_an_added_group(options):
     until(lambda: threading.active_count() <= threads)
 
 
+@pytest.mark.long
 def test_a_refused_group_changes_nothing():
     def program(wrap, ranks):
         net, other = network(), torch.nn.Linear(2, 2)

@@ -57,6 +57,7 @@ def test_functions_travel_by_value_and_what_has_a_name_by_it():
     assert double(2) == 6 and found is Named
 
 
+@pytest.mark.long
 def test_a_worker_runs_what_a_forked_one_would(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     ended = subprocess.run(
