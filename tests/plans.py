@@ -1,9 +1,10 @@
 """Which tests run in `make test`, in CI and in `make test-all`. `run.py` executes these plans.
 
-A plan is a list of stages, which run one after the other. A stage runs some of its suites at the
-same time, because many tests wait more than they compute. The markers are listed in setup.cfg.
+A plan is a list of stages, which run one after the other. A stage starts its suites in order, as
+many at a time as its number of ranks allows. The markers are listed in setup.cfg.
 """
 
+import math
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -12,6 +13,18 @@ ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENTS = {"mpich": ".venv", "openmpi": ".venv-openmpi"}
 SIMULATED = "tests/cuda/stand_in/run.sh"  # Python with simulated GPUs
 PYTEST = "-m pytest -o faulthandler_timeout=600"  # a long test on a busy machine takes minutes
+MAX_RANKS = 6  # at once on two cores; with more, sound ranks miss the deadlines of the tests
+
+TRAINING = [
+    f"tests/pure/{name}"
+    for name in ("checkpoint", "compressors", "gradients", "optim", "synchronizers")
+]
+
+
+class Command(NamedTuple):
+    seconds: int  # the time limit
+    ranks: int  # that usually run at once
+    line: str
 
 
 def python(mpi):
@@ -21,26 +34,29 @@ def python(mpi):
 
 def on_ranks(count, folder, interpreter="python"):
     launch = f"{interpreter} -m mpitrain launch -n {count} --no-tag-output"
-    return f"{launch} {PYTEST} --with-mpi {folder}"
+    return Command(1500, count, f"{launch} {PYTEST} --with-mpi {folder}")
 
 
-COMMANDS = {  # name: the time limit in seconds, and the command
-    "pytest": (900, "pytest"),
-    "mpirun": (1200, "mpirun -n 2 python -m pytest --with-mpi"),
-    "pure": (1800, f"python {PYTEST} tests/pure tests/test_architecture.py"),
-    "system": (1800, f"python {PYTEST} tests/system"),
-    **{str(n): (1200, on_ranks(n, "tests/mpi")) for n in range(1, 9)},
-    **{f"torch-{n}": (1200, on_ranks(n, "tests/torch")) for n in (3, 4)},
-    "cluster": (900, f"python {PYTEST} tests/cluster"),
-    "slurm": (3000, f"python {PYTEST} tests/slurm"),
-    "rdma": (5400, "python -m pytest tests/rdma -o faulthandler_timeout=0"),  # has its own limits
-    "cuda": (1200, on_ranks(2, "tests/cuda")),
-    "gpu-2": (1500, on_ranks(2, "tests/cuda", SIMULATED)),
-    "gpu-3": (900, on_ranks(3, "tests/cuda", SIMULATED)),
-    "gpu-programs": (1200, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
-    **{f"site-{mpi}": (1500, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
-    "intel": (900, "tests/intel_mpi.sh"),
-    "lowest": (2400, "tests/lowest_versions.sh"),
+COMMANDS = {
+    # Plain `pytest` in two halves, one for each core.
+    "pytest-training": Command(900, 1, " ".join(["pytest", *TRAINING])),
+    "pytest": Command(900, 1, " --ignore=".join(["pytest", *TRAINING])),
+    "mpirun": Command(1200, 2, "mpirun -n 2 python -m pytest --with-mpi"),
+    "pure": Command(1800, 1, f"python {PYTEST} tests/pure tests/test_architecture.py"),
+    "system": Command(1800, 2, f"python {PYTEST} tests/system"),
+    **{str(n): on_ranks(n, "tests/mpi") for n in range(1, 9)},
+    **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
+    "cluster": Command(900, 4, f"python {PYTEST} tests/cluster"),
+    # Leaves room for one process: on a busy machine, Slurm gives up nodes and grace times end.
+    "slurm": Command(3000, MAX_RANKS - 1, f"python {PYTEST} tests/slurm"),
+    "rdma": Command(5400, 2, "python -m pytest tests/rdma -o faulthandler_timeout=0"),
+    "torture": Command(7200, 4, "python -m pytest tests/torture -o faulthandler_timeout=0"),
+    "cuda": on_ranks(2, "tests/cuda"),
+    **{f"gpu-{n}": on_ranks(n, "tests/cuda", SIMULATED) for n in (2, 3)},
+    "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
+    **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
+    "intel": Command(900, 3, "tests/intel_mpi.sh"),
+    "lowest": Command(2400, 4, "tests/lowest_versions.sh"),
 }
 
 
@@ -50,14 +66,20 @@ class Suite(NamedTuple):
     mpi: str = ""  # in ENVIRONMENTS; by default the environment that is running
     variable: str = ""  # NAME=value
 
+    @property
+    def command(self):
+        return COMMANDS[self.name]
+
     def __str__(self):
         name = f"{self.name} ranks" if self.name.isdigit() else self.name
         return ", ".join(filter(None, [name, self.markers, self.mpi, self.variable]))
 
 
 class Stage:
-    def __init__(self, *suites, parallel=1):
-        self.suites, self.parallel = suites, parallel
+    """Suites with a common time limit. A suite with more than `ranks` runs alone."""
+
+    def __init__(self, *suites, seconds=math.inf, ranks=MAX_RANKS):
+        self.suites, self.seconds, self.ranks = suites, seconds, ranks
 
 
 LONG = "long and not rare"
@@ -66,41 +88,54 @@ OLD_SLURM = "TEST_SLURM=22.05"
 NCCL = "MPITRAIN_DEVICE_BACKEND=nccl"
 AWARE_MPI = "STAND_IN_OPEN=1"  # MPI may read the simulated GPUs' memory
 OTHER_COMMANDS = "not (frameworks or restarts or exits or faults)"
+OVER_MPI = "each_transport and not by_nccl"
 
-TEST = [Stage(Suite("pytest"), Suite("mpirun"), Suite("3", "odd_ranks and not long"), parallel=2)]
+TEST = [
+    Stage(Suite("pytest"), Suite("pytest-training", "not long")),
+    Stage(Suite("mpirun"), Suite("3", "odd_ranks and not long"), ranks=1),
+]
 CI = [  # after TEST
-    Stage(Suite("slurm", "smoke", variable=OLD_SLURM)),
     Stage(
-        Suite("system", f"{LONG} and {OTHER_COMMANDS}"),
+        Suite("slurm", "not (rare or only_old_slurm)"),
+        Suite("pure", LONG),
+        Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
+        seconds=1500,
+    ),
+    Stage(
+        Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
+        Suite("system", f"{LONG} and (exits or faults)"),
+        Suite("rdma", "not rare"),
         Suite("system", f"{LONG} and frameworks"),
-        Suite("slurm", "faults and not rare"),
-        Suite("system", f"{LONG} and restarts"),
-        Suite("system", "(exits or faults) and (each_mpi or not long) and not rare", "openmpi"),
-        Suite("slurm", "old_slurm and not rare", "openmpi", OLD_SLURM),
-        Suite("3", "many_ranks and not rare", "openmpi"),
-        parallel=3,
-    ),
-    Stage(Suite("rdma", "not rare"), Suite("pure", LONG), parallel=2),
-    # Alone: on a busy machine, Slurm gives up nodes and jobs miss their grace time.
-    Stage(Suite("slurm", "stopping and not rare"), Suite("cluster", "not rare")),
-    Stage(
+        Suite("system", "each_mpi and not rare", "openmpi"),
         Suite("gpu-programs"),
-        Suite("gpu-2", "each_transport"),
-        Suite("gpu-2", "not (ddp_hook or nccl)", variable=NCCL),
-        Suite("gpu-3", "nccl or smoke", variable=NCCL),
-        Suite("gpu-2", "each_transport", variable=AWARE_MPI),
-        parallel=2,
+        seconds=1370,
+    ),
+    Stage(  # one at a time: a rank polls while its peer waits for a core
+        Suite("2", f"{LONG} and not fsdp"),
+        Suite("3", "many_ranks and not rare", "openmpi"),
+        Suite("3", "odd_ranks and not rare", variable=PYTHON),
+        Suite("4", "four_ranks and not rare"),
+        Suite("cluster", "not rare"),
+        Suite("gpu-2", OVER_MPI),
+        Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
+        Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
+        Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
+        seconds=900,
+        ranks=1,
+    ),
+]
+
+COVERAGE = [  # the quick and long tests that need no root, with this environment's MPI
+    Stage(
+        Suite("pure", "not rare"),
+        Suite("system", "not (rare or exits or faults)"),
+        Suite("system", "(exits or faults) and not rare"),
     ),
     Stage(
-        Suite("2", f"{LONG} and not fsdp"),
-        Suite("system", f"{LONG} and exits"),
-        Suite("system", f"{LONG} and faults"),
-        Suite("3", "odd_ranks and not rare", variable=PYTHON),
-        Suite("4", "many_ranks and not long"),
-        Suite("5", "smoke and not rare"),
-        Suite("4", "fsdp"),
-        Suite("6", "six_ranks"),
-        parallel=3,
+        Suite("2", "not (rare or fsdp)"),
+        Suite("3", "many_ranks and not rare"),
+        Suite("4", "four_ranks and not rare"),
+        ranks=1,
     ),
 ]
 
@@ -111,15 +146,18 @@ PARTS = {  # of `make test-all`
             Suite("pure"),
             *(Suite("system", f"not rare and {OTHER_COMMANDS}", mpi) for mpi in ENVIRONMENTS),
             *(Suite("system", part, mpi) for mpi in ENVIRONMENTS for part in SYSTEM_PARTS),
-            parallel=3,
         ),
         # Alone: the memory benchmarks and the many ranks need both cores.
-        Stage(*(Suite("system", f"rare and {OTHER_COMMANDS}", mpi) for mpi in ENVIRONMENTS)),
+        Stage(*(Suite("system", f"rare and {OTHER_COMMANDS}", x) for x in ENVIRONMENTS), ranks=1),
     ],
     "all-ranks": [
-        Stage(*(Suite(ranks, mpi=mpi) for mpi in ENVIRONMENTS for ranks in "2345")),
-        Stage(*(Suite("3", mpi=mpi, variable=PYTHON) for mpi in ENVIRONMENTS)),
-        Stage(Suite("6", "fsdp"), Suite("torch-3", mpi="mpich"), Suite("torch-4", mpi="mpich")),
+        Stage(
+            *(Suite(ranks, mpi=mpi) for mpi in ENVIRONMENTS for ranks in "2345"),
+            *(Suite("3", mpi=mpi, variable=PYTHON) for mpi in ENVIRONMENTS),
+            Suite("6", "fsdp"),
+            *(Suite(f"torch-{ranks}", mpi="mpich") for ranks in (3, 4)),
+            ranks=1,
+        )
     ],
     "all-nodes": [
         Stage(
@@ -129,9 +167,10 @@ PARTS = {  # of `make test-all`
                 for half in ("not rare", "rare")
                 for mpi in ENVIRONMENTS
             ),
-            parallel=2,
-        ),
-        Stage(*(Suite("cluster", mpi=mpi) for mpi in ENVIRONMENTS), Suite("rdma")),
+            *(Suite("cluster", mpi=mpi) for mpi in ENVIRONMENTS),
+            Suite("rdma"),
+            ranks=1,
+        )
     ],
     "all-gpus": [
         Stage(
@@ -140,9 +179,11 @@ PARTS = {  # of `make test-all`
             Suite("gpu-programs"),
             Suite("gpu-2", variable=AWARE_MPI),
             Suite("gpu-3", "nccl or many_ranks", variable=NCCL),
-            parallel=2,
         )
     ],
-    "all-versions": [Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest"]))],
+    "all-versions": [
+        Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest"]), ranks=1)
+    ],
+    "all-faults": [Stage(Suite("torture"))],
 }
-PLANS = {"test": TEST, "ci": CI, "all": sum(PARTS.values(), []), **PARTS}
+PLANS = {"test": TEST, "ci": CI, "coverage": COVERAGE, "all": sum(PARTS.values(), []), **PARTS}

@@ -4,8 +4,8 @@
     python tests/run.py all-ranks           another plan
     python tests/run.py pure 3 -- -k dear   suites, with options for pytest
 
-A suite fails if a test fails, if it does not end in time, or if no test passes. Its output and its
-JUnit report, with the duration of each test and the reason for each skip, are in build/tests/.
+A suite fails if a test fails, if it or its stage does not end in time, or if no test passes. Its
+output and its JUnit report, with every duration and the reason for each skip, are in build/tests/.
 """
 
 import os
@@ -21,6 +21,7 @@ from pathlib import Path
 import plans
 
 REPORTS = plans.ROOT / "build" / "tests"
+SLOWEST = 12  # suites and tests in the summary
 
 
 def main(arguments):
@@ -35,6 +36,8 @@ def main(arguments):
     for name in names:
         for stage in plans.PLANS.get(name, [plans.Stage(plans.Suite(name))]):
             runs += run_stage(stage, options, quiet=name in plans.PLANS)
+    print_slowest("suites", [(run.seconds, str(run.suite)) for run in runs])
+    print_slowest("tests", [duration for run in runs for duration in run.durations])
     for run in runs:
         for failure in run.failures:
             print(f"FAILED ({run.suite}) {failure}")
@@ -42,54 +45,72 @@ def main(arguments):
     return int(any(run.failures for run in runs))
 
 
+def print_slowest(kind, durations):
+    print(f"--- the slowest {kind}")
+    for seconds, name in sorted(durations, reverse=True)[:SLOWEST]:
+        print(f"{seconds:7.1f} s  {name}")
+
+
 def run_stage(stage, options, quiet):
-    """Run the suites, `stage.parallel` at a time, and return their Runs."""
-    waiting, running, ended = list(stage.suites), [], []
+    """Run the suites, as many at a time as `stage.ranks` allows, and return their Runs."""
+    runs = [Run(suite, options, quiet) for suite in stage.suites]
+    waiting, running, deadline = list(runs), [], time.monotonic() + stage.seconds
     try:
-        while waiting or running:
-            if waiting and len(running) < stage.parallel:
-                running.append(Run(waiting.pop(0), options, quiet))
+        while (waiting or running) and time.monotonic() < deadline:
+            for run in list(waiting):
+                ranks = sum(each.suite.command.ranks for each in [*running, run])
+                if ranks <= stage.ranks or not running:
+                    waiting.remove(run)
+                    running.append(run)
+                    run.start()
+            time.sleep(0.1)
             for run in [run for run in running if run.has_ended()]:
                 running.remove(run)
-                ended.append(run)
                 run.summarize()
-            time.sleep(0.1)
     finally:
         for run in running:
             run.stop()
-    return ended
+    for run in running + waiting:
+        run.failures.append(f"its stage took more than {stage.seconds} s")
+        run.summarize()
+    return runs
 
 
 class Run:
-    """A suite that has been started. If `quiet`, its output is shown only after a failure."""
+    """One execution of a suite. If `quiet`, its output is shown only after a failure."""
 
     def __init__(self, suite, options, quiet):
-        self.suite, self.counts, self.failures = suite, Counter(), []
-        self.limit, command = plans.COMMANDS[suite.name]
+        self.suite, self.options, self.quiet = suite, options, quiet
+        self.counts, self.failures = Counter(), []
+        self.process, self.seconds, self.durations = None, 0.0, []
+        self.is_script = "pytest" not in suite.command.line.split()
         self.log = REPORTS / (re.sub(r"\W+", "-", str(suite)) + ".log")
         self.report = self.log.with_suffix(".xml")
         REPORTS.mkdir(parents=True, exist_ok=True)
         self.report.unlink(missing_ok=True)
-        words = command.split()
-        self.is_script = "pytest" not in words
+
+    def start(self):
+        words = self.suite.command.line.split()
         if not self.is_script:
-            words += ["-q", "-rfE", f"--junitxml={self.report}", "-m", suite.markers, *options]
-        print(f"--- {suite}", flush=True)
+            words += ["-q", "-rfE", f"--junitxml={self.report}", "-m", self.suite.markers]
+            words += self.options
+        print(f"--- {self.suite}", flush=True)
         self.began = time.monotonic()
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 words,
                 cwd=plans.ROOT,
-                env=environment(suite),
+                env=environment(self.suite),
                 stdin=subprocess.DEVNULL,
-                stdout=log if quiet else None,
+                stdout=log if self.quiet else None,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
 
     def has_ended(self):
-        if self.process.poll() is None and time.monotonic() - self.began > self.limit:
-            self.failures.append(f"it took more than {self.limit} s")
+        self.seconds = time.monotonic() - self.began
+        if self.process.poll() is None and self.seconds > self.suite.command.seconds:
+            self.failures.append(f"it took more than {self.suite.command.seconds} s")
             self.stop()
         return self.process.poll() is not None
 
@@ -106,12 +127,14 @@ class Run:
             self.process.wait()
 
     def summarize(self):
-        """Fill in `counts` and `failures`, and print the result."""
-        code = self.process.returncode
+        """Fill in `counts`, `failures` and `durations`, and print the result."""
+        code = self.process and self.process.returncode
         for case in ET.parse(self.report).iter("testcase") if self.report.exists() else ():
             tags = {child.tag for child in case}
+            name = f"{case.get('classname')}::{case.get('name')}"
+            self.durations.append((float(case.get("time", 0)), name))
             if tags & {"failure", "error"}:
-                self.failures.append(f"{case.get('classname')}::{case.get('name')}")
+                self.failures.append(name)
             else:
                 self.counts["skipped" if "skipped" in tags else "passed"] += 1
         if self.is_script and code == 0:
@@ -119,10 +142,9 @@ class Run:
         if not self.failures and (code or not self.counts["passed"]):
             self.failures.append(f"exit code {code} after {self.counts['passed']} passed tests")
         self.counts["failed"] = len(self.failures)
-        if self.failures:
+        if self.failures and self.process:
             print(self.log.read_text(errors="replace"), end="")
-        seconds = time.monotonic() - self.began
-        print(f"--- {self.suite}: {format_counts(self.counts)} in {seconds:.0f} s", flush=True)
+        print(f"--- {self.suite}: {format_counts(self.counts)} in {self.seconds:.0f} s", flush=True)
 
 
 def environment(suite):

@@ -10,6 +10,7 @@ from pathlib import Path
 import plans
 import pytest
 import run
+from selection import Case, find_unselected
 
 SUITES = [suite for plan in plans.PLANS.values() for stage in plan for suite in stage.suites]
 
@@ -22,16 +23,65 @@ def markers_in(pattern):
 def test_every_suite_has_a_command_and_markers_that_tests_have():
     assert {suite.name for suite in SUITES} <= set(plans.COMMANDS)
     selected = {word for suite in SUITES for word in re.findall(r"\w+", suite.markers)}
-    assert selected - {"and", "or", "not"} <= markers_in("**/*.py")
+    assert selected - {"and", "or", "not", "by_nccl"} <= markers_in("**/*.py")
 
 
-def test_ci_runs_the_tests_that_are_marked_long():
-    folders = [path.name for path in (plans.ROOT / "tests").iterdir() if path.is_dir()]
-    marked = {folder for folder in folders if {"long", "few"} & markers_in(f"{folder}/**/*.py")}
-    long = [suite for stage in plans.CI for suite in stage.suites if plans.LONG in suite.markers]
-    assert {"mpi" if suite.name == "2" else suite.name for suite in long} == marked
-    for part in (*plans.SYSTEM_PARTS, plans.OTHER_COMMANDS):
-        assert plans.Suite("system", f"{plans.LONG} and {part}") in long
+@pytest.mark.parametrize(
+    "case, is_run",
+    [
+        (Case("tests/pure/test_a.py::test", set()), True),
+        (Case("tests/system/test_a.py::test", {"long", "restarts"}), True),
+        (Case("tests/new/test_a.py::test", set()), False),
+        (Case("tests/new/test_a.py::test", {"rare"}), True),
+        (Case("tests/mpi/test_a.py::test", {"many_ranks"}, min_size=3), True),
+        (Case("tests/mpi/test_a.py::test", {"many_ranks"}, min_size=4), False),
+        (Case("tests/cuda/test_a.py::test[by_gates]", set()), False),
+    ],
+)
+def test_a_test_that_ci_does_not_run_is_found(case, is_run):
+    assert (not find_unselected([case])) == is_run
+
+
+def test_the_time_limits_of_ci_leave_time_for_its_summary():
+    steps = re.findall(r"(?m)^step (\d+) (.*)", (plans.ROOT / ".ci" / "run").read_text())
+    limits = {command: int(seconds) for seconds, command in steps}
+    assert sum(seconds + 10 for seconds in limits.values()) < 85 * 60  # 10 s until SIGKILL
+    stages = sum(stage.seconds + 36 for stage in plans.CI)  # 36 s to stop its suites
+    assert stages <= limits[".venv/bin/python tests/run.py ci"]
+
+
+@pytest.fixture
+def script_suites(tmp_path, monkeypatch):
+    """Return a function that makes a suite of shell code for each name."""
+    monkeypatch.setattr(plans, "ROOT", tmp_path)
+    monkeypatch.setattr(run, "REPORTS", tmp_path)
+
+    def make(ranks, **scripts):
+        for name, code in scripts.items():
+            (tmp_path / name).write_text(code)
+            monkeypatch.setitem(plans.COMMANDS, name, plans.Command(60, ranks, f"sh {name}"))
+        return map(plans.Suite, scripts)
+
+    return make
+
+
+def test_a_stage_runs_suites_together_only_within_its_ranks(script_suites):
+    first, second = script_suites(
+        2, a="until test -e c.ran; do :; done; touch a.ran", b="cat a.ran"
+    )
+    stage = plans.Stage(first, second, *script_suites(1, c="touch c.ran"), seconds=60, ranks=3)
+    assert [each.failures for each in run.run_stage(stage, [], quiet=True)] == [[], [], []]
+
+
+@pytest.mark.long
+def test_after_its_time_limit_a_stage_fails_and_the_next_runs(script_suites, monkeypatch, capfd):
+    hangs, waits, passes = script_suites(4, hangs="sleep 60", waits="true", passes="true")
+    stages = [plans.Stage(hangs, waits, seconds=1), plans.Stage(passes)]
+    monkeypatch.setitem(plans.PLANS, "mine", stages)
+    assert run.main(["mine"]) == 1
+    output = capfd.readouterr().out
+    assert output.count("its stage took more than 1 s") == 2 and "=== 1 passed, 2 failed" in output
+    assert re.search(r"the slowest suites\n +[\d.]+ s  hangs\n", output)
 
 
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
@@ -44,7 +94,7 @@ def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
 @pytest.mark.parametrize(
     "source, seconds, expected",
     [
-        ("def test(): pass", 60, "=== 1 passed, 0 failed, 0 skipped"),
+        ("def test(): pass", 60, "s  test_it::test\n=== 1 passed, 0 failed, 0 skipped"),
         ("def test(): assert False", 60, "FAILED (mine) test_it::test"),
         ("def test(): 1 / 0\ndef test_b(): os._exit(1)", 60, "::test\nE   ZeroDivisionError"),
         ("", 60, "FAILED (mine) exit code 5"),
@@ -59,9 +109,10 @@ def test_a_suite_passes_only_if_its_tests_do(
     (tmp_path / "test_it.py").write_text(f"import os, pytest, time\n{source}")
     monkeypatch.setattr(plans, "ROOT", tmp_path)
     monkeypatch.setattr(run, "REPORTS", tmp_path)
-    monkeypatch.setitem(plans.COMMANDS, "mine", (seconds, "python -m pytest test_it.py"))
+    command = plans.Command(seconds, 1, "python -m pytest test_it.py")
+    monkeypatch.setitem(plans.COMMANDS, "mine", command)
     shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
-    assert run.main(["mine"]) == (not expected.startswith("=== 1 passed"))
+    assert run.main(["mine"]) == ("=== 1 passed" not in expected)
     assert expected in capfd.readouterr().out
 
 
