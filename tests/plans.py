@@ -99,7 +99,7 @@ CI = [  # after TEST
         Suite("slurm", "not (rare or only_old_slurm)"),
         Suite("pure", LONG),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1500,
+        seconds=1330,
     ),
     Stage(
         Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
@@ -108,7 +108,7 @@ CI = [  # after TEST
         Suite("system", f"{LONG} and frameworks"),
         Suite("system", "each_mpi and not rare", "openmpi"),
         Suite("gpu-programs"),
-        seconds=1370,
+        seconds=1800,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not fsdp"),
@@ -120,7 +120,7 @@ CI = [  # after TEST
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
-        seconds=900,
+        seconds=780,
         ranks=1,
     ),
 ]
