@@ -301,7 +301,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         All ranks must call it, outside `join`. It ends a round of local steps like `synchronize`
         and restarts autotuning. The other parameters keep their optimizer state, residuals and
-        outer momentum. Nothing changes if it raises one of these errors.
+        outer momentum. The groups are unchanged if it raises one of these errors.
 
         Raises:
             UsageError: On all ranks, if the group is invalid or belongs to another optimizer.
@@ -387,6 +387,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _checked_replica(self, change: Callable[[], None] = lambda: None) -> Replica:
         """Apply `change`; return the new Replica, or raise on all ranks if any finds it invalid."""
         old, problem = self._parts.replica, None
+        if (rounds := self._parts.strategy.rounds).clerk:
+            rounds.finish()  # a late asynchronous rank cannot end its step while we block
         try:
             change()
             replica = Replica(self.inner, old.model)

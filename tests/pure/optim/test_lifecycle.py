@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 from methods import batch, loss_of, network, optimizer_for, sgd, values
-from patience import until
+from patience import PATIENCE, until
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
@@ -321,6 +321,25 @@ def test_a_refused_group_changes_nothing():
         return net
 
     assert_equals_plain_torch(program, schedule="dear")
+
+
+def test_a_group_is_added_while_a_late_backup_rank_still_steps():
+    finished = threading.Semaphore(0)
+
+    def program(comm):
+        net = network()
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer="backup")
+        train(net, opt, [comm.rank], [0])
+        if comm.rank == 2:
+            assert finished.acquire(timeout=PATIENCE) and finished.acquire(timeout=PATIENCE)
+        train(net, opt, [comm.rank], [1])
+        finished.release()
+        opt.add_param_group({"params": [torch.zeros(3, dtype=torch.float64)]})
+        opt.close()
+        return values(net)
+
+    first, *others = run(SIZE, program)
+    assert all(map(first.equal, others))
 
 
 def test_a_group_added_on_one_rank_leaves_the_closure_to_the_wrapped_optimizer():
