@@ -104,5 +104,5 @@ def bed():
 
 @pytest.fixture(scope="session")
 def shared_launch(bed):
-    """The output of three programs in one launch, because a start takes most of their time."""
+    """The output of two programs in one launch, because a start takes most of their time."""
     return bed.launch("in_turn.py")

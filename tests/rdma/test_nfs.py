@@ -19,11 +19,8 @@ from mpitrain.checkpoint.verify import verify_blocks, verify_file
     [(2, []), pytest.param(25, ["resume"], marks=pytest.mark.rare)],
     ids=["8", "200"],
 )
-def test_every_save_is_whole_on_the_server(bed, request, count, options):
-    if options:
-        bed.launch("saves.py", f"saves{count}", count, *options)
-    else:
-        request.getfixturevalue("shared_launch")
+def test_every_save_is_whole_on_the_server(bed, count, options):
+    bed.launch("saves.py", f"saves{count}", count, *options)
     folder = bed.server_copy(f"saves{count}")
     for case in saves.CASES if options else saves.PAIRWISE:
         for step in range(1, count + 1):
