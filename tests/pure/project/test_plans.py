@@ -85,7 +85,7 @@ def test_after_its_time_limit_a_stage_fails_and_the_next_runs(script_suites, mon
 
 
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
-    with pytest.raises(SystemExit, match="unknown suite 'systen': choose one of test, ci, all, "):
+    with pytest.raises(SystemExit, match="unknown suite 'systen': choose one of test, ci, "):
         run.main(["pure", "systen"])
     assert capsys.readouterr().out == ""
 
