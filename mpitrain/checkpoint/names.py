@@ -97,13 +97,13 @@ def optimizer_state(optimizer, model):
     Where the ranks hold a part of the state each, every rank gets all of it for as long as the
     save takes. Functions among the options are left out: a program has them anyway.
     """
-    whole = getattr(optimizer, "full_state_dict", optimizer.state_dict)
-    state = whole()
+    names_by_group = group_names(optimizer, model)
+    state = getattr(optimizer, "full_state_dict", optimizer.state_dict)()
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
         LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
                     "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__)
     names, groups = {}, []
-    for group, called in zip(state["param_groups"], group_names(optimizer, model), strict=True):
+    for group, called in zip(state["param_groups"], names_by_group, strict=True):
         names.update(zip(group["params"], called, strict=True))
         options = {key: value for key, value in group.items() if not callable(value)}
         groups.append({**options, "params": called})
@@ -211,7 +211,5 @@ def _owner_class(item, by_layout):
 def _class_of(optimizer):
     """Return the name of the torch optimizer behind `optimizer`."""
     inner = getattr(optimizer, "inner", optimizer)
-    for kind in type(inner).__mro__:
-        if not kind.__module__.startswith("mpitrain.horovod"):
-            return kind.__name__
-    return type(inner).__name__
+    return next(kind.__name__ for kind in type(inner).__mro__
+                if not kind.__module__.startswith("mpitrain.horovod"))

@@ -31,10 +31,10 @@ PYTHON_BYTES = _PYTHON.size
 
 def capture():
     """Return the state of each stream: name -> bytes."""
-    name, keys, position, has_gauss, cached = numpy.random.get_state(legacy=True)
-    if name != "MT19937":
+    if (name := numpy.random.get_state(legacy=False)["bit_generator"]) != "MT19937":
         raise UsageError(f"numpy's global generator is {name}; a checkpoint holds MT19937 only: "
                          "keep other generators' state in extra")
+    _, keys, position, has_gauss, cached = numpy.random.get_state(legacy=True)
     with _one_at_a_time:
         torch_cpu = torch.get_rng_state().numpy().tobytes()
     streams = {

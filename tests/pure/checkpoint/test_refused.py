@@ -4,9 +4,9 @@ import json
 import os
 import re
 
+import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import ThreadComm, together
 from checkpoint_runs import (
     Run,
@@ -20,7 +20,7 @@ from checkpoint_runs import (
 
 from mpitrain.checkpoint import Checkpoints, hdf5, layout
 from mpitrain.data import Sampler
-from mpitrain.errors import Damaged, Mismatch
+from mpitrain.errors import CheckpointError, Damaged, Mismatch, UsageError
 
 # -- damage --------------------------------------------------------------------------------------
 
@@ -131,6 +131,36 @@ def test_parameters_moved_between_groups_are_refused(tmp_path):
     run = Run()
     run.optimizer.param_groups[1]["params"].append(run.optimizer.param_groups[0]["params"].pop())
     assert "group 0 of the optimizer held '0.bias'" in mismatch(tmp_path, run)
+    run.optimizer.param_groups.reverse()
+    assert "group 0 of the optimizer holds '1.weight'" in mismatch(tmp_path, run)
+
+
+def test_parameters_that_were_tied_after_the_save_are_refused(tmp_path):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    Checkpoints(tmp_path).save(1, model=model)
+    model[1].weight = model[0].weight
+    with pytest.raises(Mismatch, match="'1.weight' shares its tensor"):
+        Checkpoints(tmp_path).load(model=model)
+
+
+def test_what_cannot_be_saved_is_named(tmp_path, monkeypatch):
+    run, checkpoints = Run(), Checkpoints(tmp_path)
+    run.optimizer.state["count"] = {}
+    for step, parts, words in [
+        (-1, {}, "step=-1"),
+        (1, {"optimizer": [run.optimizer]}, "give one torch optimizer"),
+        (1, {"optimizer": Run().optimizer}, "is not a parameter of the model"),
+        (1, {"optimizer": run.optimizer}, "keeps state under 'count'"),
+        (1, {"extra": {"x": numpy.zeros(1, "M8[s]")}}, "datetime64"),
+        (1, {"extra": {frozenset(): 1}}, "a frozenset"),
+    ]:
+        with pytest.raises((UsageError, CheckpointError), match=words):
+            checkpoints.save(step, model=run.model, **parts)
+    other = numpy.random.RandomState(numpy.random.PCG64())  # as after set_bit_generator()
+    monkeypatch.setattr(numpy.random, "get_state", other.get_state)
+    with pytest.raises((UsageError, CheckpointError), match="generator is PCG64"):
+        checkpoints.save(1, model=run.model)
+    assert not list(tmp_path.glob("*step*"))
 
 
 def test_reordered_parameters_get_their_own_state(tmp_path):
