@@ -100,7 +100,7 @@ up() {
     mkfifo "$dir"/control.{in,out}
     truncate -s 8G "$dir/disk"
     unpacked mkfs.ext4 -q "$dir/disk"
-    common+=(-nodefaults -display none -no-reboot -accel tcg,tb-size=256 -cpu Nehalem
+    common+=(-nodefaults -display none -no-reboot -accel tcg,tb-size=1024 -cpu Nehalem
              -L "$tree/usr/share/qemu" -L "$tree/usr/share/seabios"
              -m 2048 -smp 1 -device virtio-rng-pci
              -kernel "$tree/boot/vmlinuz-$(< "$dir/release")" -initrd "$dir/initrd"

@@ -102,7 +102,8 @@ def bed():
         (nodes.folder / "disk").unlink(missing_ok=True)
 
 
-@pytest.fixture(scope="session")
-def shared_launch(bed):
-    """The output of two programs in one launch, because a start takes most of their time."""
-    return bed.launch("in_turn.py")
+@pytest.fixture(scope="session", params=["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
+def shared_launch(request, bed):
+    """The output of three programs on 2 x 2 ranks. A start takes most of their time."""
+    # On a busy host a long read outlasts UCX's default of 1 s, and its packets are sent again.
+    return bed.launch("in_turn.py", mpi=request.param, ppn=2, env=["UCX_RC_TIMEOUT=60s"])

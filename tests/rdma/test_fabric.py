@@ -8,14 +8,10 @@ import pytest
 
 INIT = Path(__file__).resolve().parent / "programs" / "init.py"
 TCP = ["OMPI_MCA_pml=ob1", "OMPI_MCA_btl=self,tcp"]
-# On a busy host a 4 MiB read outlasts UCX's default of 1 s, and all its packets are sent again.
-NO_RETRANSMISSIONS = ["UCX_RC_TIMEOUT=60s"]
 
 
-@pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
-def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
-    output = bed.launch("all_reduce.py", f"/out/{mpi}.json", mpi=mpi, ppn=2, env=NO_RETRANSMISSIONS)
-    packets = json.loads((bed.out / f"{mpi}.json").read_text())
+def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(shared_launch):
+    packets = json.loads(re.search("packets: (.*)", shared_launch)[1])
 
     size, nodes, message = 4, 2, (4 << 20) / 4096
     expected = {
@@ -25,17 +21,11 @@ def test_all_reduces_are_exact_and_send_the_packets_of_their_formulas(bed, mpi):
     }
     for algorithm, payload in expected.items():  # the rest: acknowledgements, requests, barriers
         assert payload <= packets[algorithm] <= 1.1 * payload, packets
-    assert "over TCP" not in output and "ulimit" not in output
+    assert "over TCP" not in shared_launch and "ulimit" not in shared_launch
 
 
-@pytest.mark.parametrize("mpi", ["openmpi", pytest.param("mpich", marks=pytest.mark.rare)])
-def test_workers_are_forked_and_neither_they_nor_the_sums_are_corrupted(bed, request, mpi):
-    is_shared = mpi == "openmpi"
-    output = (
-        request.getfixturevalue("shared_launch") if is_shared else bed.launch("fork.py", mpi=mpi)
-    )
-    assert output.count("workers started by fork.") == 2
-    assert "MPI_Init" not in output and "over TCP" not in output
+def test_workers_are_forked_and_neither_they_nor_the_sums_are_corrupted(shared_launch):
+    assert shared_launch.count("workers started by fork.") == 4 and "MPI_Init" not in shared_launch
 
 
 @pytest.mark.rare

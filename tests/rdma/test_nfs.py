@@ -52,7 +52,7 @@ def test_the_read_back_finds_what_two_writers_of_one_file_lose(bed):
 
 
 def test_another_node_sees_each_version_of_the_files_of_a_run(shared_launch):
-    assert shared_launch.count("all versions seen") == 2
+    assert shared_launch.count("all versions seen") == 4
 
 
 @pytest.mark.rare

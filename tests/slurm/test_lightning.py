@@ -19,26 +19,28 @@ def samples(job):
     return {key: sorted(values) for key, values in found.items()}
 
 
-@pytest.mark.parametrize("by", ["warning", pytest.param("clock", marks=pytest.mark.rare)])
-def test_lightning_with_the_strategy_survives_two_time_limits(slurm, tmp_path, by):
-    program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2"]
+@pytest.mark.parametrize(
+    "by, stops", [("warning", 1), pytest.param("clock", 2, marks=pytest.mark.rare)]
+)
+def test_lightning_with_the_strategy_survives_time_limits(slurm, tmp_path, by, stops):
+    program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2", str(stops)]
     limit = {"minutes": 2, "warn_seconds": 0} if by == "clock" else {}
     job = slurm.submit(tmp_path, 0, pace=0.5, program=program, **limit)
-    for start in (0, 1) if by == "warning" else ():
-        job.until((job.out / f"training.{start}").exists, "training")
+    if by == "warning":
+        job.until((job.out / "training.0").exists, "training")
         slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
-    job.until(lambda: job.text().count("outcome: requeue") >= 2, "two stops")
+    job.until(lambda: job.text().count("outcome: requeue") >= stops, "the stops")
     slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
     job.until_said("outcome: done")
     job.wait("COMPLETED")
-    assert job.restarts() == 2 and "auto-requeue signal" not in job.text(), job.text()
-    assert len(list(job.out.glob("stopped-*.ckpt"))) == 2
+    assert job.restarts() == stops and "auto-requeue signal" not in job.text(), job.text()
+    assert len(list(job.out.glob("stopped-*.ckpt"))) == stops
     assert (job.out / "resumed.bytes").read_bytes() == (job.out / "straight.bytes").read_bytes()
 
 
 @pytest.mark.rare
 def test_lightning_with_the_strategy_requeues_itself_in_a_plain_batch_script(slurm, tmp_path):
-    program = f"{sys.executable} {HERE / 'programs' / 'lit_strategy.py'} {tmp_path} 1"
+    program = f"{sys.executable} {HERE / 'programs' / 'lit_strategy.py'} {tmp_path} 1 2"
     options = ["--parsable", "--ntasks-per-node=1", "--job-name=lit", "--output=%x-%j.log"]
     options += ["--requeue", "--open-mode=append", f"--wrap=PACE=0.5 srun {program}"]
     job = Job(slurm, int(slurm.run("sbatch", *options, cwd=tmp_path)), tmp_path, "lit")

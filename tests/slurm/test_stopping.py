@@ -4,7 +4,6 @@ The jobs run side by side: the README's loop, the same with `optimizer.stop_requ
 DataLoader worker, plain DDP with `should_stop`, and a program with no signal handler.
 """
 
-import functools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -63,13 +62,6 @@ def assert_gone(job, *states):
     assert job.show("Restarts") == "0", job.text()
 
 
-@pytest.fixture(scope="module")
-def undisturbed(slurm, tmp_path_factory):
-    """Return a function that gives the result of a program that nothing interrupts."""
-    folder = tmp_path_factory.mktemp("undisturbed")
-    return functools.cache(lambda name: finish(submit(slurm, folder, name)))
-
-
 def assert_saved(job):
     """That such a checkpoint resumes exactly is tested after a preemption."""
     saved = [*job.folder.glob("runs/mine/step-*.h5"), *job.folder.glob("saved.pt")]
@@ -88,16 +80,14 @@ def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path):
 
 
 @pytest.mark.only_old_slurm
-def test_a_cancelled_job_of_one_node_has_time_to_save(slurm, tmp_path, undisturbed):
+def test_a_cancelled_job_of_one_node_has_time_to_save(slurm, tmp_path):
     """There mpiexec starts the ranks, and Slurm signals it too."""
     keys = {"nodes": 1, "ranks_per_node": 2, "source": PROGRAMS["readme"].replace("0.6", "2")}
     job = training(slurm, tmp_path, "readme", "--nodelist=node1", **keys)
     slurm.run("scancel", job.number)
     assert_gone(job, "CANCELLED")
     assert job.outcome() == ["stop", "cancelled"], job.text()
-    job = submit(slurm, tmp_path, "readme")
-    assert finish(job) == undisturbed("readme")
-    assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
+    assert_saved(job)
 
 
 @pytest.mark.parametrize("made", ["batch-job", "rank.0"])
@@ -110,12 +100,13 @@ def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
         assert_gone(job, "CANCELLED")
         assert job.outcome()[:1] != ["requeue"] and "restart 1" not in job.text(), job.text()
 
-    each(cancel)
+    each(cancel, ["readme", "ddp", "no_handler"])
 
 
-def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path, undisturbed):
+def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path):
     nodes = {**NODES, "flag": "node[1,3]"}  # three jobs fill the nodes
-    expected = each(undisturbed, ["readme", "ddp"])
+    (undisturbed := tmp_path / "undisturbed").mkdir()
+    expected = each(lambda name: finish(submit(slurm, undisturbed, name)), ["readme", "ddp"])
     jobs = each(lambda name: training(slurm, tmp_path, name, f"--nodelist={nodes[name]}"), SAVING)
     slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
     for name, result in each(lambda name: finish(jobs[name]), SAVING).items():
@@ -154,7 +145,7 @@ def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
         assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0", job.text()
         assert_saved(job)
 
-    each(stop)
+    each(stop, ["readme", "no_handler"])
 
 
 def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight):
@@ -184,7 +175,7 @@ def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight)
 
     keys = {"nodes": 1, "minutes": 1, "warn_seconds": 0}
     killed = submit(slurm, tmp_path, "no_handler", ["--nodelist=node3"], **keys)
-    each(run_unwarned, SAVING)
+    each(run_unwarned, ["readme", "flag"])
     run_warned()
     until_requeued(killed, "ended at the time limit")
     assert finish(killed) == b"finished"

@@ -1,7 +1,6 @@
-"""All-reduce with each algorithm; write the RDMA packets that node1 sent to the file argv[1]."""
+"""All-reduce with each algorithm; print the RDMA packets that node1 sent."""
 
 import json
-import sys
 import time
 from pathlib import Path
 
@@ -35,5 +34,4 @@ for algorithm in ("ring", "recursive_doubling", "hierarchical"):
         packets_of(algorithm, count)
     packets[algorithm] = packets_of(algorithm, 1 << 20)
 if comm.rank == 0:
-    Path(sys.argv[1]).write_text(json.dumps(packets))
-    print(packets)
+    print("packets:", json.dumps(packets))

@@ -1,6 +1,6 @@
-"""Lightning with MPITrainStrategy: lit_strategy.py OUT NODES.
+"""Lightning with MPITrainStrategy: lit_strategy.py OUT NODES STOPS.
 
-The first two starts train until they are stopped. The third trains to the end, then repeats the
+So many starts train until they are stopped. The next trains to the end, then repeats the
 run with saves at the same steps but no stops, and leaves the parameters of both in OUT.
 """
 
@@ -15,10 +15,10 @@ import torch
 import mpitrain as mt
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 
-out, nodes = Path(sys.argv[1]), int(sys.argv[2])
+out, nodes, count = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 stops = [int(path.stem.partition("=")[2]) for path in out.glob("stopped-*.ckpt")]
 DATA = torch.randn(120, 128, generator=torch.Generator().manual_seed(1))
-PACE, EPOCHS = float(os.environ["PACE"]), 12  # far longer than the two starts take
+PACE, EPOCHS = float(os.environ["PACE"]), 12  # far longer than the stopped starts take
 
 
 class Module(lightning.LightningModule):
@@ -28,7 +28,7 @@ class Module(lightning.LightningModule):
         self.net = torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.Linear(128, 128))
 
     def training_step(self, batch, index):
-        if len(stops) < 2:
+        if len(stops) < count:
             (out / f"training.{len(stops)}").touch()
             time.sleep(PACE)
         return (self.net(batch) - batch).square().mean()
@@ -65,7 +65,7 @@ def train(root, name, callbacks):
         (out / name).write_bytes(module.net[1].weight.detach().numpy().tobytes())
 
 
-if len(stops) == 2:
+if len(stops) == count:
     for name in ("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME"):  # the test raises the limit
         os.environ.pop(name, None)
 train(out, "resumed.bytes", [])
