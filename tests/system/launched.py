@@ -14,19 +14,16 @@ LIMIT = 300  # seconds that any command may take: on a busy machine torch alone 
 COMMAND = [sys.executable, "-m", "mpitrain"]
 
 
-def mpitrain(*arguments, environ, code=None, **options):
-    """Run the command to its end; with `code`, assert that it is its exit code."""
-    ended = subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-        **options,
-    )
+def execute(*words, environ=None, code=None, **options):
+    """Run a command to its end; with `code`, assert that it is its exit code."""
+    options = {"capture_output": True, "text": True, "timeout": LIMIT, **options}
+    ended = subprocess.run(list(map(str, words)), env=environ, check=False, **options)
     assert code is None or ended.returncode == code, ended
     return ended
+
+
+def mpitrain(*arguments, **options):
+    return execute(*COMMAND, *arguments, **options)
 
 
 def in_turn(ranks, programs, folder, environ):

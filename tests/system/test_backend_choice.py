@@ -1,11 +1,10 @@
 """Installing mpitrain changes nothing for other programs, and a requested rank is never ignored."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, in_turn
+from launched import COMMAND, PROGRAMS, execute, in_turn
 
 pytestmark = pytest.mark.long
 PYTHON = [sys.executable]
@@ -30,15 +29,7 @@ def joined(*backend, **options):
 def run(environ, tmp_path):
     def run(command, text, code=0, **variables):
         (tmp_path / "program.py").write_text(text)
-        ended = subprocess.run(
-            [*command, "program.py"],
-            env=environ | variables,
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=LIMIT,
-            check=False,
-        )
+        ended = execute(*command, "program.py", environ=environ | variables, cwd=tmp_path)
         assert ended.returncode == code, ended.stderr
         return ended
 

@@ -1,6 +1,7 @@
 """`mpitrain bench` and `mpitrain tune` as a user calls them; Open MPI obeys the exported rules."""
 
 import json
+import shlex
 
 import pytest
 from launched import PROGRAMS, mpitrain
@@ -12,20 +13,8 @@ from mpitrain.comm import table
 @pytest.mark.long
 def test_bench_starts_its_own_ranks_and_prints_what_it_measured(environ):
     ended = mpitrain(
-        "bench",
-        "all_reduce",
-        "-n",
-        "2",
-        "--sizes",
-        "1K",
-        "--pairs",
-        "6",
-        "--algorithms",
-        "auto,mapped,ring",
-        "--peers",
-        "library",
-        "--format",
-        "json",
+        *shlex.split("bench all_reduce -n 2 --sizes 1K --pairs 6 --algorithms auto,mapped,ring"),
+        *shlex.split("--peers library --format json"),
         environ=environ,
         code=0,
     )
@@ -52,15 +41,7 @@ def test_a_mistake_costs_no_start_of_ranks(environ, words, said):
 @pytest.mark.rare
 def test_plot_writes_a_picture(environ, tmp_path):
     mpitrain(
-        "bench",
-        "broadcast",
-        "-n",
-        "2",
-        "--sizes",
-        "1K,4K",
-        "--pairs",
-        "2",
-        "--plot",
+        *shlex.split("bench broadcast -n 2 --sizes 1K,4K --pairs 2 --plot"),
         tmp_path / "p.png",
         environ=environ,
         code=0,
@@ -79,15 +60,7 @@ def test_plot_without_matplotlib_says_what_to_install(environ, tmp_path):
 def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     environ = {**environ, "XDG_CONFIG_HOME": str(tmp_path)}
     mpitrain(
-        "tune",
-        "-n",
-        "2",
-        "--sizes",
-        "64,64K",
-        "--pairs",
-        "6",
-        "--collectives",
-        "all_reduce",
+        *shlex.split("tune -n 2 --sizes 64,64K --pairs 6 --collectives all_reduce"),
         environ=environ,
         code=0,
     )

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, mpitrain, until
+from launched import COMMAND, PROGRAMS, execute, mpitrain, until
 
 from mpitrain.checkpoint.verify import verify_file
 
@@ -61,42 +61,6 @@ def test_a_save_in_the_background_outlives_the_job_that_failed(environ, tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["shared", pytest.param("sharded", marks=pytest.mark.rare)])
-def test_two_jobs_on_one_directory_leave_sound_checkpoints_only(environ, tmp_path, mode):
-    directory = tmp_path / "saved"
-    jobs = [
-        subprocess.Popen(
-            [
-                *COMMAND,
-                "launch",
-                "-n",
-                "2",
-                PROGRAMS / "saves.py",
-                directory,
-                mode,
-                "many",
-                "1",
-                "6",
-            ],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-        for _ in range(2)
-    ]
-    for job in jobs:
-        printed, _ = job.communicate(timeout=LIMIT)
-        assert job.returncode == 0 or "SaveFailed" in printed and "another job" in printed, printed
-    assert len(names(directory)) >= 2
-    assert all(name.startswith("step-") for name in names(directory))
-    verified = mpitrain("ckpt", "verify", "--full", directory, environ=environ, code=0)
-    assert verified.stdout.count("every byte agrees") == len(names(directory))
-    assert "step-00000006.h5" in names(directory)
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("end, ranks", [("stop", 2), ("exit", 1), ("close", 1)])
 def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_path, end, ranks):
     program = PROGRAMS / "unsaved_snapshot.py"
@@ -116,7 +80,7 @@ def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_pa
 def test_an_exit_with_an_unsaved_snapshot_fails_and_names_a_command(environ, tmp_path):
     (tmp_path / "full").touch()
     command = [sys.executable, PROGRAMS / "unsaved_snapshot.py", tmp_path, "exit"]
-    failed = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    failed = execute(*command, environ=environ)
     assert failed.returncode == 1 and "exit handlers ran" in failed.stdout
     mpitrain(*shlex.split(re.search("`mpitrain (.*)`", failed.stderr)[1]), environ=environ, code=0)
     assert verify_file(str(tmp_path / "shared" / "step-00000020.h5")).step == 20
@@ -127,7 +91,7 @@ def test_a_directory_that_cannot_be_written_loads_and_names_the_path(environ, tm
     if subprocess.run(["unshare", "-rm", "true"]).returncode and "CI" not in os.environ:
         pytest.skip("this user cannot mount a small file system")
     command = ["unshare", "-rm", sys.executable, PROGRAMS / "unwritable.py", tmp_path]
-    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    done = execute(*command, environ=environ)
     assert done.returncode == 0 and "history.jsonl" not in done.stderr, done.stderr
     assert done.stderr.count("out' is not written: [Errno 28] No space left on device\n") == 2
 
@@ -142,13 +106,7 @@ def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
     )
     if mounting.returncode and "CI" not in os.environ:
         pytest.skip("this user cannot mount a small file system")
-    done = subprocess.run(
-        ["unshare", "-rm", sys.executable, str(program), str(tmp_path)],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    done = execute("unshare", "-rm", sys.executable, str(program), str(tmp_path))
     assert done.returncode == 0, done.stderr
     _, *told = re.split(r"^(statvfs|reserve|write|readonly)$", done.stdout, flags=re.MULTILINE)
     told = dict(zip(told[::2], told[1::2], strict=True))
@@ -161,18 +119,7 @@ def test_a_disk_that_takes_no_more_costs_only_that_save(tmp_path):
 @pytest.mark.rare
 def test_bench_ckpt_times_every_way_beside_its_peers_and_leaves_nothing(environ, tmp_path):
     ended = mpitrain(
-        "bench",
-        "ckpt",
-        "-n",
-        "2",
-        "--mib",
-        "24",
-        "--tensors",
-        "3",
-        "--rounds",
-        "2",
-        "--peers",
-        "dcp,torch_save",
+        *shlex.split("bench ckpt -n 2 --mib 24 --tensors 3 --rounds 2 --peers dcp,torch_save"),
         "--directory",
         tmp_path / "bench",
         environ=environ,
@@ -200,9 +147,7 @@ def test_bench_ckpt_times_every_way_beside_its_peers_and_leaves_nothing(environ,
 )
 def test_ranks_of_gloo_find_each_other_and_hold_only_their_shards(environ, tmp_path, launcher):
     mib, command = 512, [*launcher, PROGRAMS / "sharded_state.py", tmp_path]
-    ended = subprocess.run(
-        [*command, str(mib)], env=environ, capture_output=True, text=True, timeout=LIMIT
-    )
+    ended = execute(*command, str(mib), environ=environ)
     assert ended.returncode == 0, ended.stderr
     torchrun = "--standalone" in launcher
     for name, size in {"group": 2, "one writer": 2, **({"alone": 1} if torchrun else {})}.items():

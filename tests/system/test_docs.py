@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,7 +10,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from launched import LIMIT, Launch, in_turn, mpitrain
+from launched import Launch, execute, in_turn, mpitrain
 
 import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
@@ -307,14 +306,6 @@ def test_the_ddp_page_stops_and_resumes_under_torchrun_without_mpi(environ, tmp_
         f"{DDP_SETUP}model, optimizer = begin()\n{register}{loop}{check}"
     )
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    done = subprocess.run(
-        [*command, "ddp.py"],
-        cwd=tmp_path,
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    done = execute(*command, "ddp.py", cwd=tmp_path, environ=environ)
     assert done.returncode == 0, done.stderr
     assert len(list((tmp_path / "runs/mine").glob("step-*.h5"))) == 1

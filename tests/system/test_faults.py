@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
-from launched import LIMIT, Launch, until
+from launched import LIMIT, Launch, execute, mpitrain, until
 
 from mpitrain.cli.launcher import command
 from mpitrain.runtime import launch as launch_facts
@@ -102,24 +102,7 @@ ABSENT = PROGRAM.with_name("absent.py")
     ],
 )
 def test_the_ranks_that_never_come_to_init_are_named(absent):
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "mpitrain",
-            "launch",
-            "-n",
-            "4",
-            str(ABSENT),
-            "never",
-            *absent.split(),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        stdin=subprocess.DEVNULL,
-        check=False,
-    )
+    done = mpitrain("launch", "-n", "4", str(ABSENT), "never", *absent.split())
     some = f"ranks {absent}" if len(absent) > 1 else f"rank {absent}"
     expected = f"Timeout: mpitrain.init: {some.replace('0 2', '0, 2')} did not call it within 4 s"
     assert done.returncode != 0
@@ -138,29 +121,14 @@ def test_ranks_that_give_up_in_init_end_without_the_launcher_and_without_mpi4pys
         [sys.executable, str(ABSENT), "never", "1"],
         root=os.geteuid() == 0,
     )
-    done = subprocess.run(
-        chosen.argv,
-        env={**os.environ, **chosen.settings},
-        capture_output=True,
-        text=True,
-        stdin=subprocess.DEVNULL,
-        timeout=LIMIT,
-        check=False,
-    )
+    done = execute(*chosen.argv, environ={**os.environ, **chosen.settings})
     assert done.returncode != 0
     assert "mpitrain.init: rank 1 did not call it within 4 s" in done.stderr
 
 
 @pytest.mark.long
 def test_a_rank_that_comes_while_the_others_ask_for_it_is_let_in():
-    done = subprocess.run(
-        [sys.executable, "-m", "mpitrain", "launch", "-n", "3", str(ABSENT), "asked", "1"],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        stdin=subprocess.DEVNULL,
-        check=False,
-    )
+    done = mpitrain("launch", "-n", "3", str(ABSENT), "asked", "1")
     assert done.returncode == 0, done
     assert done.stdout.count("is in") == 3
 

@@ -4,7 +4,7 @@ import os
 import subprocess
 
 import pytest
-from launched import COMMAND, LIMIT
+from launched import COMMAND, execute
 
 # The launcher and its ranks get a disk of their own, which is full before they start.
 FULL = 'mount -t tmpfs -o size=64k none disk && { cat /dev/zero > disk/fill; exec "$@"; }'
@@ -27,13 +27,8 @@ def test_the_cause_and_the_exit_code_are_true(environ, tmp_path, line, code, sai
     (tmp_path / "disk").mkdir()
     (tmp_path / "a.py").write_text(f"import os, sys\nif os.environ['RANK'] == '1':\n    {line}\n")
     launch = [*COMMAND, "launch", "-n", "3", "--run-dir", "disk/run", "a.py"]
-    ended = subprocess.run(
-        ["unshare", "-rm", "sh", "-c", FULL, "sh", *launch],
-        cwd=tmp_path,
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
+    ended = execute(
+        "unshare", "-rm", "sh", "-c", FULL, "sh", *launch, cwd=tmp_path, environ=environ
     )
     assert ended.returncode == code and said in ended.stderr, ended.stderr
     assert "no space is left" in ended.stderr and "not written" not in ended.stderr

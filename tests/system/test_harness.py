@@ -1,5 +1,6 @@
 """What tests/mpi_plugin.py promises: one outcome on all ranks, one report, no endless wait."""
 
+import shlex
 from pathlib import Path
 
 import pytest
@@ -18,13 +19,7 @@ def run_tests(run_launch, tmp_path):
         folder.mkdir()
         (folder / "test_it.py").write_text(HEADER + source)
         program = [
-            "-m",
-            "pytest",
-            "-q",
-            "-rN",
-            "--with-mpi",
-            "--color=no",
-            "-c",
+            *shlex.split("-m pytest -q -rN --with-mpi --color=no -c"),
             str(ROOT / "setup.cfg"),
             "--rootdir",
             str(folder),

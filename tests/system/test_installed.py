@@ -7,14 +7,13 @@ programs then start in an empty folder, and see nothing of the repository.
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tarfile
 from functools import cache
 from pathlib import Path
 
 import pytest
-from launched import LIMIT, mpitrain
+from launched import execute, mpitrain
 
 ROOT = Path(__file__).resolve().parents[2]
 NOT_SOURCES = shutil.ignore_patterns(
@@ -34,14 +33,8 @@ SMALL = (
 
 def run(*words, folder):
     """Run a command that must succeed; compile quickly, and nothing for GPUs."""
-    done = subprocess.run(
-        [*map(str, words)],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        env={**os.environ, "CFLAGS": "-O0", "NVCC": "false"},
-        check=False,
+    done = execute(
+        *map(str, words), cwd=folder, environ={**os.environ, "CFLAGS": "-O0", "NVCC": "false"}
     )
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -5,6 +5,7 @@ How a launch ends: see test_launch_ends; which mpiexec or srun starts it: see te
 
 import multiprocessing
 import os
+import shlex
 import subprocess
 import sys
 
@@ -84,9 +85,7 @@ def test_after_two_dashes_any_program_runs(environ, tmp_path):
         2,
         "--run-dir",
         tmp_path,
-        "--",
-        "sh",
-        "-c",
+        *shlex.split("-- sh -c"),
         text,
         "sh",
         "--hello",
@@ -186,10 +185,7 @@ def test_ranks_that_do_not_see_each_others_processes_exchange_messages(environ):
         "launch",
         "-n",
         2,
-        "--",
-        "unshare",
-        "--pid",
-        "--fork",
+        *shlex.split("-- unshare --pid --fork"),
         sys.executable,
         "-m",
         "mpi4py",

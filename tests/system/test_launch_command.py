@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, fake, mpitrain, until
+from launched import COMMAND, LIMIT, PROGRAMS, execute, fake, mpitrain, until
 
 from mpitrain.cli.launcher import command
 
@@ -54,14 +54,7 @@ def test_singletons_are_refused_and_both_sizes_named(environ):
         # the other's mpiexec
         else {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "4"}
     )
-    ended = subprocess.run(
-        [sys.executable, "-m", "mpitrain.start", PROGRAMS / "init.py"],
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    ended = execute(sys.executable, "-m", "mpitrain.start", PROGRAMS / "init.py", environ=environ)
     assert ended.returncode == 1
     line = next(line for line in ended.stderr.splitlines() if line.startswith("rank 2 of 4: "))
     assert "counts 4 ranks" in line
@@ -75,14 +68,7 @@ def test_a_job_of_two_programs_is_no_job_of_singletons(environ):
     library = command.find_mpi()
     one = [sys.executable, str(PROGRAMS / "init.py")]
     job = command.local(command.own_mpiexec(library), library, 1, 1, one, root=os.geteuid() == 0)
-    ended = subprocess.run(
-        [*job.argv, ":", "-n", "2", *one, "second"],
-        env=environ | job.settings,
-        timeout=LIMIT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    ended = execute(*job.argv, ":", "-n", "2", *one, "second", environ=environ | job.settings)
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.count("one of 3") == 3
 

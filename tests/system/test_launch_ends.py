@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, until
+from launched import COMMAND, LIMIT, PROGRAMS, execute, until
 
 from mpitrain.cli.launcher import tree
 from mpitrain.runtime.preemption import outcome
@@ -310,13 +310,6 @@ def test_killing_the_launcher_itself_leaves_no_rank(start_launch, environ, varia
 def test_output_that_nobody_reads_ends_the_job(environ):
     """Else chatter.py would talk for ever."""
     line = f"{sys.executable} -m mpitrain launch -n 2 {PROGRAMS / 'chatter.py'} | head -3"
-    ended = subprocess.run(
-        ["bash", "-c", f"set -o pipefail; {line}"],
-        env=environ,
-        timeout=LIMIT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    ended = execute("bash", "-c", f"set -o pipefail; {line}", environ=environ)
     assert ended.returncode == 141
     assert ended.stderr == ""

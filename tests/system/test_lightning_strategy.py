@@ -1,17 +1,16 @@
 """MPITrainStrategy with the real Lightning. The cases are in lightning_cases.py."""
 
-import subprocess
 import sys
 from functools import partial
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS
+from launched import COMMAND, PROGRAMS, execute
 from shared_launch import SharedLaunch, selected
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 NAMES = """plain methods scaler optimizers resume sampler history model_checkpoint raised_max_steps
 other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
-derived_weights replaced_optimizer devices pauses fabric requeued"""
+derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -19,12 +18,12 @@ def on(backend, names):
     return [f"{backend}:{name}" for name in names.split()]
 
 
-CASES = on("gloo", "plain methods") + on("mpitrain", f"{NAMES} released")
+CASES = on("gloo", "plain methods") + on("mpitrain", f"{NAMES} released generated_programs")
 
 
 def start(command, environ, out, cases):
     words = [*command, PROGRAMS / "lightning_cases.py", out, *cases]
-    return subprocess.run(words, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    return execute(*words, environ=environ)
 
 
 def check(command, environ, out, cases):
@@ -60,5 +59,5 @@ def test_a_run_under_torchrun_resumes_in_a_single_process(environ, tmp_path):
 def test_without_lightning_the_error_names_the_extra(environ):
     code = "import sys; sys.modules['lightning'] = None; import mpitrain.lightning"
     command = [sys.executable, "-c", code]
-    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    ended = execute(*command, environ=environ)
     assert "pip install 'mpitrain[lightning]'" in ended.stderr

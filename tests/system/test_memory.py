@@ -4,11 +4,10 @@ Peaks are in copies of the model, and are compared with plain torch in the same 
 """
 
 import re
-import subprocess
 import sys
 
 import pytest
-from launched import Launch
+from launched import Launch, execute
 
 SLACK = 0.6  # less than a copy: shared memory and the parts in flight
 
@@ -17,9 +16,7 @@ def peaks(ranks, methods, environ, folder, *options):
     """Return the columns of the table by method."""
     command = [sys.executable, "-m", "mpitrain", "bench", "memory", "-n", str(ranks), *options]
     command += ["--methods", ",".join(["alone", *methods])]
-    done = subprocess.run(
-        command, capture_output=True, text=True, env=environ, cwd=folder, timeout=140
-    )
+    done = execute(*command, environ=environ, cwd=folder, timeout=140)
     assert done.returncode == 0 and "no step after" not in done.stderr, done.stderr
     assert not list(folder.glob("bench-memory-*"))
     rows = re.findall(r"^(\S+)((?: +\d+\.\d\d)+)$", done.stdout, re.MULTILINE)

@@ -8,17 +8,14 @@ import pytest
 
 pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).resolve().parents[2]
-LAUNCHES = {  # ranks: the recipes that share a launch, because imports take most of the time
-    2: [
-        "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
-        "Fabric",
-        "Lightning on several nodes",
-        "Accelerate",
-        "LoRA with PEFT",
-        "TRL",
-    ],
-    4: ["FSDP2"],
-}
+RECIPES = [  # in one launch; that of FSDP2 needs four ranks, and is in hsdp_trainer_cases.py
+    "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
+    "Fabric",
+    "Lightning on several nodes",
+    "Accelerate",
+    "LoRA with PEFT",
+    "TRL",
+]
 
 
 @pytest.fixture
@@ -35,19 +32,18 @@ def variables(environ, tmp_path):
 def test_every_recipe_is_launched():
     page = (ROOT / "docs" / "recipes.md").read_text()
     titles = re.findall("(?m)^## (.*)", page)
-    assert set(titles) == {"Your model and data"}.union(*LAUNCHES.values())
+    assert set(titles) == {"Your model and data", "FSDP2", *RECIPES}
     assert page.count("```python") == len(titles)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", LAUNCHES)
-def test_recipes_match_their_references_and_resume(run_launch, variables, tmp_path, ranks):
+def test_recipes_match_their_references_and_resume(run_launch, variables, tmp_path):
     import tiny_gpt2
 
     tiny_gpt2.write_model(tmp_path / "tiny")
     lines = (tiny_gpt2.TEXT[start : start + 10 + start % 9] for start in range(32))
     (tmp_path / "notes.txt").write_text("".join(line.replace("\n", " ") + "\n" for line in lines))
-    ended = run_launch(ranks, "recipe_cases.py", tmp_path, *LAUNCHES[ranks], variables=variables)
+    ended = run_launch(2, "recipe_cases.py", tmp_path, *RECIPES, variables=variables)
     assert ended.code == 0, ended
-    assert "".join(ended.output).count("recipe passed") == ranks * len(LAUNCHES[ranks]), ended
+    assert "".join(ended.output).count("recipe passed") == 2 * len(RECIPES), ended
     assert "are ignored since" not in "".join(ended.errors), "torch's warning about rank and size"

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import time
 from pathlib import Path
@@ -71,20 +72,9 @@ def test_bench_step_prints_a_row_for_every_way(environ, tmp_path):
     profile = tmp_path / "few.csv"
     profile.write_text("name,nbytes,forward,backward\na,4000,0.001,0.002\nb,400,0.001,0.002\n")
     said = mpitrain(
-        "bench",
-        "step",
-        "-n",
-        "2",
-        "--model",
+        *shlex.split("bench step -n 2 --model"),
         f"replay:{profile}",
-        "--schedule",
-        "wait_free,dear",
-        "--peers",
-        "mpi",
-        "--rounds",
-        "2",
-        "--steps",
-        "1",
+        *shlex.split("--schedule wait_free,dear --peers mpi --rounds 2 --steps 1"),
         environ=environ,
         code=0,
     ).stdout

@@ -6,7 +6,7 @@ import shlex
 import subprocess
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS
+from launched import COMMAND, PROGRAMS, execute
 
 from mpitrain.cli.launcher import command
 
@@ -37,7 +37,7 @@ def launch_with(size, *arguments, environ):
         "3",
         *map(str, arguments),
     ]
-    return subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    return execute(*argv, environ=environ)
 
 
 def test_without_room_for_all_slots_the_job_runs_after_one_warning(environ):

@@ -1,12 +1,11 @@
 """Staging by real ranks: a slow node causes no timeout, and torchrun needs no MPI."""
 
-import subprocess
 import sys
 
 import h5py
 import numpy
 import pytest
-from launched import LIMIT, mpitrain
+from launched import execute, mpitrain
 
 pytestmark = pytest.mark.rare
 
@@ -49,13 +48,6 @@ def test_ranks_wait_for_a_copy_that_takes_longer_than_the_timeout(environ, tmp_p
 
 def test_ranks_of_torchrun_share_one_copy(environ, tmp_path):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=3"]
-    ended = subprocess.run(
-        [*torchrun, *prepare(tmp_path, WITHOUT_MPI)],
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    ended = execute(*torchrun, *prepare(tmp_path, WITHOUT_MPI), environ=environ)
     assert ended.returncode == 0 and ended.stderr.count("100%|") <= 1, ended.stderr
     assert len(list(tmp_path.glob("node0/*/*/*"))) == 1

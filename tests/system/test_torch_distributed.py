@@ -1,12 +1,11 @@
 """A program for torch.distributed, started as people start one: which backend it gets."""
 
-import subprocess
 import sys
 from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
-from launched import LIMIT, mpitrain
+from launched import execute, mpitrain
 
 from mpitrain.errors import Timeout
 from mpitrain.runtime import launch
@@ -85,14 +84,7 @@ def test_under_mpitrain_launch_every_way_works_and_a_rank_that_does_not_come_is_
 def test_under_plain_mpiexec(environ, program):
     mpiexec = Path(sys.executable).with_name("mpiexec")
     environ = {**environ, "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    ended = subprocess.run(
-        [mpiexec, "-n", "2", sys.executable, program, "plain"],
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
+    ended = execute(mpiexec, "-n", "2", sys.executable, program, "plain", environ=environ)
     assert result(ended) == ["cpu:mpitrain", "2"]
 
 

@@ -1,11 +1,10 @@
 """The Trainer of Transformers through mpitrain.transformers; the cases are in trainer_cases.py."""
 
 import re
-import subprocess
 import sys
 
 import pytest
-from launched import LIMIT, PROGRAMS, mpitrain
+from launched import PROGRAMS, execute, mpitrain
 from shared_launch import SharedLaunch, selected
 
 pytestmark = pytest.mark.frameworks
@@ -15,7 +14,7 @@ NAMES = re.findall(r"@case\ndef (\w+)", CASES.read_text())
 
 def python(*words, environ):
     command = [sys.executable, *map(str, words)]
-    return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT)
+    return execute(*command, environ=environ)
 
 
 @pytest.fixture(scope="module", params=[2, pytest.param(3, marks=pytest.mark.rare)])

@@ -5,6 +5,7 @@
 A framework is loop, ddp, trainer or lightning. Its module builds the program from new objects in
 `start(draw, directory, stop_at=None, save_at=())`, resumes from `directory`, and returns a Result.
 It requests a stop after step `stop_at`. After the steps in `save_at` it saves and continues.
+In CI, lightning_cases.py and trainer_cases.py run three draws of each.
 """
 
 import gc
@@ -167,25 +168,27 @@ def check_resume(start, draw, folder):
     check_same("a further start gives the same result", again, result)
 
 
-def main(folder, frameworks, first, count):
-    warnings.simplefilter("ignore")
-    dist.init_process_group()
-    failed = False
-    for framework in frameworks.split(","):
+def run(folder, frameworks, seeds):
+    """Check the draws in an initialized process group; return those that failed."""
+    failed = []
+    for framework in frameworks:
         start = importlib.import_module(f"generated_{MODULES[framework]}").start
         gc.freeze()  # the frameworks collect garbage in every start
-        for seed in range(int(first), int(first) + int(count)):
+        for seed in seeds:
             draw, verdict = draw_program(framework, seed), "passed"
             try:
                 for test in (check_evaluation, check_resume):
                     test(start, draw, Path(folder, f"{framework}-{seed}"))
             except AssertionError as error:
-                verdict, failed = f"FAILED: {error}; {draw}", True
+                failed.append(verdict := f"FAILED: {error}; {draw}")
             if dist.get_rank() == 0:
                 print(f"{framework} {seed} {verdict}", flush=True)
     dist.barrier()
-    sys.exit(failed)
+    return failed
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    warnings.simplefilter("ignore")
+    dist.init_process_group()
+    first, count = map(int, sys.argv[3:])
+    sys.exit(bool(run(sys.argv[1], sys.argv[2].split(","), range(first, first + count))))

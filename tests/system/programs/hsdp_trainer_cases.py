@@ -200,6 +200,15 @@ def finetune_learns_a_text_with_a_compressor_and_writes_the_model():
     assert (out / "model" / "tokenizer.json").exists()
 
 
+@case
+def the_fsdp2_recipe_and_the_program_of_the_manual():  # last: they make their own process groups
+    dist.destroy_process_group()
+    os.chdir(FOLDER)
+    import recipe_cases
+
+    recipe_cases.fsdp2(recipe_cases.PROGRAMS["FSDP2"])
+
+
 if __name__ == "__main__":
     make("first")
     gc.freeze()  # Trainer collects garbage in every train()

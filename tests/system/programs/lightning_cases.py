@@ -18,6 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import generated
 import lightning
 import pytest
 import torch
@@ -362,7 +363,6 @@ def loaders():
     at = STEPS * ACCUMULATE
     stop_and_resume("workers", TOP_K, lambda: DataLoader(DATA, 2, num_workers=1), at)
     stop_and_resume("stream", TOP_K, lambda: DataLoader(Stream(), 2), at, signal.SIGINT)
-    stop_and_resume("stateful", TOP_K, lambda: StatefulDataLoader(DATA, 2), at)
     stop_and_resume("early stream", TOP_K, lambda: DataLoader(Stream(), 2), at, kind=Scheduled)
     stop_and_resume("early state", TOP_K, lambda: StatefulDataLoader(DATA, 2), at, kind=Scheduled)
     stop_and_resume("steps", TOP_K, lambda: None, at, max_epochs=-1, max_steps=2 * STEPS + 1)
@@ -391,6 +391,9 @@ def history():
                 change(str(older))
     with mock.patch.object(attempts, "own", old._replace(id="new")):
         assert last_checkpoint(trainer) == str(newest) and not list(root.glob(".tmp-*"))
+    for path in older, newest:  # as when last.ckpt is written again
+        append_history(str(root), str(path))
+        assert last_checkpoint(trainer) == str(path)
     for size in (newest.stat().st_size - 1, 10, 0):
         os.truncate(newest, size)
         assert last_checkpoint(trainer) == str(older)
@@ -444,6 +447,10 @@ def other_batch_size():
     path = out / backend / "sizes" / "unused.ckpt"
     seen = fit("sizes", Module(), {}, DataLoader(DATA, 1), ckpt_path=path).lightning_module.seen
     assert [epoch for epoch, _ in seen] == [1] * (48 // SIZE)
+    fit("within", Module(), {}, callbacks=[SaveAt(3)], max_steps=4)  # after 6 batches of 2
+    path = out / backend / "within" / "unused.ckpt"
+    seen = fit("within", Module(), {}, DataLoader(DATA, 4), ckpt_path=path).lightning_module.seen
+    assert [epoch for epoch, _ in seen].count(0) == 12 // SIZE - 2  # batch 3 is within a step
 
 
 def warns(text):
@@ -619,6 +626,10 @@ def unusual_positions():
     assert [epoch for epoch, _ in fit("ending", Ending(), {}).model.seen] == [1, 1]
 
 
+def stateful_loader():
+    stop_and_resume("stateful", TOP_K, lambda: StatefulDataLoader(DATA, 2), STEPS * ACCUMULATE)
+
+
 def combined_loaders():
     class Joined(Module):
         def training_step(self, batch, index):
@@ -710,6 +721,10 @@ def resume_on_other_ranks():
     after = fit("ranks", Module(), DILOCO, callbacks=[Check()]).lightning_module.seen
     first_epoch = [sample for epoch, batch in before + after if epoch == 0 for sample in batch]
     assert before and sorted(first_epoch) == list(range(48))
+
+
+def generated_programs():
+    assert not generated.run(out / "generated", ["loop", "ddp", "lightning"], range(3))
 
 
 if __name__ == "__main__":

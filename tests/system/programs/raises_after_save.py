@@ -13,11 +13,9 @@ import mpitrain as mt
 
 comm = mt.init()
 model = torch.nn.Linear(4, 4)
-optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
 with mt.Checkpoints(sys.argv[1]) as checkpoints:
     for step in range(1, 5):
-        model(torch.ones(4)).sum().backward()
-        optimizer.step()
+        comm.all_reduce(torch.ones(4))
         if step == 2:
             path = Path(checkpoints.save(step, model=model, blocking=False))
             while not path.exists():  # a slow writer would let the others report a deadlock first

@@ -201,7 +201,8 @@ def tensorboard(source):
     assert_close(weights(start_dense(source)), plain_torch())
 
 
-os.chdir(sys.argv[1])
-for title in sys.argv[2:]:
-    globals()[title.split()[0].lower()](PROGRAMS[title])
-    print(f"recipe passed: {title}", flush=True)
+if __name__ == "__main__":
+    os.chdir(sys.argv[1])
+    for title in sys.argv[2:]:
+        globals()[title.split()[0].lower()](PROGRAMS[title])
+        print(f"recipe passed: {title}", flush=True)

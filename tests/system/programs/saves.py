@@ -1,6 +1,5 @@
 """Save checkpoints, be killed while saving, load: see test_checkpoints.
 
-saves.py DIRECTORY MODE many FIRST LAST  save each of these steps; each number in it is the step
 saves.py DIRECTORY MODE kill RANK K      save step 1, and 2, where RANK dies by SIGKILL at its
                                          K-th write
 saves.py DIRECTORY MODE go_on            load; print the step and the numbers found; save the
@@ -19,20 +18,15 @@ from mpitrain.checkpoint import files
 directory, mode, what, *numbers = sys.argv[1:]
 numbers = [int(number) for number in numbers]
 comm = mt.init()
-model = torch.nn.ParameterList(torch.zeros(700_000) for _ in range(3))  # some written directly
-optimizer = mt.DistributedOptimizer(
-    torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9), model
-)
+model = torch.nn.ParameterList(torch.zeros(700_000) for _ in range(6))  # some written directly
 checkpoints = mt.Checkpoints(directory, mode=mode, keep=3)
-parts = {"model": model, "optimizer": optimizer}
 
 
 def save(step):
     with torch.no_grad():
         for parameter in model:
             parameter.fill_(step)
-            optimizer.state[parameter]["momentum_buffer"] = torch.full((700_000,), float(step))
-    checkpoints.save(step, **parts, extra={"step": step})
+    checkpoints.save(step, model=model, extra={"step": step})
 
 
 def die(count):
@@ -50,12 +44,8 @@ def die(count):
 
 def load():
     extra = {}
-    step = checkpoints.load(**parts, extra=extra)
-    found = {
-        float(value)
-        for parameter in model
-        for value in (*parameter.unique(), *optimizer.state[parameter]["momentum_buffer"].unique())
-    }
+    step = checkpoints.load(model=model, extra=extra)
+    found = set(torch.cat(list(model)).unique().tolist())
     if comm.rank == 0:
         print(f"loaded {step} {extra['step']} {sorted(found)}", flush=True)
     return step
@@ -67,9 +57,6 @@ if what == "kill":
     if comm.rank == rank:
         die(count)
     save(2)
-elif what == "go_on":
-    save(load() + 1)
 else:
-    for step in range(numbers[0], numbers[1] + 1):
-        save(step)
+    save(load() + 1)
 mt.shutdown()

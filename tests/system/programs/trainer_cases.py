@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 import accelerate
+import generated
 import pytest
 import torch
 import torch.distributed as dist
@@ -496,6 +497,9 @@ def evaluations_and_the_best_model_see_equal_replicas():
         saved = Model()
         saved.load_state_dict(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
         assert torch.equal(best, flat(saved))
+    trained(trainer := make("falling", **options | {"greater_is_better": False}), **DILOCO)
+    assert trainer.state.best_global_step > 2
+    assert "mpitrain" in torch.load(f"{trainer.state.best_model_checkpoint}/optimizer.pt")
 
 
 @case
@@ -588,6 +592,11 @@ def unusable_configurations_are_refused():
         train(trainer)
     with pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True"):
         train(make("refused", use_cpu=False))
+
+
+@case
+def generated_programs_are_not_changed_by_evaluations_and_stops():
+    assert not generated.run(FOLDER / "generated", ["trainer"], range(3))
 
 
 def save_for_other_ranks():
