@@ -23,7 +23,7 @@ TRAINING = [
 
 class Command(NamedTuple):
     seconds: int  # the time limit
-    ranks: int  # that usually run at once
+    ranks: int  # that usually run at once; with 0, it uses only the time in which tests wait
     line: str
 
 
@@ -42,8 +42,8 @@ COMMANDS = {
     "pytest-training": Command(900, 1, " ".join(["pytest", *TRAINING])),
     "pytest": Command(900, 1, " --ignore=".join(["pytest", *TRAINING])),
     "mpirun": Command(1200, 2, "mpirun -n 2 python -m pytest --with-mpi"),
-    "pure": Command(1800, 1, f"python {PYTEST} tests/pure tests/test_architecture.py"),
-    "system": Command(1800, 2, f"python {PYTEST} tests/system"),
+    "pure": Command(3000, 1, f"python {PYTEST} tests/pure tests/test_architecture.py"),
+    "system": Command(3000, 2, f"python {PYTEST} tests/system"),
     **{str(n): on_ranks(n, "tests/mpi") for n in range(1, 9)},
     **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
     "cluster": Command(900, 4, f"python {PYTEST} tests/cluster"),
@@ -56,6 +56,8 @@ COMMANDS = {
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
     **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
+    "check": Command(1500, 0, "make --keep-going check docs"),
+    "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
     "lowest": Command(2400, 4, "tests/lowest_versions.sh"),
 }
 
@@ -98,30 +100,32 @@ CI = [  # after TEST
     Stage(
         Suite("slurm", "not (rare or only_old_slurm)"),
         Suite("pure", LONG),
+        Suite("check"),
+        Suite("gpu-packages"),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1330,
-    ),
-    Stage(
-        Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
-        Suite("system", f"{LONG} and (exits or faults)"),
-        Suite("rdma", "not rare"),
-        Suite("system", f"{LONG} and frameworks"),
-        Suite("system", "each_mpi and not rare", "openmpi"),
-        Suite("gpu-programs"),
-        seconds=1800,
+        seconds=1400,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
-        Suite("2", f"{LONG} and not fsdp"),
+        Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
         Suite("3", "many_ranks and not rare", "openmpi"),
-        Suite("3", "odd_ranks and not rare", variable=PYTHON),
-        Suite("4", "four_ranks and not rare"),
+        Suite("3", "odd_ranks and not long", variable=PYTHON),
+        Suite("4", "four_ranks and (fsdp or not long) and not rare"),
         Suite("cluster", "not rare"),
         Suite("gpu-2", OVER_MPI),
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
-        seconds=780,
+        Suite("rdma", "not rare"),
+        seconds=1300,
         ranks=1,
+    ),
+    Stage(
+        Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
+        Suite("system", f"{LONG} and (exits or faults)"),
+        Suite("gpu-programs"),
+        Suite("system", f"{LONG} and frameworks"),
+        Suite("system", "each_mpi and not rare", "openmpi"),
+        seconds=1300,
     ),
 ]
 

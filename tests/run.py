@@ -8,6 +8,7 @@ A suite fails if a test fails, if it or its stage does not end in time, or if no
 output and its JUnit report, with every duration and the reason for each skip, are in build/tests/.
 """
 
+import contextlib
 import os
 import re
 import signal
@@ -105,6 +106,7 @@ class Run:
                 stdout=log if self.quiet else None,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
+                preexec_fn=None if self.suite.command.ranks else lower_priority,
             )
 
     def has_ended(self):
@@ -145,6 +147,12 @@ class Run:
         if self.failures and self.process:
             print(self.log.read_text(errors="replace"), end="")
         print(f"--- {self.suite}: {format_counts(self.counts)} in {self.seconds:.0f} s", flush=True)
+
+
+def lower_priority():
+    os.nice(19)
+    with contextlib.suppress(OSError):  # Linux may divide the cores among sessions first
+        Path("/proc/self/autogroup").write_text("19")
 
 
 def environment(suite):

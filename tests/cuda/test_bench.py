@@ -1,5 +1,7 @@
 """`mpitrain bench --device gpu`: what it times leaves the right result, and is told as it is."""
 
+import shlex
+
 import pytest
 
 from mpitrain.cli.bench import contenders, limits, measure, models, peers, step
@@ -42,19 +44,8 @@ def test_a_step_is_timed_beside_ddp_and_all_ways_hold_the_same_model(
     monkeypatch.setitem(models.MODELS, "gpt_small", (models.gpt, sizes))
     chosen = step.check(
         [
-            "step",
-            "--device",
-            "gpu",
-            "--model",
-            "gpt_small",
-            "--rounds",
-            "1",
-            "--steps",
-            "1",
-            "--schedule",
-            "dear",
-            "--bucket-bytes",
-            "4M",
+            *shlex.split("step --device gpu --model gpt_small --rounds 1 --steps 1"),
+            *shlex.split("--schedule dear --bucket-bytes 4M"),
         ]
     )
     text = step.compared(chosen, comm, {"when": "", "how": "", "where": ""})

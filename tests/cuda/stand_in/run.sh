@@ -33,6 +33,7 @@ if ! grep -qsxF "${packages[*]}" "$environment/.installed"; then
     echo "installing torch for CUDA and other packages into $environment: minutes" >&2
     test -e "$python" || "${PYTHON:-python3}" -m venv "$environment"
     "${pip[@]}" install --no-compile -c <(grep -v '^torch==' constraints.txt) "${packages[@]}"
+    env -u PYTHONDONTWRITEBYTECODE "$python" -c 'import lightning, transformers.trainer'  # compiles
     echo "${packages[*]}" >"$environment/.installed"
 fi
 [[ ${1:-} != --packages ]] || exit 0
