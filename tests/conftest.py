@@ -4,6 +4,7 @@ Without a path, pytest runs the quick tests that need no root: those of tests/mp
 else those of tests/pure and tests/system. The other folders run only if they are named.
 """
 
+import contextlib
 import gc
 import os
 import secrets
@@ -13,13 +14,14 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+import listing
 import pytest
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
 TESTS = Path(__file__).parent
-os.environ["PYTHONPATH"] = os.pathsep.join(  # see its sitecustomize.py
-    filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "support" / "startup")])
-)
+STARTUP = Path(listing.__file__).with_name("startup")  # for this process and its children
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), str(STARTUP)]))
+exec((STARTUP / "sitecustomize.py").read_text(), {})
 RARE_FOLDERS = [TESTS / "torch", TESTS / "torture"]
 # Each process has its own. By default all ranks and suites would clean up one shared directory,
 # and pytest fails if two of them remove its link `pytest-current` at once.
@@ -88,6 +90,28 @@ def pytest_report_teststatus(report):
         errors = [line for line in report.longreprtext.splitlines() if line.startswith("E ")]
         return "failed", "\n".join([f"F {report.nodeid}", *errors[:10], ""]), "FAILED"
     return None
+
+
+@pytest.fixture(scope="module", autouse=True)
+def small_heap():
+    """Later collections skip what this module leaves, such as pytest's reports."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def shared_lister():
+    with contextlib.closing(listing.Lister()) as lister:
+        yield lister
+
+
+@pytest.fixture(autouse=True)
+def quick_listing(monkeypatch, shared_lister):
+    """test_damage.py and the programs of the system tests use the real listing process."""
+    if "mpitrain.checkpoint.checkpoints" in sys.modules:
+        for module in ("opening", "checkpoints"):
+            monkeypatch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
 
 
 @pytest.fixture(scope="session")

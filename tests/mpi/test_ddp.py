@@ -482,6 +482,7 @@ def test_mistakes_are_named(gloo):
         (lambda: mt.register_compression(model, "int8", scaler=2.0), "scaler=2.0"),
         (lambda: mt.register_synchronizer(model, "local_sgd", optimizer), "plain torch optimizer"),
         (lambda: mt.register_synchronizer(model, optimizer, "ssp"), "replaces optimizer.step"),
+        (lambda: mt.register_compression(model, "int8", replicas=gloo), "is for FSDP2 models"),
         (lambda: mt.register_synchronizer(model, optimizer, Delegating()), "replaces optimizer"),
         (lambda: mt.register_synchronizer(model, head, "diloco"), "lacks parameter '0.weight'"),
         (lambda: mt.register_synchronizer(model, foreign, "diloco"), "DDP does not synchronize"),

@@ -525,6 +525,7 @@ class WholeMatrices(mt.PowerSGD):
 def test_mistakes_are_refused(mesh, meshes):
     divided = shard(Net(), meshes(shards=1))
     divided.set_gradient_divide_factor(1)
+    frozen = shard(Net().requires_grad_(False), mesh)
     with torch.device("meta"):
         empty = Net()
     model, _, state = build(mesh, "int8")
@@ -536,6 +537,7 @@ def test_mistakes_are_refused(mesh, meshes):
         (lambda: build(mesh, None, mt.LocalSGD(waiting=0.1)), "leave out between, waits, waiting"),
         (lambda: build(mesh, None, mt.DiLoCo(between="nodes")), "leave out between"),
         (lambda: mt.register_compression(shard(empty, mesh), "int8"), "to_empty"),
+        (lambda: mt.register_compression(frozen, "int8"), "unfreeze first"),
         (lambda: mt.register_compression(divided, "int8"), "scale the loss instead"),
         (lambda: mt.register_compression(model, "int8"), "has a method already"),
         (lambda: state.load_state_dict(foreign), "shard 7 of 8"),

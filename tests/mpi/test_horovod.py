@@ -132,6 +132,35 @@ def test_broadcast_alltoall_reducescatter(rank, size):
     ]
 
 
+def test_gradients_of_broadcast_and_alltoall(rank, size):
+    x, y = (torch.ones(size, requires_grad=True) for _ in range(2))
+    ((hvd.broadcast(x, 0) + hvd.alltoall(y)) * (rank + 1)).sum().backward()
+    assert x.grad.tolist() == [(size + 1) / 2 * (rank == 0)] * size
+    assert y.grad.tolist() == list(range(1, size + 1))
+
+
+def test_in_place_forms_and_polling(rank, size):
+    assert hvd.broadcast_(x := torch.tensor([rank + 1.0]), size - 1) is x and x.item() == size
+    handles = hvd.allreduce_async_(x, op=hvd.Sum), hvd.reducescatter_async(torch.ones(size))
+    while not all(map(hvd.poll, handles)):
+        pass
+    assert [hvd.synchronize(handle).item() for handle in handles] == [size * size, 1] == [x, 1]
+
+
+def test_wrong_calls_are_named(size):
+    x = torch.ones(size + 1)
+    for call, words in [
+        (lambda: hvd.allreduce(x, average=True, op=hvd.Sum), "give only op"),
+        (lambda: hvd.allreduce(x, op="sum"), "choose one of"),
+        (lambda: hvd.alltoall(x, splits=[1] * size), "splits="),
+        (lambda: hvd.sparse_allreduce_async(x, "x", hvd.Sum), "sparse"),
+        (lambda: hvd.add_process_set([0, 0]), "distinct ranks"),
+        (lambda: hvd.init(process_sets=5), "list of ProcessSets"),
+    ]:
+        with pytest.raises(UsageError, match=words):
+            call()
+
+
 def test_a_process_set(rank, size):
     ends = hvd.add_process_set([0, size - 1])
     if ends.included():
@@ -242,6 +271,8 @@ def test_the_wrapped_optimizer_is_one_of_its_kind():
         ({"op": hvd.Max}, "op='Max'"),
         ({"backward_passes_per_step": 0}, "at least 1"),
         ({"named_parameters": []}, "lacks 4"),
+        ({"named_parameters": [torch.ones(1)]}, "pairs"),
+        ({"named_parameters": [("a", torch.ones(1))] * 2}, "'a' twice"),
         ({"op": hvd.Sum, "gradient_predivide_factor": 2.0}, "part of an average"),
     ],
 )
@@ -250,6 +281,7 @@ def test_options_that_cannot_be_meant(options, said):
         hvd.DistributedOptimizer(torch.optim.SGD(net().parameters(), lr=0.1), **options)
 
 
+@pytest.mark.many_ranks
 def test_a_process_set_from_a_communicator(comm, rank, size):
     from mpi4py import MPI
 

@@ -203,7 +203,6 @@ def blocked(communicators):
     return [several for several in communicators if hierarchical.blocks(several.nodes)]
 
 
-@pytest.mark.few(3)
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.bfloat16, torch.int32])
 def test_reduce_scatter_by_stages_leaves_each_rank_its_chunk(comm, communicators, dtype):

@@ -1,14 +1,9 @@
 """Damaging checkpoints, and asking what a reader makes of them. Not tests themselves."""
 
-import json
 import os
-import subprocess
-import sys
-import threading
 import zlib
 from array import array
 
-import pytest
 import torch
 from checkpoint_ranks import together
 
@@ -36,74 +31,6 @@ def sample(path, mode="shared", size=2):
     """Save a small run; return the path of the checkpoint."""
     run = parts()
     return together(size, lambda comm: Checkpoints(path, mode=mode, comm=comm).save(3, **run))[0]
-
-
-@pytest.fixture(scope="session")
-def shared_lister():
-    """One for all modules that import this."""
-    yield LISTER
-    LISTER.close()
-
-
-@pytest.fixture(autouse=True)
-def quick_listing(monkeypatch, shared_lister):
-    """List all files in one process: import this into a module whose tests open many."""
-    for module in ("opening", "checkpoints"):
-        monkeypatch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
-
-
-class Lister:
-    """Lists files as `opening` does, in one process for many files; a crash starts another."""
-
-    def __init__(self):
-        self.process, self.crashes, self.lock = None, 0, threading.Lock()
-
-    def start(self, path):
-        """Do nothing: it starts by itself."""
-
-    def __call__(self, path, name):
-        with self.lock:
-            return self.listed(path, name)
-
-    def listed(self, path, name):
-        if self.process is None:
-            code = (
-                "import sys, json; sys.path[:] = json.loads(sys.argv[1])\n"
-                "import io\nfrom mpitrain.checkpoint import opening\n"
-                "for line in sys.stdin:\n"
-                "    sys.stdout, out = io.StringIO(), sys.stdout\n"
-                "    opening.main(json.loads(line))\n"
-                "    sys.stdout, text = out, sys.stdout.getvalue()\n"
-                "    print(text, flush=True)\n"
-            )
-            self.process = subprocess.Popen(
-                [sys.executable, "-c", code, json.dumps(sys.path)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-                text=True,
-            )
-        self.process.stdin.write(json.dumps(path) + "\n")
-        self.process.stdin.flush()
-        line = self.process.stdout.readline()
-        if not line:
-            self.close()
-            self.crashes += 1
-            raise errors.Damaged(f"{name}: the process that listed it died")
-        reply = json.loads(line)
-        if "error" in reply:
-            raise getattr(errors, reply["error"])(f"{name}: {reply['text']}")
-        return reply
-
-    def close(self):
-        if self.process is not None:
-            self.process.stdin.close()
-            self.process.wait()
-            self.process.stdout.close()
-            self.process = None
-
-
-LISTER = Lister()
 
 
 def content(path, lister):

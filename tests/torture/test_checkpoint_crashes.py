@@ -15,7 +15,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from checkpoint_damage import Lister, content
+from checkpoint_damage import content
+from listing import Lister
 
 from mpitrain.checkpoint.directory import Directory
 from mpitrain.checkpoint.layout import step_of

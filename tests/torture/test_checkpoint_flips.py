@@ -6,7 +6,8 @@ import shutil
 import time
 
 import pytest
-from checkpoint_damage import Lister, content, flips, parts_of, reseal, sample
+from checkpoint_damage import content, flips, parts_of, reseal, sample
+from listing import Lister
 
 from mpitrain.errors import CheckpointError
 

@@ -13,7 +13,6 @@ from unittest import mock
 
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 from patience import PATIENCE, until
 

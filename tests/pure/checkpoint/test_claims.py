@@ -7,7 +7,6 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import steps_in
 
 from mpitrain.checkpoint import Checkpoints, ranks

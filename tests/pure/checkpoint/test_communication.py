@@ -4,7 +4,6 @@ import h5py
 import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints

@@ -13,16 +13,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from checkpoint_damage import (  # noqa: F401
-    content,
-    flips,
-    parts,
-    parts_of,
-    quick_listing,
-    reseal,
-    sample,
-    shared_lister,
-)
+from checkpoint_damage import content, flips, parts, parts_of, reseal, sample
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints, opening
@@ -30,7 +21,7 @@ from mpitrain.errors import CheckpointError, Damaged, Unreadable
 
 
 @pytest.fixture
-def lister(shared_lister):  # noqa: F811
+def lister(shared_lister):
     shared_lister.crashes = 0
     return shared_lister
 

@@ -3,7 +3,6 @@
 import h5py
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 from checkpoint_runs import bits, small_blocks  # noqa: F401
 
@@ -94,3 +93,20 @@ def test_one_row_of_an_embedding_table_is_found(tmp_path, monkeypatch):
     ranks[1]["model"].weight[7] = 2
     with h5py.File(save(tmp_path, ranks)) as file:
         assert list(file["per_rank/tensors/model/weight"][:, 7, 3]) == [1, 2]
+
+
+def test_each_rank_gets_the_extra_state_of_its_model_back(tmp_path):
+    class Counting(torch.nn.Module):
+        count = 0
+
+        def get_extra_state(self):
+            return self.count
+
+        def set_extra_state(self, state):
+            self.count = state
+
+    saved, loaded = ([{"model": Counting()} for _ in range(2)] for _ in range(2))
+    saved[1]["model"].count = 7
+    save(tmp_path, saved)
+    together(2, lambda comm: Checkpoints(tmp_path, comm=comm).load(**loaded[comm.rank]))
+    assert [parts["model"].count for parts in loaded] == [0, 7]

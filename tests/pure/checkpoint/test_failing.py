@@ -5,7 +5,6 @@ import threading
 
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import ThreadComm, together
 from checkpoint_runs import (
     Run,

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 from patience import PATIENCE
 

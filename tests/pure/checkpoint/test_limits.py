@@ -6,7 +6,6 @@ import subprocess
 import sys
 
 import pytest
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import Run, loaded, saved, steps_in
 from patience import PATIENCE
 

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from methods import optimizer_for
 
 import mpitrain as mt

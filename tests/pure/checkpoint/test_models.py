@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints, names

@@ -8,7 +8,6 @@ import h5py
 import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints, convert
@@ -121,22 +120,17 @@ def test_convert_keeps_it_or_refuses(tmp_path):
 
 
 def test_a_dict_is_loaded_in_place(tmp_path):
+    tensors = {"a": torch.ones(2), "b": torch.full((2,), 2.0), "c": torch.ones(1)}
     Checkpoints(tmp_path).save(
-        1,
-        state={
-            "sums": {
-                "losses": [1, 2],
-                "by epoch": {0: [3]},
-                "a": torch.ones(2),
-                "b": torch.full((2,), 2.0),
-            }
-        },
+        1, state={"sums": {"losses": [1, 2], "by epoch": {0: [3]}, **tensors}}
     )
     losses, tensor = [], torch.zeros(2)
     sums = {"losses": losses, "by epoch": defaultdict(list), "a": tensor, "b": tensor, "stale": 0}
+    sums["c"] = torch.zeros(3)
     Checkpoints(tmp_path).load(state={"sums": sums})
     assert (losses, tensor.tolist(), sums["b"].tolist()) == ([1, 2], [1, 1], [2, 2])
     assert (sums["by epoch"][0], sums["by epoch"][1]) == ([3], []) and "stale" not in sums
+    assert sums["c"].tolist() == [1]
 
 
 def test_an_object_without_state_is_reported(tmp_path):

@@ -5,7 +5,6 @@ import os
 import threading
 
 import pytest
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 from checkpoint_runs import (
     Run,
@@ -45,6 +44,14 @@ def test_the_newest_two_that_verify_are_never_removed(tmp_path):
     saved(tmp_path, run, 7, keep=1)
     saved(tmp_path, run, 8, keep=1)
     assert steps_in(tmp_path) == [7, 8]
+
+
+def test_nothing_is_pruned_while_no_checkpoint_verifies(tmp_path):
+    for step in range(1, 5):
+        path = saved(tmp_path, Run(), step, keep=None)
+        flip(path, offset_of(path, "model/0.weight"))
+    inspect.main(["prune", str(tmp_path), "--keep", "1"])
+    assert steps_in(tmp_path) == [1, 2, 3, 4]
 
 
 def test_damage_behind_the_newest_keeps_the_older_sound_one(tmp_path):

@@ -8,7 +8,6 @@ import h5py
 import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import bits
 from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel

@@ -13,7 +13,6 @@ from pathlib import Path
 import h5py
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_runs import flip, offset_of, small_blocks, steps_in  # noqa: F401
 
 import mpitrain as mt

@@ -6,7 +6,6 @@ from itertools import combinations
 import numpy
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints, rng
@@ -61,6 +60,16 @@ def loaded(path, size):
 @pytest.mark.parametrize("size", [1, 3])
 def test_every_kind_of_generator_goes_on_where_it_was_on_every_rank(tmp_path, size):
     assert saved(tmp_path, size) == loaded(tmp_path, size)
+
+
+def test_draws_between_the_load_and_the_loop_are_undone(tmp_path):
+    checkpoints, sampler, noise = Checkpoints(tmp_path), Sampler(4, 1), random.Random(1)
+    checkpoints.add_stream("noise", noise)
+    next(iter(sampler))
+    checkpoints.save(1, data=sampler)
+    checkpoints.load(data=sampler)
+    first = noise.random()
+    assert [noise.random() for _ in sampler.epochs(1) for _ in sampler.batches(sampler)][0] == first
 
 
 @pytest.mark.parametrize("before, after", [(2, 4), (3, 1), (1, 3)])

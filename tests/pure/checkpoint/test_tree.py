@@ -84,6 +84,8 @@ def test_one_tensor_under_two_names_is_held_once():
     document = encode({"a": weight, "b": weight, "c": weight.clone()}, "/model", tensors)
     assert document["a"] == document["b"] != document["c"]
     assert list(tensors) == ["/model/a", "/model/c"]
+    plain, transposed = encode([square := torch.ones(2, 2), square.T], "/extra", tensors)
+    assert plain != transposed
 
 
 @pytest.mark.parametrize(

@@ -212,19 +212,7 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
     fake.DistributedOptimizer = wrap
     monkeypatch.setitem(sys.modules, "horovod", ModuleType("horovod"))
     monkeypatch.setitem(sys.modules, "horovod.torch", fake)
-    made = bench_ways.made(
-        SimpleNamespace(
-            model="mlp",
-            schedules=[],
-            methods=[],
-            peers=["horovod"],
-            device="cpu",
-            pauses=None,
-            slow=1.0,
-            optimizer="sgd",
-        ),
-        SimpleNamespace(rank=0, size=1),
-    )
+    made = ways_with_horovod()
     assert [way.name for way in made] == ["alone", "no_exchange", "horovod"]
     names = sorted(name for name, _ in made[-1].model.named_parameters())
     assert calls == ["init", ("broadcast", names), ("wrap", names)]
@@ -233,21 +221,15 @@ def test_horovod_is_used_if_it_can_be_imported(monkeypatch):
 @pytest.mark.long
 def test_horovod_is_left_out_with_a_word_if_it_cannot(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "horovod", None)
-    made = bench_ways.made(
-        SimpleNamespace(
-            model="mlp",
-            schedules=[],
-            methods=[],
-            peers=["horovod"],
-            device="cpu",
-            pauses=None,
-            slow=1.0,
-            optimizer="sgd",
-        ),
-        SimpleNamespace(rank=0, size=1),
-    )
+    made = ways_with_horovod()
     assert [way.name for way in made] == ["alone", "no_exchange"]
     assert "horovod: left out" in capsys.readouterr().out
+
+
+def ways_with_horovod():
+    args = SimpleNamespace(model="mlp", schedules=[], methods=[], peers=["horovod"], device="cpu")
+    args.pauses, args.slow, args.optimizer = None, 1.0, "sgd"
+    return bench_ways.made(args, SimpleNamespace(rank=0, size=1))
 
 
 @pytest.mark.parametrize(

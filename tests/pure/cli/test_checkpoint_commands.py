@@ -8,7 +8,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from checkpoint_damage import parts, quick_listing, shared_lister  # noqa: F401
+from checkpoint_damage import parts
 from checkpoint_ranks import together
 from safetensors.torch import load_file
 

@@ -1,6 +1,7 @@
 """`mpitrain compare`: pictures that are told, times against closed forms, what it refuses."""
 
 import json
+import shlex
 import sys
 from math import log, nan
 from types import ModuleType, SimpleNamespace
@@ -97,18 +98,8 @@ def test_the_model_that_is_trained_is_timed():
 def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
     pytest.importorskip("matplotlib")
     words = [
-        "compare",
-        "--task",
-        "digits",
-        "--methods",
-        "dense,int8",
-        "-n",
-        "1..4",
-        "--steps",
-        "2",
-        "--seeds",
-        "1",
-        "--links",
+        *shlex.split("compare --task digits --methods dense,int8 -n 1..4 --steps 2"),
+        *shlex.split("--seeds 1 --links"),
         "1 Gbit/s, 50 us",
         "--plot",
         str(tmp_path / "a.svg"),
@@ -146,20 +137,8 @@ def test_what_is_done_for_speed_changes_no_bit(method):
 @pytest.mark.long
 def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
     words = [
-        "compare",
-        "--methods",
-        "dense,int8",
-        "-n",
-        "2",
-        "--steps",
-        "3",
-        "--seeds",
-        "1",
-        "--width",
-        "16",
-        "--context",
-        "16",
-        "--runs",
+        *shlex.split("compare --methods dense,int8 -n 2 --steps 3 --seeds 1 --width 16"),
+        *shlex.split("--context 16 --runs"),
     ]
     assert main([*words, str(tmp_path / "one")]) == 0
     monkeypatch.setattr(pool, "MIN_WORK", 0)
@@ -180,16 +159,7 @@ def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
 
     monkeypatch.setattr(command, "train", train)
     words = [
-        "compare",
-        "--task",
-        "digits",
-        "--methods",
-        "dense",
-        "-n",
-        "2",
-        "--steps",
-        "2",
-        "--runs",
+        *shlex.split("compare --task digits --methods dense -n 2 --steps 2 --runs"),
         str(tmp_path / "runs"),
     ]
     assert main(words) == 130
@@ -285,18 +255,9 @@ def test_many_methods_are_drawn_as_a_table(tmp_path):
     assert (
         main(
             [
-                "compare",
-                "--task",
-                "digits",
-                "--methods",
+                *shlex.split("compare --task digits --methods"),
                 f"dense,{methods}",
-                "-n",
-                "1..2",
-                "--steps",
-                "1",
-                "--seeds",
-                "1",
-                "--plot",
+                *shlex.split("-n 1..2 --steps 1 --seeds 1 --plot"),
                 str(tmp_path / "a.svg"),
             ]
         )

@@ -9,7 +9,6 @@ import threading
 
 import pytest
 import torch
-from checkpoint_damage import quick_listing, shared_lister  # noqa: F401
 from stopped import Place
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader

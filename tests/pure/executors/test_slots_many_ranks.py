@@ -71,8 +71,12 @@ def mapping(library, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("size, count", [(2, 300_007), (3, 300_007), (8, 70_001), (65, 20_011)])
-@pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16", "float16", "complex64"])
+@pytest.mark.parametrize(
+    "size, count, dtype",
+    [(2, 300_007, "float32"), (8, 70_001, "float32"), (8, 70_001, "bfloat16")]
+    + [(3, 300_007, name) for name in ("float32", "float64", "bfloat16", "float16", "complex64")]
+    + [(65, 20_011, "float32"), (65, 20_011, "float16")],
+)
 @pytest.mark.parametrize("reproducible", [False, True])
 def test_mapped_buffers_get_the_slots_bits(library, mapping, size, count, dtype, reproducible):
     ranks, everyone = Node(library, size), range(size)

@@ -9,6 +9,7 @@ from mpitrain import LocalSGD
 from mpitrain.comm.threaded import run
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
+from mpitrain.synchronizers.optimizer_state import get_hyperparameters, override_hyperparameters
 
 SIZE = 3
 
@@ -168,3 +169,14 @@ def test_parameters_that_came_later_are_refused():
             steps(comm, change)
 
     run(SIZE, program)
+
+
+def test_a_rank_borrows_the_tensors_and_tuples_of_another_for_a_step():
+    own, other = (
+        torch.optim.Adam([torch.ones(1)], torch.tensor(x), betas=(x, 0.5)) for x in (0.25, 0.75)
+    )
+    group = own.param_groups[0]
+    with override_hyperparameters(own, get_hyperparameters(other)):
+        assert (group["lr"].item(), group["betas"]) == (0.75, (0.75, 0.5))
+        group["betas"] = (0.1, 0.2)
+    assert (group["lr"].item(), group["betas"]) == (0.25, (0.1, 0.2))

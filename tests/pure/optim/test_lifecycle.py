@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from methods import batch, loss_of, network, optimizer_for, sgd, values
+from methods import batch, loss_of, network, optimizer_for, sgd, trained, values
 from patience import PATIENCE, until
 
 import mpitrain as mt
@@ -294,6 +294,49 @@ def test_every_method_keeps_its_state_and_trains_an_added_group(options):
     found = run(SIZE, program)
     assert all(torch.equal(each, found[0]) for each in found)
     until(lambda: threading.active_count() <= threads)
+
+
+@pytest.mark.parametrize("name", ["backup", "cocod", "lasg", "ssp", "stale"])
+def test_a_single_rank_takes_plain_steps(name):
+    def program(wrap, ranks):
+        train(net := network(), wrap(sgd(net.parameters()), net), ranks, range(3))
+        return net
+
+    assert_equals_plain_torch(program, size=1, synchronizer=name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", [mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)]), mt.SSP()])
+def test_a_layer_that_is_unfrozen_within_a_round_trains(method):
+    def program(comm, frozen):
+        net = network()
+        net[0].requires_grad_(not frozen)
+        groups = [{"params": net[0].parameters(), "lr": 0.0}, {"params": net[2].parameters()}]
+        opt = mt.DistributedOptimizer(torch.optim.SGD(groups, 0.1), net, comm, synchronizer=method)
+        train(net, opt, [comm.rank], range(3))
+        net[0].requires_grad_(True)
+        opt.param_groups[0]["lr"], opt.param_groups[1]["lr"] = 0.1, 0.0
+        train(net, opt, [comm.rank], range(3, 7))
+        opt.close()
+        assert not torch.allclose(net[0].bias, network()[0].bias)
+        return values(net[2])
+
+    network()
+    found, expected = (run(SIZE, lambda comm, x=x: program(comm, x)) for x in (True, False))
+    assert all(torch.equal(each, found[0]) for each in found)
+    if isinstance(method, mt.Gossip):  # push-sum keeps the mean of the ranks; SSP depends on timing
+        torch.testing.assert_close(found, expected)
+
+
+def test_a_closed_optimizer_is_its_inner_one_and_none_is_pickled():
+    ((_, opt, net),) = trained(1, 1)
+    with pytest.raises(UsageError, match="state_dict"):
+        copy.deepcopy(opt)
+    layout = opt.layout
+    opt.close()
+    opt.zero_grad()
+    assert net[0].weight.grad is None and opt.layout == layout and "SGD" in repr(opt)
+    torch.testing.assert_close(opt.full_state_dict()["state"], opt.inner.state_dict()["state"])
 
 
 @pytest.mark.long

@@ -16,7 +16,13 @@ from optimizer_kinds import (
     Plain,
 )
 
-from mpitrain.optim.updates.shardability import Example, NotShardable, make_example, run_trial
+from mpitrain.optim.updates.shardability import (
+    Example,
+    NotShardable,
+    make_example,
+    run_trial,
+    static_objection,
+)
 
 
 class Shapes(torch.nn.Module):
@@ -185,6 +191,15 @@ def test_random_numbers_in_a_step_are_no_update_in_parts():
     param = torch.nn.Parameter(torch.ones(100))
     with pytest.raises(NotShardable, match="random numbers"):
         run_trial(Noisy([param]), [Example(param.detach(), 0, {})], 5)
+
+
+def test_options_that_hold_parameters_and_an_own_state_dict_prevent_parts():
+    param = torch.nn.Parameter(torch.ones(9))
+    for option, refused in ({"a": 1}, False), ({"a": param}, True), (lambda: param, True):
+        objection = static_objection(Plain([{"params": [param], "option": option}]))
+        assert ("in 'option' of param group 0" in str(objection)) == refused
+    saving = type("Saving", (Plain,), {"state_dict": lambda self: {}})
+    assert static_objection(saving([param])) == "overrides state_dict()"
 
 
 class DecaysMatrices(Plain):

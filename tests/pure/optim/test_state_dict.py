@@ -16,6 +16,7 @@ METHODS = {
     "top_k": {"compressor": mt.TopK(0.1)},
     "power_sgd": {"compressor": "power_sgd"},
     "local_sgd": {"synchronizer": mt.LocalSGD(every=4, start=6)},
+    "growing": {"synchronizer": mt.LocalSGD(every=2, grow=1)},
     "diloco": {"synchronizer": mt.DiLoCo(every=4)},
     "diloco top_k": {"synchronizer": mt.DiLoCo(every=4, fragments=2), "compressor": mt.TopK(0.1)},
     "easgd": {"synchronizer": mt.EASGD(every=3)},

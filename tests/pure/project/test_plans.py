@@ -112,15 +112,19 @@ def test_a_suite_passes_only_if_its_tests_do(
     command = plans.Command(seconds, 1, "python -m pytest test_it.py")
     monkeypatch.setitem(plans.COMMANDS, "mine", command)
     shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(plans.__file__).with_name("support")))
     assert run.main(["mine"]) == ("=== 1 passed" not in expected)
     assert expected in capfd.readouterr().out
 
 
 @pytest.mark.parametrize("passes", [True, False])
-def test_a_run_has_its_own_temporary_directory_and_keeps_it_after_a_failure(tmp_path, passes):
+def test_a_run_has_its_own_temporary_directory_and_keeps_it_after_a_failure(
+    tmp_path, monkeypatch, passes
+):
     source = f"def test(tmp_path):\n    (tmp_path / 'log').touch()\n    assert {passes}"
     (tmp_path / "test_it.py").write_text(source)
     shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(plans.__file__).with_name("support")))
     root = tmp_path / "root"
     root.mkdir()
     command = [sys.executable, "-m", "pytest", "test_it.py"]

@@ -50,8 +50,18 @@ def moved(moves, steps, synchronizer, first=1.0, finish=True):
 def test_an_outer_step_with_momentum_in_numbers():
     for seen in moved([-0.2, -0.4], 2, mt.DiLoCo(every=1)):
         assert seen == pytest.approx([0.601, 0.0319, 0.0319], abs=1e-12)
-    for seen in moved([-0.2, -0.4], 2, mt.DiLoCo(every=1, lr=1, momentum=0.5, nesterov=False)):
-        assert seen == pytest.approx([0.7, 0.25, 0.25], abs=1e-12)  # 0.3, then 0.3 + 0.15
+    for seen in moved([-0.2, -0.4], 2, mt.DiLoCo(every=1, lr=2, momentum=0.5, nesterov=False)):
+        assert seen == pytest.approx([0.4, -0.5, -0.5], abs=1e-12)  # twice 0.3, then 0.3 + 0.15
+
+
+def test_a_request_to_save_shows_in_one_step_only():
+    def request(step, net, opt):
+        opt.comm.control.save |= step == opt.comm.rank == 0
+        seen[opt.comm.rank].append(opt.save_requested)
+
+    seen = [[], []]
+    trained(2, 6, between=request, synchronizer=mt.LocalSGD(every=3))
+    assert seen[0] == seen[1] and sum(seen[0]) == 1
 
 
 def test_a_fragment_that_arrives_late_is_mixed_with_what_a_rank_has():

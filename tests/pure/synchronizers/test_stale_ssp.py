@@ -212,20 +212,23 @@ def test_a_checkpoint_goes_on_to_the_bit(options):
 
 @pytest.mark.parametrize("synchronizer", [mt.Stale(steps=2), mt.SSP()], ids=repr)
 def test_what_is_loaded_is_not_touched_by_what_was_under_way(synchronizer):
-    kept = {}
-
     def load(step, net, opt):
-        if step == 1:
-            kept[opt.comm.rank] = copy.deepcopy(saved(net, opt))
+        if step == 4 and opt.comm.rank:  # so that rank 0 has an update in flight
+            until(lambda: ahead)
         if step == 5:
-            restore(kept[opt.comm.rank], net, opt)
-            kept["then"] = values(net)
+            ahead.append(True)
+            restore(kept, net, opt)
+        if step == 6:
             opt.synchronize()
-            assert torch.equal(values(net), kept["then"])
 
-    trained(2, 6, between=load, synchronizer=synchronizer)
-    for name, value in kept[0]["model"].items():
-        assert not torch.equal(value, network().state_dict()[name])
+    def save(step, net, opt):
+        kept.update(saved(net, opt))
+
+    kept, ahead = {}, []
+    trained(2, 1, between=save, synchronizer=synchronizer)
+    found = trained(2, 7, between=load, synchronizer=synchronizer)
+    expected = trained(2, 1, between=load, first=6, state=kept, synchronizer=synchronizer)
+    assert torch.equal(found[0][0], expected[0][0])
 
 
 def test_an_overflow_is_left_out_of_the_mean():
