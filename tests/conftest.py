@@ -107,11 +107,13 @@ def shared_lister():
 
 
 @pytest.fixture(autouse=True)
-def quick_listing(monkeypatch, shared_lister):
+def quick_listing(shared_lister):
     """test_damage.py and the programs of the system tests use the real listing process."""
-    if "mpitrain.checkpoint.checkpoints" in sys.modules:
-        for module in ("opening", "checkpoints"):
-            monkeypatch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would undo a test's patches later
+        if "mpitrain.checkpoint.checkpoints" in sys.modules:
+            for module in ("opening", "checkpoints"):
+                patch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
+        yield
 
 
 @pytest.fixture(scope="session")

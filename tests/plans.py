@@ -15,10 +15,8 @@ SIMULATED = "tests/cuda/stand_in/run.sh"  # Python with simulated GPUs
 PYTEST = "-m pytest -o faulthandler_timeout=600"  # a long test on a busy machine takes minutes
 MAX_RANKS = 6  # at once on two cores; with more, sound ranks miss the deadlines of the tests
 
-TRAINING = [
-    f"tests/pure/{name}"
-    for name in ("checkpoint", "compressors", "gradients", "optim", "synchronizers")
-]
+TRAINING = ["checkpoint", "collectives", "comm", "compressors", "data", "gradients", "optim"]
+TRAINING = [f"tests/pure/{name}" for name in (*TRAINING, "synchronizers")]
 
 
 class Command(NamedTuple):

@@ -17,7 +17,7 @@ from dear_net import (
 )
 from torch.nn.utils import parametrize
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
 TOUCHES = {

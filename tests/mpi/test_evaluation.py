@@ -21,6 +21,7 @@ from mpitrain.errors import UsageError
 
 DILOCO = mt.DiLoCo(every=4)
 pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
+pytestmark += [pytest.mark.long]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -98,7 +99,6 @@ def warnings_with(text, count):
     assert len(mt.init().broadcast_object(found)) == count, found
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("method", [DILOCO, mt.CoCoD(every=3), mt.Gossip()], ids=repr)
 def test_evaluation_sees_the_mean_and_changes_no_bit(start, method):
     run, unobserved = start(method, "int8"), start(method, "int8")
@@ -136,7 +136,6 @@ def test_an_error_in_the_block_restores_the_replica_and_the_generators(start):
     assert drawn == (random.random(), numpy.random.rand(), torch.rand(()))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("take", ["state_dict", "full_state_dict"])
 def test_a_save_in_the_block_holds_the_evaluated_model_and_resumes_exactly(start, take):
     run, unobserved, resumed = start(DILOCO), start(DILOCO), start(DILOCO)
@@ -245,7 +244,6 @@ def test_only_equal_nonzero_gradients_mean_the_same_batches(start, method):
         run.train(range(3))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("start", ["optimizer", "ddp", "hook"], indirect=True)
 @pytest.mark.parametrize("compressor", [mt.TopK(0.1), mt.PowerSGD(warmup=0)], ids=repr)
 @pytest.mark.parametrize("set_to_none", [True, False])

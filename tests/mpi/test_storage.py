@@ -8,7 +8,7 @@ import mpitrain as mt
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena
 
-pytestmark = [pytest.mark.mpi(min_size=2)]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 MOVES = {
     "share_memory": torch.Tensor.share_memory_,

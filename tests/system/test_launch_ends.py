@@ -306,6 +306,7 @@ def test_killing_the_launcher_itself_leaves_no_rank(start_launch, environ, varia
     until(lambda: not launched.processes())
 
 
+@pytest.mark.long
 @pytest.mark.each_mpi
 def test_output_that_nobody_reads_ends_the_job(environ):
     """Else chatter.py would talk for ever."""

@@ -36,10 +36,6 @@ if ! grep -qsxF "${packages[*]}" "$environment/.installed"; then
     env -u PYTHONDONTWRITEBYTECODE "$python" -c 'import lightning, transformers.trainer'  # compiles
     echo "${packages[*]}" >"$environment/.installed"
 fi
-[[ ${1:-} != --packages ]] || exit 0
-# Without a compiler, because all environments share the native library.
-test -e "$environment/bin/mpitrain" || CC=false "${pip[@]}" install --no-deps --no-build-isolation -e .
-test -e mpitrain/_native/libmpitrain.so || "$python" native/build.py
 
 checksum="$torch $(cat $sources/*.h $sources/*.cpp | cksum)"
 if ! grep -qsxF "$checksum" "$built/checksum"; then
@@ -55,6 +51,10 @@ if ! grep -qsxF "$checksum" "$built/checksum"; then
     ln -sf "$runtime" "$built/libcudart.so"
     echo "$checksum" >"$built/checksum"
 fi
+[[ ${1:-} != --packages ]] || exit 0
+# Without a compiler, because all environments share the native library.
+test -e "$environment/bin/mpitrain" || CC=false "${pip[@]}" install --no-deps --no-build-isolation -e .
+test -e mpitrain/_native/libmpitrain.so || "$python" native/build.py
 exec 9>&-
 (($#)) || exec "$python" tests/run.py all-gpus  # which starts each suite through this script
 

@@ -447,9 +447,9 @@ def other_batch_size():
     path = out / backend / "sizes" / "unused.ckpt"
     seen = fit("sizes", Module(), {}, DataLoader(DATA, 1), ckpt_path=path).lightning_module.seen
     assert [epoch for epoch, _ in seen] == [1] * (48 // SIZE)
-    fit("within", Module(), {}, callbacks=[SaveAt(3)], max_steps=4)  # after 6 batches of 2
-    path = out / backend / "within" / "unused.ckpt"
-    seen = fit("within", Module(), {}, DataLoader(DATA, 4), ckpt_path=path).lightning_module.seen
+    fit("halved", Module(), {}, callbacks=[SaveAt(3)], max_steps=4)  # after 6 batches of 2
+    path = out / backend / "halved" / "unused.ckpt"
+    seen = fit("halved", Module(), {}, DataLoader(DATA, 4), ckpt_path=path).lightning_module.seen
     assert [epoch for epoch, _ in seen].count(0) == 12 // SIZE - 2  # batch 3 is within a step
 
 
