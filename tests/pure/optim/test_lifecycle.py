@@ -339,6 +339,22 @@ def test_a_closed_optimizer_is_its_inner_one_and_none_is_pickled():
     torch.testing.assert_close(opt.full_state_dict()["state"], opt.inner.state_dict()["state"])
 
 
+def test_one_sharded_number_is_clipped_and_no_other_communicator_takes_it():
+    def program(comm):
+        net = torch.nn.Linear(1, 1, bias=False)
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, schedule="dear")
+        for _ in range(3):
+            opt.zero_grad()
+            net(torch.tensor([comm.rank + 1.0])).backward()
+            assert opt.clip_grad_norm_(1.0) == pytest.approx(2)  # two ranks have no piece
+            opt.step()
+        with pytest.raises(UsageError, match="on another communicator"):
+            mt.DistributedOptimizer(sgd(net.parameters()), net, comm.split(0))
+        opt.close()
+
+    run(SIZE, program)
+
+
 @pytest.mark.long
 def test_a_refused_group_changes_nothing():
     def program(wrap, ranks):
