@@ -14,7 +14,7 @@ pytest.register_assert_rewrite("device_verbs", "device_training")
 from device_training import *  # noqa: E402, F403
 from device_verbs import *  # noqa: E402, F403
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
 @pytest.fixture

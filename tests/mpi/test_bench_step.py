@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 
 from mpitrain.cli.bench import forecast, models, overhead, peers, step, ways  # noqa: E402
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 PROFILE = """# a few layers
 name,nbytes,forward,backward
 a,4000,0.001,0.001
@@ -42,7 +42,6 @@ def chosen(comm, tmp_path):
     )
 
 
-@pytest.mark.long
 def test_every_way_holds_the_mean_of_the_ranks_gradients(comm, chosen):
     made = ways.made(chosen, comm)
     samples = step.measured(comm, made, rounds=2, steps=2)
@@ -67,7 +66,6 @@ def test_a_method_is_timed_after_its_warm_up_and_adamw_starts_afresh(comm, chose
     assert {int(state["step"]) for state in dear.optimizer.state.values() if state} == {2}
 
 
-@pytest.mark.long
 def test_the_clock_gives_every_schedule_at_least_what_it_computes(comm, chosen):
     chosen.peers = []
     made = ways.made(chosen, comm)
@@ -79,7 +77,6 @@ def test_the_clock_gives_every_schedule_at_least_what_it_computes(comm, chosen):
             assert seconds >= model.forward + model.backward - 1e-9
 
 
-@pytest.mark.long
 def test_the_comparison_has_a_row_for_each_way_and_says_what_auto_took(comm, chosen):
     chosen.peers = ["ddp"]
     text = step.compared(chosen, comm, {"when": "", "how": "", "where": ""})
@@ -120,7 +117,6 @@ def test_what_a_step_of_ours_adds_is_measured_without_an_exchange(comm, chosen):
         assert torch.allclose(param, torch.tensor(-1e-3 * moved))
 
 
-@pytest.mark.long
 def test_the_overhead_has_a_row_and_a_price_for_each_schedule(comm, chosen):
     chosen.schedules = ["wait_free", "dear"]
     text = overhead.told(chosen, comm, {"when": "", "how": "", "where": ""})

@@ -13,7 +13,7 @@ import mpitrain as mt
 from mpitrain.errors import UsageError
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
-pytestmark = [pytest.mark.mpi(min_size=2)]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 REFUSAL = "a forked process, such as a DataLoader worker, cannot communicate"
 
 

@@ -12,7 +12,7 @@ from mpitrain.executors.devices.gates import Gates
 pytest.register_assert_rewrite("device_training")
 from device_training import *  # noqa: E402, F403
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import mpitrain.horovod as hvd
 from mpitrain.comm.lanes import GroupLane
 from mpitrain.horovod import buckets, overlap
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 STEPS = 5
 
 
@@ -175,7 +175,6 @@ def test_a_rank_that_joins_adds_zeros_even_after_a_backward(comm, own_steps):
     assert_same(model, expected(backward, lambda s: range(s >= own_steps, comm.size), comm.size))
 
 
-@pytest.mark.long
 def test_two_optimizers_overlap_in_one_backward_and_reuse_channels(comm, events):
     gc.collect()
     counts = []

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 import mpitrain as mt
 from mpitrain.synchronizers import scheduler_sync
 
-pytestmark = [pytest.mark.mpi(min_size=2)]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
 @pytest.fixture
@@ -20,7 +20,6 @@ def explicit_only(monkeypatch):
         )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])
 def test_asynchronous_ranks_train_on_each_of_their_batches_once(
     comm, shared_path, synchronizer, explicit_only

@@ -1,5 +1,6 @@
 """The README is true: its diff is a program that runs."""
 
+import pytest
 from launched import Launch
 from support.readme import program
 
@@ -12,6 +13,7 @@ def test_the_loop_before_the_diff_runs():
     assert names["optimizer"].state[names["model"].weight]["step"] == 100
 
 
+@pytest.mark.long
 def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ, tmp_path):
     script = tmp_path / "train.py"
     code = program("+").replace("% 1000", "% 30").replace("runs/mine", str(tmp_path / "mine"))

@@ -19,6 +19,7 @@ from mpitrain.cli.perfmodel.profiles import Layer  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.compressors import Int8  # noqa: E402
 
+pytestmark = pytest.mark.long
 BETA = 1e-8  # seconds a byte
 CORES = 2  # of the machine on which nodes are emulated
 DELAYED = 1.45  # times the work of a real network: what delays each packet computes, too
@@ -142,7 +143,6 @@ def test_methods_on_slow_networks_take_what_was_measured(profile, size, rate, me
     assert predicted(profile, size, 1, rate, method, update) == pytest.approx(measured, rel=0.1)
 
 
-@pytest.mark.long
 def test_speeds_of_this_machine_are_those_of_the_codes_it_runs():
     fast = calibration.measure_speeds([*constants.COMPRESSORS, *constants.SYNCHRONIZERS], SMALL, 3)
     assert set(fast.methods) == {*constants.COMPRESSORS, *calibration.PERIODIC}

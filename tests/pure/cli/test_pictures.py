@@ -12,6 +12,7 @@ from mpitrain.cli.reports import picture
 from mpitrain.cli.reports.read import Rank, Span
 from mpitrain.errors import UsageError
 
+pytestmark = pytest.mark.long
 matplotlib = pytest.importorskip("matplotlib")
 
 
@@ -27,7 +28,6 @@ def texts(tmp_path, monkeypatch):
     return read
 
 
-@pytest.mark.long
 def test_a_simulation_says_so_and_what_efficiency_is(texts, capsys):
     words = ["simulate", "step", "--ranks", "2..16", "--per-node", "4", "--plot"]
     found = texts(lambda path: main([*words, path]))

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from patience import PATIENCE, until
 
+pytestmark = pytest.mark.long
 SCRIPT = Path(__file__).parents[3] / "jobs" / "slurm" / "train.sbatch"
 JOB = {
     "SLURM_JOB_ID": "7",
@@ -245,7 +246,6 @@ def test_with_restarts_fewer_good_nodes_are_enough(tmp_path, start, edited):
     assert (run / "exclude.current").read_text() == "node2\n"
 
 
-@pytest.mark.long
 def test_a_cancelled_job_leaves_no_srun_behind(tmp_path, start, edited):
     """If its step is cancelled as it starts, the real srun outlives SIGTERM by KillWait + 2 s."""
     (tmp_path / "srun").unlink()

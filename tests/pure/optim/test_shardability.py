@@ -24,6 +24,8 @@ from mpitrain.optim.updates.shardability import (
     static_objection,
 )
 
+pytestmark = pytest.mark.long
+
 
 class Shapes(torch.nn.Module):
     """A matrix larger than what is cut, vectors, and a number."""
@@ -39,7 +41,6 @@ class Shapes(torch.nn.Module):
         return self.second(self.first(x).tanh()) * self.scale.exp()
 
 
-@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.filterwarnings("ignore:.*schedule=")
 @pytest.mark.parametrize("mode", MODES)
@@ -48,7 +49,6 @@ def test_every_kind_of_optimizer_gives_one_process(mode, make):
     check(mode, usual, make=make, build=Shapes)
 
 
-@pytest.mark.long
 @pytest.mark.few(7)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("make", [*IN_PARTS, torch.optim.AdamW, torch.optim.SGD])
@@ -99,7 +99,6 @@ def test_methods_of_the_wrapped_optimizer_do_what_they_do_in_one_process(mode, t
     check(mode, one_step, make=Averaging, build=Shapes)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("make", [adamw, NormOfMatrices])
 def test_a_rank_without_any_piece_takes_part(make):
     """One small layer for five ranks, which all have the batch of the one process."""
@@ -150,7 +149,6 @@ def test_what_an_optimizer_does_many_steps_later_shows_before_the_first(mode):
         trained(mode, usual, make=ClippingLate, build=Shapes)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_clipping_that_is_switched_on_later_is_that_of_one_process(mode):
     def one_step(model, opt, step, x):
@@ -210,7 +208,6 @@ class DecaysMatrices(Plain):
 
 
 @pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
-@pytest.mark.long
 def test_the_kernels_of_torch_are_split_by_element(options):
     params = [torch.nn.Parameter(torch.ones(shape)) for shape in [(10, 10), (65,), (1,), ()]]
     examples = [Example(param.detach(), 0, {}) for param in params]
@@ -255,7 +252,6 @@ class NormIfMarked(Plain):
         p.sub_(group["lr"] * grad / (grad.norm() if getattr(p, "adapt", False) else 1))
 
 
-@pytest.mark.long
 class Factored(Plain):
     """Keeps a vector for the rows and one for the columns, as Adafactor of Transformers does."""
 

@@ -11,6 +11,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from mpitrain.comm.replicas import broadcast_optimizer_state
 from mpitrain.errors import UsageError
 
+pytestmark = pytest.mark.long
+
 
 class Shapes(torch.nn.Module):
     """A matrix that is cut between ranks, vectors, and a number."""
@@ -76,7 +78,6 @@ STATE = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("change", STATE)
@@ -146,7 +147,6 @@ def test_a_view_taken_before_training_sees_every_step(mode):
     check(mode, one_step, build=Shapes)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_learning_rate_that_is_a_tensor_changes_after_the_step(mode):
     def make(params):
@@ -215,7 +215,6 @@ def turned(groups):
     groups[0]["params"].reverse()
 
 
-@pytest.mark.long
 @pytest.mark.few(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("change", [moved, split, turned])
@@ -239,7 +238,6 @@ def test_parameters_that_are_put_into_other_groups(mode, change):
     check(mode, one_step, make=make, build=Shapes, finish=finish)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_parameter_that_the_optimizer_is_to_leave_alone(mode):
     def one_step(model, opt, step, x):

@@ -12,8 +12,9 @@ from deferred import BATCH, MODES, SIZE, STEPS, Net, adamw, batch, check, on_the
 from mpitrain.comm.threaded import run
 from mpitrain.optim.optimizer import DistributedOptimizer
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @pytest.mark.few(7)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
@@ -58,7 +59,6 @@ READS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.few(8)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("read", READS)

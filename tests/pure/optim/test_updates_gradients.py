@@ -12,6 +12,8 @@ from mpitrain.gradients.pending import Pending
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.updates.keepers import Arriving
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize("mode", MODES)
@@ -71,7 +73,6 @@ def test_layers_used_now_and_then(mode):
     check(mode, one_step)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_ranks_that_use_different_layers(mode):
     """Rank r uses layers r and r + 1 of four; the oracle adds up what each would do."""

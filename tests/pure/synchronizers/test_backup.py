@@ -13,6 +13,7 @@ from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import backup
 
+pytestmark = pytest.mark.long
 EXACT = 1e-12
 PATIENT = 1e9  # times the time of a step: nobody is late
 network(0)  # drawn before there are threads
@@ -152,7 +153,6 @@ def test_ranks_that_were_late_step_with_the_rates_of_the_others():
     assert [rate for _, rate, _ in (first, *others)] == [pytest.approx([0.3 * 0.7**9])] * 3
 
 
-@pytest.mark.long
 @pytest.mark.few(2)
 @pytest.mark.parametrize("synchronizer", [mt.Backup(grace=0.0), mt.ASP(age=4)], ids=repr)
 def test_loops_end_by_the_steps_of_the_common_model(synchronizer):

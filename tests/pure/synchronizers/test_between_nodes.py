@@ -8,6 +8,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 
+pytestmark = pytest.mark.long
 network(0)  # drawn before there are threads
 NODES = (0, 0, 1, 1, 1)
 

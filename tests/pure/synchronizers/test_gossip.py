@@ -13,6 +13,7 @@ from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import topology
 
+pytestmark = pytest.mark.long
 network(0)  # drawn before there are threads
 ONE_WAY = [(0, 1), (1, 2), (2, 0), (0, 2)]
 
@@ -42,7 +43,6 @@ def test_pairs_that_are_drawn_lose_what_chance_gives_them():
     assert (1 - mt.Gossip("pairs").gap(8)) ** 2 == pytest.approx((1 - 1 / 7) / 2, abs=0.03)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6, 12])
 @pytest.mark.parametrize("name", topology.TABLE)
 def test_every_rank_gets_as_much_as_it_gives(name, size):
@@ -126,7 +126,6 @@ def test_the_mean_stays_and_is_what_all_end_with(graph, size):
     assert np.abs(seen[-1] - mean).max() < 0.2 * np.abs(np.array(first) - mean).max()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("graph, size", [("ring", 3), ("ring", 5), ("grid", 4), ("one_peer", 5)])
 def test_training_is_the_rule_of_d_psgd(graph, size):
     """x_i <- sum_j W_ij x_j + what the optimizer does to x_i."""
@@ -190,7 +189,6 @@ def spread(size, steps, compressor, synchronizer):
     return (ranks - means).norm(dim=(0, 2)) / (ranks - means)[:, 0].norm()
 
 
-@pytest.mark.long
 def test_compressed_matcha_brings_the_replicas_together():
     assert spread(5, 80, "int8", mt.Gossip("ring", budget=0.5))[-1] < 1e-3
 
@@ -207,7 +205,6 @@ def test_compressed_matcha_brings_the_replicas_together():
         (mt.TopK(0.05), 150, 0.5),
     ],
 )
-@pytest.mark.long
 def test_compressed_differences_bring_ranks_together(graph, compressor, steps, left):
     apart = spread(4, steps, compressor, mt.Gossip(graph))
     assert apart[-1] < left

@@ -10,6 +10,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.utils.torch_compat import tree_leaves
 
+pytestmark = pytest.mark.long
 network(0), network(1)  # drawn before there are threads
 STREAMING = mt.DiLoCo(every=4, fragments=2, delay=1)
 

@@ -12,6 +12,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 
+pytestmark = pytest.mark.long
 EXACT = 1e-12
 FLOAT32 = 1e-6  # top-k sends float32 values
 ALWAYS = 3.0  # above the largest ratio, which is 2 for opposite gradients

@@ -12,6 +12,8 @@ import mpitrain as mt
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import matcha, topology
 
+pytestmark = pytest.mark.long
+
 # Two triangles, and the link 2-3 that joins them.
 BRIDGE = [(0, 1), (0, 2), (1, 2), (2, 3), (3, 4), (3, 5), (4, 5)]
 
