@@ -86,4 +86,5 @@ def test_a_stop_asked_of_one_rank_is_seen_by_all_at_the_same_step(comm):
         usual(model, opt, step, *part(comm, batch(comm.size, step)))
         seen.append(opt.stop_requested)
     comm.control.stop = False
+    comm.control.ending.close()  # the first read has installed signal handlers
     assert seen == [False, False, True, True]
