@@ -97,8 +97,8 @@ def optimizer_state(optimizer, model):
     Where the ranks hold a part of the state each, every rank gets all of it for as long as the
     save takes. Functions among the options are left out: a program has them anyway.
     """
-    names_by_group = group_names(optimizer, model)
-    state = getattr(optimizer, "full_state_dict", optimizer.state_dict)()
+    state = getattr(optimizer, "full_state_dict", getattr(optimizer, "state_dict", dict))()
+    names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
         LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
                     "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__)
