@@ -101,7 +101,7 @@ CI = [  # after TEST
         Suite("check"),
         Suite("gpu-packages"),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1400,
+        seconds=1350,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
@@ -114,7 +114,7 @@ CI = [  # after TEST
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
         Suite("rdma", "not rare"),
-        seconds=1300,
+        seconds=1150,
         ranks=1,
     ),
     Stage(
@@ -123,7 +123,7 @@ CI = [  # after TEST
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and frameworks"),
         Suite("system", "each_mpi and not rare", "openmpi"),
-        seconds=1300,
+        seconds=1500,
     ),
 ]
 
