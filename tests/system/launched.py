@@ -17,6 +17,7 @@ COMMAND = [sys.executable, "-m", "mpitrain"]
 def execute(*words, environ=None, code=None, **options):
     """Run a command to its end; with `code`, assert that it is its exit code."""
     options = {"capture_output": True, "text": True, "timeout": LIMIT, **options}
+    options.setdefault("stdin", None if "input" in options else subprocess.DEVNULL)
     ended = subprocess.run(list(map(str, words)), env=environ, check=False, **options)
     assert code is None or ended.returncode == code, ended
     return ended

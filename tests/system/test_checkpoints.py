@@ -70,8 +70,6 @@ def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_pa
     (kept,) = (tmp_path / "local").iterdir()
     assert "no space left" in failed.stderr and str(kept) in failed.stderr
     assert (tmp_path / "run" / "outcome").read_text().startswith("failed")
-    if end != "stop":  # the next launch finds the same snapshot after each
-        return
     (tmp_path / "full").unlink()
     assert "loaded 20" in mpitrain(*command, "exit", environ=environ, code=0).stdout
     assert names(tmp_path / "shared") == ["step-00000020.h5"]

@@ -25,7 +25,7 @@ def program(comm):
     time.sleep(0.5 * comm.rank)  # so that rank 0 waits when the process is stopped
     return comm.all_reduce(torch.ones(1)).item()
 
-print(run(2, program, seconds=5))
+print(run(2, program, seconds=10))
 """
 
 
@@ -96,7 +96,7 @@ def test_time_in_which_the_process_is_stopped_does_not_count() -> None:
         assert process.stdout
         process.stdout.readline()
         process.send_signal(signal.SIGSTOP)
-        time.sleep(6)
+        time.sleep(12)
         process.send_signal(signal.SIGCONT)
         assert process.communicate(timeout=PATIENCE)[0].splitlines()[-1] == "[2.0, 2.0]"
 

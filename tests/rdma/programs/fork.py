@@ -8,7 +8,7 @@ import numpy
 import mpitrain as mt
 
 comm = mt.init()
-values = (numpy.arange(1 << 16) % 1021).astype(numpy.float32)
+values = (numpy.arange(1 << 18) % 1021).astype(numpy.float32)
 buffer, previous = numpy.empty_like(values), values.copy()
 comm.all_reduce(previous, algorithm="ring")  # registers it with the device
 
@@ -18,7 +18,7 @@ def check(expected, finish):
     sys.exit(0 if numpy.array_equal(previous, expected) else 1)
 
 
-for step in range(1, 3):
+for step in range(1, 4):
     buffer[:] = values * step + comm.rank
     work, finish = comm.all_reduce(buffer, algorithm="ring", async_op=True), multiprocessing.Event()
     worker = multiprocessing.Process(target=check, args=(previous.copy(), finish))

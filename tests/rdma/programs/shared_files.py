@@ -13,7 +13,7 @@ for run in ("/nfs3/files3", "/nfs4/files4"):
     os.makedirs(run, exist_ok=True)
     assert not (outcome.read(run) or outcome.asked(run) or exclude.read(f"{run}/bad"))
     time.sleep(0.1)  # the directory's time stamp has a resolution of one clock tick
-    for version in map(str, range(3)):
+    for version in map(str, range(5)):
         comm.barrier()
         if comm.rank == 0:
             with open(f"{run}/bad", "a") as file:
