@@ -310,10 +310,13 @@ def _engine(MPI, comm, nodes, timeout, environment):
             raise UsageError(f"MPITRAIN_EXECUTOR='native': {native.reason()}; run `make native`, "
                              "or leave it out for the Python executor")
     slots = runner.library if runner is not None and environment.executor == "auto" else None
-    return engine.Engine(runner or python.PythonRunner(), timeout,
+    made = engine.Engine(runner or python.PythonRunner(), timeout,
                          background=MPI.Query_thread() >= MPI.THREAD_SERIALIZED,
                          spin=0.0002, idle_spin=0.0 if crowded > 0.5 else 0.00005, slots=slots,
                          chunk=node.CHUNK if crowded <= 1 else node.CROWDED)
+    if rdma.active_ports():  # or MPI could register memory after `rdma.inherit_pinned_memory`
+        os.register_at_fork(before=made.seat.pause, after_in_parent=made.seat.resume)
+    return made
 
 
 def _configure_regions(world, environment):

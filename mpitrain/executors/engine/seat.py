@@ -21,6 +21,7 @@ from threading import get_ident
 from mpitrain.utils import gpu_threads
 
 SLICE = 0.1  # seconds: the longest stay in a poll, so that Python signal handlers run
+PAUSE_TIMEOUT = 10  # seconds: a finalizer in the background thread may need a lock of the caller
 
 
 class Seat:
@@ -171,6 +172,21 @@ class Seat:
             self.urgent -= urgent
             if self.driver is None and not self.claims and self.busy():
                 self.call()  # the background thread drives if this one leaves
+
+    def pause(self):
+        """Keep the background thread out of MPI until `resume`. Without the lock."""
+        with self.lock:
+            self.claims += 1
+            if self.in_background:
+                self._wake()
+                self.changed.wait_for(lambda: not self.in_background, PAUSE_TIMEOUT)
+
+    def resume(self):
+        """Undo `pause`. Without the lock."""
+        with self.lock:
+            self.claims -= 1
+            if self.driver is None and not self.claims and self.busy():
+                self.call()
 
     def _drive_in_background(self):
         with self.lock:
