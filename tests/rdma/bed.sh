@@ -14,6 +14,8 @@ set -euo pipefail
 PACKAGES=(qemu-system-x86 ibverbs-providers ibverbs-utils librdmacm1 iproute2 dropbear-bin
           nfs-kernel-server e2fsprogs)
 EARLY_MODULES="virtio_pci 9pnet_virtio 9p overlay"
+# With fixed addresses, QEMU can reuse the code that it has translated for another process.
+FAST_KERNEL="mitigations=off norandmaps init_on_alloc=0"
 LIFETIME=7200  # seconds after which forgotten nodes stop
 GUEST=$(dirname "$(realpath "$0")")/guest
 
@@ -116,7 +118,7 @@ up() {
         QEMU_MODULE_DIR=$tree/usr/lib/x86_64-linux-gnu/qemu unpacked setsid -f \
             timeout $LIFETIME qemu-system-x86_64 "${common[@]}" "${own[@]}" \
             -device "virtio-net-pci,netdev=link,mac=52:54:00:00:00:0$node,romfile=,speed=10000,duplex=full" \
-            -append "console=ttyS0 loglevel=7 panic=-1 mitigations=off no_timer_check node=$node" \
+            -append "console=ttyS0 loglevel=7 panic=-1 no_timer_check $FAST_KERNEL node=$node" \
             -serial "file:$dir/node$node.log" -pidfile "$dir/node$node.pid" \
             < /dev/null > "$dir/qemu$node.log" 2>&1
         until [[ -S link ]] && alive $node; do  # node1 must listen before node2 connects
