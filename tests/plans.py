@@ -1,7 +1,8 @@
 """Which tests run in `make test`, in CI and in `make test-all`. `run.py` executes these plans.
 
 A plan is a list of stages, which run one after the other. A stage starts its suites in order, as
-many at a time as its number of ranks allows. The markers are listed in setup.cfg.
+many at a time as its number of ranks allows. It may also use the time that the stages before it
+have left. The markers are listed in setup.cfg.
 """
 
 import math
@@ -109,13 +110,17 @@ CI = [  # after TEST
         Suite("3", "odd_ranks and not long", variable=PYTHON),
         Suite("4", "four_ranks and (fsdp or not long) and not rare"),
         Suite("cluster", "not rare"),
-        Suite("gpu-2", OVER_MPI),
-        Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
-        Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
-        Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
         Suite("rdma", "not rare"),
-        seconds=1150,
+        seconds=1050,
         ranks=1,
+    ),
+    Stage(  # two at a time: the ranks sleep while a simulated GPU is busy
+        Suite("gpu-2", OVER_MPI),
+        Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
+        Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
+        Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
+        seconds=250,
+        ranks=5,
     ),
     Stage(
         Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
@@ -123,7 +128,7 @@ CI = [  # after TEST
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and frameworks"),
         Suite("system", "each_mpi and not rare", "openmpi"),
-        seconds=1500,
+        seconds=1350,
     ),
 ]
 

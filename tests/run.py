@@ -35,8 +35,10 @@ def main(arguments):
             sys.exit(f"unknown suite {name!r}: choose one of {', '.join(known)}")
     runs = []
     for name in names:
+        deadline = 0
         for stage in plans.PLANS.get(name, [plans.Stage(plans.Suite(name))]):
-            runs += run_stage(stage, options, quiet=name in plans.PLANS)
+            deadline = max(deadline, time.monotonic()) + stage.seconds
+            runs += run_stage(stage, deadline, options, quiet=name in plans.PLANS)
     print_slowest("suites", [(run.seconds, str(run.suite)) for run in runs])
     print_slowest("tests", [duration for run in runs for duration in run.durations])
     for run in runs:
@@ -52,10 +54,10 @@ def print_slowest(kind, durations):
         print(f"{seconds:7.1f} s  {name}")
 
 
-def run_stage(stage, options, quiet):
+def run_stage(stage, deadline, options, quiet):
     """Run the suites, as many at a time as `stage.ranks` allows, and return their Runs."""
     runs = [Run(suite, options, quiet) for suite in stage.suites]
-    waiting, running, deadline = list(runs), [], time.monotonic() + stage.seconds
+    waiting, running = list(runs), []
     try:
         while (waiting or running) and time.monotonic() < deadline:
             for run in list(waiting):

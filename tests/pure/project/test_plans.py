@@ -65,12 +65,20 @@ def script_suites(tmp_path, monkeypatch):
     return make
 
 
-def test_a_stage_runs_suites_together_only_within_its_ranks(script_suites):
+def test_a_stage_runs_suites_together_only_within_its_ranks(script_suites, monkeypatch):
     first, second = script_suites(
         2, a="until test -e c.ran; do :; done; touch a.ran", b="cat a.ran"
     )
     stage = plans.Stage(first, second, *script_suites(1, c="touch c.ran"), seconds=60, ranks=3)
-    assert [each.failures for each in run.run_stage(stage, [], quiet=True)] == [[], [], []]
+    monkeypatch.setitem(plans.PLANS, "mine", [stage])
+    assert run.main(["mine"]) == 0
+
+
+def test_a_stage_may_use_the_time_that_the_one_before_has_left(script_suites, monkeypatch):
+    first, second = script_suites(1, a="true", b="true")
+    stages = [plans.Stage(first, seconds=60), plans.Stage(second, seconds=0)]
+    monkeypatch.setitem(plans.PLANS, "mine", stages)
+    assert run.main(["mine"]) == 0
 
 
 @pytest.mark.long
