@@ -78,6 +78,9 @@ def done(program, saved=None, stop=None, **workers):
         program(run)
     except SystemExit:
         pass
+    for loader in run.loaders:
+        if loader._iterator:  # the garbage collector would wait 5 s for each persistent worker
+            loader._iterator._shutdown_workers()
     return run
 
 

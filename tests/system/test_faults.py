@@ -5,14 +5,13 @@ import os
 import random
 import re
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 import pytest
-from launched import LIMIT, Launch, execute, mpitrain, until
+from launched import Launch, execute, mpitrain, until
 
 from mpitrain.cli.launcher import command
 from mpitrain.runtime import launch as launch_facts
@@ -59,12 +58,17 @@ ENDS = {
         *((fault, LONG) for fault in ("kill", "stop", "kill-mapped", "stop-mapped")),
     ],
 )
-def test_a_lost_rank_ends_the_job_and_is_named(fault, count):
-    code, output, seconds = launch(fault, count)
-    assert code != 0
-    assert re.search(ENDS[fault.removesuffix("-mapped")], last_line(output)), output[-3000:]
-    assert "is through" not in output
-    assert seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
+def test_a_lost_rank_ends_the_job_and_is_named(run_launch, tmp_path, fault, count):
+    ended = run_launch(3, PROGRAM.name, fault, count)
+    assert ended.code != 0
+    assert re.search(ENDS[fault.removesuffix("-mapped")], ended.errors[-1]), ended
+    assert "is through" not in repr(ended)
+    assert ended.seconds < 60  # the deadline of 10 s, an answer, and the end of three processes
+    if fault in ("kill", "stuck") and count != LONG:
+        why = mpitrain("jobs", "why", tmp_path / "run", code=0).stdout
+        for rank in range(3):
+            assert re.search(rf"(?m)^rank {rank} on \S+ \(pid \d+\), .*at faults.py:\d+", why), why
+        assert fault == "kill" or re.search(r"(?m)^rank 1 .*not heard of for \d+ s", why), why
 
 
 @pytest.mark.each_mpi
@@ -136,42 +140,6 @@ def test_a_rank_that_comes_while_the_others_ask_for_it_is_let_in():
 def without_seconds(text):
     """Return `text` without durations, of which a young one is not told."""
     return re.sub(r", not heard of for \d+ s", "", re.sub(r"after [\d.]+ s", "", text))
-
-
-@pytest.mark.long
-@pytest.mark.few(2)
-@pytest.mark.parametrize("fault", ["kill", "stuck"])
-def test_the_run_directory_tells_afterwards_what_each_rank_did_last(fault, tmp_path):
-    subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "mpitrain",
-            "launch",
-            "-n",
-            "3",
-            "--run-dir",
-            str(tmp_path),
-            str(PROGRAM),
-            fault,
-            "1000",
-        ],
-        capture_output=True,
-        stdin=subprocess.DEVNULL,
-        timeout=LIMIT,
-        check=False,
-    )
-    told = subprocess.run(
-        [sys.executable, "-m", "mpitrain", "jobs", "why", str(tmp_path)],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=True,
-    ).stdout
-    for rank in range(3):
-        assert re.search(rf"^rank {rank} on \S+ \(pid \d+\), .*at faults.py:\d+", told, re.M), told
-    if fault == "stuck":
-        assert re.search(r"^rank 1 .*not heard of for \d+ s", told, re.M), told
 
 
 OWN_TIMER = """

@@ -193,19 +193,17 @@ def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, h
     assert rows(out, "summary")[0]["step"] == 60 and checkpoint(out, 60).exists()
 
 
+@pytest.fixture(scope="module")
+def stopped_run(tmp_path_factory):
+    """The process and directories of a run near its limit: the margin is 80 s and two steps."""
+    out, run = map(tmp_path_factory.mktemp, ("out", "run"))
+    options = *SMALL, "--steps=100000", "--time-limit=81", f"--out={out}"
+    return ended(launched(*options, launcher=("--run-dir", run), ranks=1)), out, run
+
+
 @pytest.mark.long
-def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(tmp_path):
-    out, run = tmp_path / "out", tmp_path / "run"
-    process = ended(
-        launched(
-            *SMALL,
-            "--steps=100000",
-            "--time-limit=81",
-            f"--out={out}",
-            launcher=("--run-dir", run),
-            ranks=1,
-        )
-    )  # the margin is 80 s and two steps
+def test_near_its_time_limit_a_run_saves_and_asks_to_be_run_again(stopped_run):
+    process, out, run = stopped_run
     step = rows(out, "stopped")[0]["step"]
     assert process.returncode == 75, process.out + process.err
     assert outcome.read(run) == ("requeue", f"the time limit is near; saved after step {step}")
@@ -271,13 +269,6 @@ def test_bad_input_ends_the_run_soon_with_one_line(tmp_path, option):
     assert not list(tmp_path.rglob("*.h5")) and not list(tmp_path.rglob("*.jsonl"))
 
 
-@pytest.fixture(scope="module")
-def trained(tmp_path_factory):
-    out = tmp_path_factory.mktemp("trained")
-    finished(*SMALL, "--steps=4", f"--out={out}", ranks=1)
-    return out
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     "option, said",
@@ -288,14 +279,16 @@ def trained(tmp_path_factory):
             for case in (
                 ("--layers=1", "blocks.1."),
                 (f"--data={__file__}", "holds a model of another text"),
-                ("--fresh", "checkpoints up to step 4"),
+                ("--fresh", "checkpoints up to step {step}"),
             )
         ),
     ],
 )
-def test_a_checkpoint_that_does_not_fit_is_refused_in_one_line(trained, option, said):
-    before = bits_saved(checkpoint(trained, 4))
-    process = ended(launched(*SMALL, "--steps=8", f"--out={trained}", option))
+def test_a_checkpoint_that_does_not_fit_is_refused_in_one_line(stopped_run, option, said):
+    _, out, _ = stopped_run
+    step = rows(out, "stopped")[0]["step"]
+    before = bits_saved(checkpoint(out, step))
+    process = ended(launched(*SMALL, f"--steps={step + 4}", f"--out={out}", option))
     assert process.returncode != 0 and process.out == ""
-    assert len(process.err.splitlines()) == 1 and said in process.err
-    assert bits_saved(checkpoint(trained, 4)) == before and not checkpoint(trained, 8).exists()
+    assert len(process.err.splitlines()) == 1 and said.format(step=step) in process.err
+    assert bits_saved(checkpoint(out, step)) == before and not checkpoint(out, step + 4).exists()

@@ -50,6 +50,11 @@ _errors = []
 class Kernels(TorchDispatchMode):
     """Runs what would be a kernel as torch's own for CPUs."""
 
+    @classmethod
+    def _should_skip_dynamo(cls):
+        """Hiding from torch.compile imports it, which the doctor's many trials do not need."""
+        return "mpitrain.cli.doctor.transport_trial" not in sys.orig_argv
+
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
         if torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
