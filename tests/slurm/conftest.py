@@ -34,12 +34,6 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("repetition", range(count))
 
 
-def pytest_collection_modifyitems(items):
-    """Begin with the tests that mostly wait: at first, CI runs other suites beside this one."""
-    need_cores = "test_lightning.py", "test_recovery.py", "test_transformers.py"
-    items.sort(key=lambda item: item.path.name in need_cores)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
     """Show the ends of Slurm's logs with a failure, because they are removed after the session."""
