@@ -77,8 +77,8 @@ class Slurm:
         """Plug the cable in, start the node's slurmd, and wait until Slurm has it back."""
         self._switch("link", node, "up")
         self._script("revive", node)
-        wait_for(
-            lambda: "idle" in self.run("sinfo", "-h", "-n", f"node{node}", "-o", "%T"),
+        wait_for(  # asked about one node, sinfo may count the CPUs of a job that has ended
+            lambda: "State=IDLE " in self.run("scontrol", "show", "node", f"node{node}"),
             f"node{node} to come back",
             lambda: self.run("scontrol", "show", "node", f"node{node}") + self.run("squeue"),
         )
