@@ -72,6 +72,27 @@ def read_bytes(path: str) -> bytes:
     return b"\n".join(file.read_bytes() for file in files if not _why_unreadable(str(file)))
 
 
+def read_unparsed(path: str, encoding: str) -> bytes:
+    """Return the text as release 897b5fa read it, JSON Lines with its syntax, for its runs."""
+    _check(path, encoding)
+    files = _files(path, Notes()) if os.path.isdir(path) else [path]
+    contents = (Path(file).read_bytes() for file in files if not _why_unreadable(file))
+    return b"\n".join(filter(None, (_unparsed_text(data, encoding) for data in contents)))
+
+
+def _unparsed_text(data: bytes, encoding: str) -> bytes:
+    """Frozen: checkpoints hold the digest of its results."""
+    if not textfile.encoding_of(data) and data.count(0) <= len(data) // 100:
+        data = data.replace(b"\0", b"")
+    text = textfile.decode(data) or ""
+    known = text.encode(errors="surrogateescape")
+    if len(known) - len(known.translate(None, training_text.CONTROLS)) > len(known) // 100:
+        return b""
+    if not encoding or known == text.encode(errors="ignore"):
+        return known
+    return data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n").encode()
+
+
 class Notes:
     """Skipped files and warnings, for the summary."""
 

@@ -26,7 +26,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, default_collate
 
 import mpitrain as mt
-from corpus import read_bytes, read_text
+from corpus import read_bytes, read_text, read_unparsed
 from model import GPT
 from mpitrain import trace
 from mpitrain.cli.common import method_spec as methods
@@ -40,16 +40,15 @@ from text import bigram_bits, digest, evaluated, language_reference, split
 def main():
     """Train, evaluate and save, in the order in which it happens; return the exit code."""
     args = options(quiet=launch.identity().rank > 0)
-    text, told = read_text(args.data, args.encoding) if args.data else (language_reference(), "")
     comm = mt.init(trace=args.trace or None)
-    train, held_out = split(text, args.context, args.batch * comm.size)
+    resumes = os.path.isdir(os.path.join(args.out or "", "checkpoints"))
+    new = None if resumes else usable_text(args, comm)  # bad --data leaves no directory behind
     model, opt, scheduler = learner(args, comm.device)
     out = args.out or comm.broadcast_object(time.strftime("runs/train_text-%Y%m%d-%H%M%S"))
     checkpoints = mt.Checkpoints(os.path.join(out, "checkpoints"),
                                  local=args.snapshot_dir if args.snapshot_every else None)
-    if (begun := text_of(checkpoints, text, args, comm)) is not text:
-        train, held_out = split(text := begun, args.context, args.batch * comm.size)
-        told = f"{args.data}: taken byte for byte, as at the start of this run"
+    text, told = text_of(checkpoints, new, args, comm)
+    train, held_out = split(text, args.context, args.batch * comm.size)
     sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
     state = {"model": model, "optimizer": opt, "scheduler": scheduler, "data": sampler}
     first = checkpoints.load(**state)
@@ -163,25 +162,48 @@ def held_out_bits(model, held_out, comm, batch=32):
     return nats / count / math.log(2)
 
 
-def text_of(checkpoints, text, args, comm):
-    """Return `text`, or --data byte for byte if the checkpoints are of a model of that. Collective.
+def usable_text(args, comm):
+    """Return the text of a new run and a line about it. Raises UsageError."""
+    text, told = read_text(args.data, args.encoding) if args.data else (language_reference(), "")
+    split(text, args.context, args.batch * comm.size)
+    return text, told
 
-    Raises Mismatch if they are of another text, UsageError if there are any and --fresh was given,
-    Disagreement if the ranks have read different texts.
+
+def text_of(checkpoints, new, args, comm):
+    """Return the run's text and a line about it. new: `usable_text`, if it is known. Collective.
+
+    Raises Mismatch if the checkpoints are of another text, UsageError if there are any and --fresh
+    was given, Disagreement if the ranks have read different texts.
     """
-    if len(set(comm.all_gather_object(digest(text)))) > 1:
-        raise mt.errors.Disagreement(f"--data {args.data!r} is not the same text on every rank; "
-                                     "give a file or folder that all nodes share")
     saved = {}
     last = checkpoints.load(extra=saved, verify=False)
     if last and args.fresh:
         raise mt.errors.UsageError(f"--fresh: --out {args.out!r} holds checkpoints up to step "
                                    f"{last}; give another directory, or resume without --fresh")
-    for known in (lambda: text, lambda: read_bytes(args.data) if args.data else text):
-        if not last or saved.get("text") == digest(known()):
-            return known()
-    raise mt.errors.Mismatch(f"--out {args.out!r} holds a model of another text; give the --data "
-                             "it was trained on, or another directory")
+    try:
+        text, told = new or usable_text(args, comm)
+        problem = last and saved.get("text") != digest(text) and mt.errors.Mismatch(
+            f"--out {args.out!r} holds a model of another text; give the --data it was trained on, "
+            "or another directory")
+    except mt.errors.UsageError as error:  # an earlier release may have accepted it
+        problem = error
+    if problem:
+        text = last and args.data and read_as_before(args.data, args.encoding, saved.get("text"))
+        told = f"{args.data}: read as at the start of this run"
+        if not text:
+            raise problem
+    if len(set(comm.all_gather_object(digest(text)))) > 1:
+        raise mt.errors.Disagreement(f"--data {args.data!r} is not the same text on every rank; "
+                                     "give a file or folder that all nodes share")
+    return text, told
+
+
+def read_as_before(path, encoding, wanted):
+    """Return the text with the digest `wanted` that an earlier release made of `path`, or None."""
+    for read in (lambda: read_unparsed(path, encoding), lambda: read_bytes(path)):
+        if digest(text := read()) == wanted:
+            return text
+    return None
 
 
 def tokens(args, comm):

@@ -4,14 +4,17 @@ import codecs
 import json
 import os
 import sys
+from argparse import Namespace
 from pathlib import Path
 
 import pytest
 
+from mpitrain.comm.alone import communicator_or_alone
 from mpitrain.errors import UsageError
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "jobs"))
 
+import mpitrain as mt
 from corpus import read_bytes, read_text  # noqa: E402
 
 TEXT = "Grüße, “€ 5”\nand a second line\n"
@@ -212,3 +215,18 @@ def test_a_folder_is_read_without_pointers_and_records_that_have_no_text(tmp_pat
         (tmp_path / name).write_bytes(data)
     text, told = read_text(str(tmp_path))
     assert text == CLEAN and "2 left out: 1 Git LFS pointer" in told and "['loss']" in told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("index", [b'{"year": 1901}\n', b'{"text": "a"}\nrefused today\n'])
+def test_the_example_resumes_with_the_text_of_release_897b5fa(tmp_path, index):
+    from train_text import digest, text_of
+
+    (data := tmp_path / "data").mkdir()
+    (data / "book.txt").write_bytes(b"caf\xe9\r\n" * 40)
+    (data / "cover.png").write_bytes(b"\x89PNG\0\0")
+    (data / "index.jsonl").write_bytes(index)
+    old, checkpoints = "café\n".encode() * 40 + b"\n" + index, mt.Checkpoints(tmp_path / "run")
+    checkpoints.save(1, extra={"text": digest(old)})
+    args = Namespace(data=str(data), encoding="cp1252", out="run", fresh=False, context=4, batch=1)
+    assert text_of(checkpoints, None, args, communicator_or_alone(None))[0] == old
