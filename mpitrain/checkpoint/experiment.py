@@ -1,145 +1,187 @@
-"""Describes an experiment in JSON values, so that a resume can say how it differs."""
+"""The record of an experiment, by which both adapters judge whether a checkpoint is of this run.
+
+A record is {"values": {name: JSON, see `settings`}, "ranks": their number}. It holds no sample:
+reading one could open a file that the loader's workers would then share.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-import enum
-import hashlib
-import math
-import random
+import json
+import os
 import re
-from collections.abc import Iterator, Mapping
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from inspect import getattr_static
 from typing import Any
 
 import numpy
 import torch
+from torch.utils import data
 
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint.settings import UNSET, differences, digest, plain
+from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.user_code import warn
 
-SAMPLES = 8  # read from a dataset, evenly spaced
-# Names of arguments that each job of one experiment may set anew. They only cause a warning.
-PER_JOB = re.compile(
-    r"""(^|[._])(
-        (job|run|exp|experiment|wandb)_?(id|name)
-        | (out|output|log|logging|save|ckpt|checkpoint|cache|tmp|temp|scratch|work|run|root)
-          s?_?(dir|path|folder|root)
-        | job | out | tmp | scratch | host(name)? | port
-        | timestamp | (start|end|max)_time | started(_at)? | deadline | time_(limit|budget)
-    )$""",
-    re.VERBOSE,
-)
-SEEDED: dict[type, Any] = {
-    random.Random: random.Random,
-    numpy.random.Generator: numpy.random.default_rng,
-    numpy.random.RandomState: numpy.random.RandomState,
-    torch.Generator: lambda seed: torch.Generator().manual_seed(seed),
-}
+# A change of a setting: only warns; has no effect on a finished run; has none on any resumed run.
+OTHER, TRAINING, RESTORED = range(3)
+NOT_OPTIONS = {"params", "param_names", "initial_lr", "fused", "foreach", "capturable"}
+INDEX_LISTS = (list, tuple, range, numpy.ndarray, torch.Tensor)
+LONGEST_WORD = 16  # stored as text; a longer argument may be a token, and checkpoints get published
+SHOWN = 20  # differences in a message
+_results: Counter[str] = Counter()  # calls of `train` or `fit` that have returned, by directory
 
 
-def describe(arguments: Mapping[str, Any], datasets: Mapping[str, Any], ranks: int) -> Any:
-    """Return an experiment as JSON values. Local; call it before training.
-
-    Args:
-        arguments: Values by name. Of an unknown object, only the class name counts.
-        datasets: Datasets by name. Map-style ones are described by length and a few samples.
-        ranks: The number of ranks, to recognize a dataset that is one rank's shard.
-    """
-    data = {name: _describe_dataset(dataset) for name, dataset in datasets.items()}
-    return {"arguments": plain(arguments), "datasets": data, "ranks": ranks}
-
-
-def differences(saved: Any, current: Any) -> dict[str, str]:
-    """Return a phrase by name for what differs. What one description lacks is not compared."""
-    found = {}
-    for name, new in current["arguments"].items():
-        if (old := saved["arguments"].get(name, new)) != new:
-            found[name] = f"{name} was {old!r} and is {new!r}"
-    for name, new in current["datasets"].items():
-        if not new or not (old := saved["datasets"].get(name)):
-            continue
-        ranks = saved["ranks"], current["ranks"]
-        if old["length"] != new["length"]:
-            gap = abs(old["length"] * ranks[0] - new["length"] * ranks[1])
-            if ranks[0] == ranks[1] or gap >= sum(ranks):  # else: shards of the same data
-                found[name] = f"{name} had {old['length']} samples and has {new['length']}"
-        elif old["digest"] and new["digest"] and old["digest"] != new["digest"]:
-            found[name] = f"{name} has other samples"
-    return found
-
-
-def plain(value: Any) -> Any:
-    """Return a value that survives JSON unchanged and holds no address."""
-    if isinstance(value, enum.Enum):
-        return plain(value.value)
-    if isinstance(value, numpy.generic):
-        value = value.item()
-    if isinstance(value, float):
-        return float(value) if math.isfinite(value) else str(value)
-    if value is None or type(value) in (bool, int, str):
-        return value
-    if isinstance(value, Mapping):
-        return {str(plain(key)): plain(value[key]) for key in sorted(value, key=str)}
-    if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = [field.name for field in dataclasses.fields(value) if field.init]
-        return {type(value).__name__: {name: plain(getattr(value, name)) for name in names}}
-    if isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_meta:
-        value = value.detach().cpu().flatten().clone().view(torch.uint8).numpy()
-    if hasattr(type(value), "__array_interface__"):  # also images
-        array = numpy.asarray(value)
-        value = repr(plain(array.tolist())).encode() if array.dtype.hasobject else array.tobytes()
-    if isinstance(value, bytes):
-        return hashlib.sha256(value).hexdigest()[:16]
-    return type(value).__name__
-
-
-def _describe_dataset(dataset: Any) -> dict[str, Any] | None:
-    """Return the length, and a digest of samples if two readings agree; None for a stream."""
-    if isinstance(dataset, torch.utils.data.IterableDataset):
-        return None
-    description: Any = None
+def check_name(experiment: Any) -> str:
+    """Return the argument `experiment` as JSON text. Raises UsageError."""
     try:
-        description = {"length": len(dataset), "digest": None}
-        if (digest := _digest_samples(dataset)) == _digest_samples(dataset):
-            description["digest"] = digest
-    except Exception:  # it may need other keys or a worker; training reports real errors
-        pass
-    return description
+        value = json.loads(json.dumps(experiment, allow_nan=False))
+    except (TypeError, ValueError) as error:
+        raise UsageError(
+            f"experiment={experiment!r:.100}: {error}; give a JSON value, such as {{'fold': 2}}"
+        ) from None
+    return json.dumps(value, sort_keys=True)
 
 
-def _digest_samples(dataset: Any) -> str:
-    """Read samples with fixed seeds, so that random augmentation repeats itself."""
-    with rng.preserved():
-        torch.default_generator.manual_seed(0)
-        numpy.random.seed(0)
-        random.seed(0)
-        copy, last = _scratch_copy(dataset, depth=6), len(dataset) - 1
-        samples = [plain(copy[last * part // (SAMPLES - 1)]) for part in range(SAMPLES)]
-    return plain(repr(samples).encode())
+def note_result(directory: Any) -> None:
+    _results[os.path.realpath(directory)] += 1
 
 
-def _scratch_copy(value: Any, depth: int) -> Any:
-    """Copy a dataset's attributes but not its data, with new random generators.
+class Experiment:
+    """The settings of this start. `name` is the program's `experiment`. Local."""
 
-    Reading the original could advance its generators, fill its cache, or open a file that the
-    loader's workers would then share.
-    """
-    kind = type(value)
-    if kind in SEEDED:
-        return SEEDED[kind](0)
-    if isinstance(value, Iterator) and not hasattr(kind, "seek"):
-        return None  # reading it would take samples away from training
-    if depth == 0 or hasattr(kind, "__del__"):  # a copy would close the original's files
-        return value
-    if kind in (list, tuple, dict) and len(value) > 32:
-        return kind(value)
-    if kind in (list, tuple):
-        return kind(_scratch_copy(item, depth - 1) for item in value)
-    if kind is dict:
-        return {key: _scratch_copy(item, depth - 1) for key, item in value.items()}
-    if kind.__new__ is not object.__new__ or not hasattr(value, "__dict__"):
-        return value
-    copy = object.__new__(kind)
-    vars(copy).update({name: _scratch_copy(item, depth - 1) for name, item in vars(value).items()})
-    return copy
+    def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
+        self.record: dict[str, Any] = {"values": {"experiment": check_name(name)}, "ranks": ranks}
+        self.kinds = {"experiment": RESTORED}
+        self._scaled: set[str] = set()
+        trains = bytes(param.requires_grad for param in model.parameters())
+        summary = f"{sum(trains)} of {len(trains)} (digest {digest(trains)})"
+        self.add(TRAINING, {"the set of trainable parameters": summary})
+        self.add(OTHER, _command_line())
+
+    def add(self, kind: int, values: Mapping[str, Any], scaled: bool = False) -> None:
+        """Add settings. `scaled` ones only warn on another number of ranks."""
+        self.record["values"].update(plain(values))
+        self.kinds.update(dict.fromkeys(values, kind))
+        self._scaled.update(values if scaled else ())
+
+    def add_optimizers(self, optimizers: Sequence[Any]) -> None:
+        self.add(TRAINING, {"optimizers": [type(each).__name__ for each in optimizers]})
+        self.add(RESTORED, options_of(optimizers), scaled=True)
+
+    def add_data(self, name: str, length: int | None, parts: Sequence[Any]) -> None:
+        """Add a dataset's length, and the indices in `parts`: itself and its samplers."""
+        values: dict[str, Any] = {} if length is None else {f"the length of {name}": length}
+        values[f"the digest of {name}'s indices"] = [x for part in parts for x in _indices(part)]
+        self.add(TRAINING, values, scaled=True)  # it may be one rank's shard
+
+    def judge(
+        self,
+        saved: Any,
+        *,
+        path: Any,
+        directory: Any,
+        finished: bool,
+        automatic: bool,
+        remedy: str,
+        known: Sequence[tuple[int, str]] = (),
+    ) -> None:
+        """Raise Mismatch if a change would have no effect; warn once of anything else.
+
+        Args:
+            saved: The record of the checkpoint at `path`, in the run's `directory`, or None.
+            finished: Whether nothing would be trained.
+            automatic: False if the program has named the checkpoint, and so wants its state.
+            remedy: How to start a new experiment.
+            known: Further differences, as (kind, phrase).
+        """
+        found = [*self._compare(saved), *known]
+        if (count := _results[os.path.realpath(directory)]) and (automatic or finished):
+            # With the count, Python's filter of repeated warnings lets each fold's through.
+            text = f"this process has already finished that run (this is its start {count + 1})"
+            found.insert(0, (OTHER, f"{text}, and each experiment needs its own directory"))
+        if not found:
+            return
+        found.sort(key=lambda pair: -pair[0])
+        worst, phrases = found[0][0], [phrase for _, phrase in found]
+        if len(phrases) > SHOWN:
+            phrases[SHOWN:] = [f"and {len(phrases) - SHOWN} more"]
+        effect = "Resuming keeps its weights and its optimizer's options"
+        effect = "That run has ended, so nothing is trained" if finished else effect
+        text = f"{str(path)!r} may be of another experiment: {'; '.join(phrases)}. {effect}"
+        text += f"; for a new experiment, {remedy}"
+        if finished and worst > OTHER:
+            raise Mismatch(text)
+        if automatic and worst == RESTORED:
+            raise Mismatch(f"{text}. To resume anyway, pass that checkpoint's path")
+        warn(f"{text}. To have other experiments refused, name each with experiment=")
+
+    def _compare(self, saved: Any) -> Iterator[tuple[int, str]]:
+        if not saved:
+            yield OTHER, "it records no settings"
+            return
+        old, new = saved.get("values"), self.record["values"]
+        if old is None:
+            old = _upgrade(saved)
+            old = {name: old[name] for name in new if name in old}
+            new = {name: new[name] for name in old}
+            yield OTHER, "an older release has recorded only some of its settings"
+        resized = saved["ranks"] != self.record["ranks"]
+        for name in new | old:
+            strict = name in old and name in new and not (resized and name in self._scaled)
+            for differs, phrase in differences(old.get(name, UNSET), new.get(name, UNSET), name):
+                yield self.kinds[name] if differs and strict else OTHER, phrase
+
+
+def options_of(optimizers: Sequence[Any], initial: bool = True) -> dict[str, Any]:
+    """Return each option's values by group; if `initial`, the rate before its scheduler."""
+    groups = [dict(group) for optimizer in optimizers for group in optimizer.param_groups]
+    for group in groups if initial else ():
+        group["lr"] = group.get("initial_lr", group.get("lr"))
+    names = {name: None for group in groups for name in group if name not in NOT_OPTIONS}
+    return {f"optimizer.{name}": plain([group.get(name) for group in groups]) for name in names}
+
+
+def _indices(part: Any) -> Iterator[Any]:
+    """Yield what torch's own subsets and samplers select."""
+    kind = type(part)
+    if issubclass(kind, (data.Subset, data.SubsetRandomSampler)):
+        indices = getattr_static(part, "indices", None)
+        if type(indices) in INDEX_LISTS and type(indices) is not range:  # which may be huge
+            with suppress(ValueError, TypeError):  # a dataset's keys need not be numbers
+                array = numpy.array(indices.tolist() if torch.is_tensor(indices) else indices, "i8")
+                indices = array if issubclass(kind, data.Subset) else numpy.sort(array)
+        yield indices
+        yield from _indices(getattr_static(part, "dataset", None))
+    elif issubclass(kind, data.WeightedRandomSampler):
+        yield getattr_static(part, "weights", None)
+    elif kind is data.ConcatDataset:
+        for dataset in part.datasets:
+            yield from _indices(dataset)
+
+
+def _command_line() -> dict[str, Any]:
+    """Return the words of the command line by the option that they follow."""
+    found: dict[str, Any] = {}
+    words = found["the command line"] = []
+    for word in [*map(os.path.basename, sys.argv[:1]), *sys.argv[1:]]:
+        if option := re.match(r"--[\w.-]+$|-[a-zA-Z]$|[\w.+/-]+=(?=[^=])", word):
+            words = found.setdefault(f"{option[0].rstrip('=')} on the command line", [])
+            word = word[option.end() :]
+        if word:
+            words.append(word if len(word) <= LONGEST_WORD else f"#{digest(os.fsencode(word))}")
+    return {name: " ".join(words) or "(given)" for name, words in found.items()}
+
+
+def _upgrade(saved: Any) -> dict[str, Any]:
+    """Return the values of a record of release f4c27bb under today's names."""
+    values = dict(saved["arguments"])
+    values |= {f"config.{name}": value for name, value in values.items()}
+    for name in ("lr", "weight_decay", "momentum", "betas"):
+        if groups := values.get("the optimizer's settings"):  # of Transformers
+            values[f"optimizer.{name}"] = [group.get(name) for group in groups]
+        elif "optimizers" in values:  # of Lightning
+            values[f"optimizer.{name}"] = values[name]
+    lengths = {name: each["length"] for name, each in saved["datasets"].items() if each}
+    return values | {f"the length of {name}": length for name, length in lengths.items()}

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from mpitrain import config
 from mpitrain.checkpoint import fence, rng
+from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import register_compression, register_synchronizer
@@ -65,11 +66,12 @@ def last_checkpoint(trainer: Trainer) -> str | None:
     `default_root_dir`, at a stop, at the end or for `ModelCheckpoint`. Pass it to `fit` as
     `ckpt_path`.
     """
-    if isinstance(strategy := getattr(trainer, "strategy", None), MPITrainStrategy):
-        strategy._records_end = True
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
-    return find_newest(trainer.default_root_dir)
+    newest = find_newest(trainer.default_root_dir)
+    if isinstance(strategy := getattr(trainer, "strategy", None), MPITrainStrategy):
+        strategy._records_end, strategy._newest = True, newest
+    return newest
 
 
 class MPITrainStrategy(DDPStrategy):
@@ -79,6 +81,8 @@ class MPITrainStrategy(DDPStrategy):
         compressor: A name or an object, as for `register_compression`. Default: dense gradients.
         synchronizer: A name or an object, as for `register_synchronizer`. It needs a module with
             exactly one optimizer. Default: average the gradients in every step.
+        experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
+            with another value is refused. Code and the contents of the data are not compared.
         **kwargs: The arguments of `DDPStrategy`, such as `process_group_backend`.
 
     Attributes:
@@ -91,14 +95,22 @@ class MPITrainStrategy(DDPStrategy):
         ```
     """
 
-    def __init__(self, compressor: Any = None, synchronizer: Any = None, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        compressor: Any = None,
+        synchronizer: Any = None,
+        *,
+        experiment: Any = None,
+        **kwargs: Any,
+    ) -> None:
         if kwargs.get("start_method", "popen") != "popen":  # its parent takes an exit for a crash
             raise UsageError(
                 f"start_method={kwargs['start_method']!r} is not supported: leave it out, and run "
                 "the program as a script"
             )
+        check_name(experiment)
         super().__init__(**kwargs)
-        self.compressor, self.synchronizer = compressor, synchronizer
+        self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
         self.method: RegisteredMethod | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: Averaging | None = None
@@ -108,7 +120,8 @@ class MPITrainStrategy(DDPStrategy):
         self._position: Position | None = None  # from a resume to its first batch
         self._resumes = False  # a Tuner loads checkpoints too, in the middle of `fit`
         self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
-        self._experiment: dict[str, Any] = {}
+        self._settings: Any = None  # the `Experiment` of this `fit`
+        self._newest: str | None = None  # what `last_checkpoint` has returned
         self._limits: dict[str, Any] = {}
         self._accumulation = 1  # before hooks change it
         self._records_end = False  # a program that uses no checkpoints gets none
@@ -162,7 +175,7 @@ class MPITrainStrategy(DDPStrategy):
         self.method = self._register()
         if self.method is not None:
             self._averaging = Averaging(trainer, self.method, self._synchronized is not None)
-        self._experiment = restart.describe_arguments(trainer)
+        self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)
 
     def _register(self) -> RegisteredMethod | None:
@@ -261,6 +274,7 @@ class MPITrainStrategy(DDPStrategy):
         if not self._trained:  # a Tuner's trial
             self._synchronize()
             return
+        note_result(trainer.default_root_dir)
         loadable = weights.keys() == self._trained.keys()  # a hook may have merged adapters
         for name in list(self._trained):
             if name not in weights or digest(weights[name]) == digest(self._trained[name]):
@@ -386,7 +400,7 @@ class MPITrainStrategy(DDPStrategy):
             **describe_epoch(trainer),
             "generators": generators,
             "accumulation": accumulation if accumulation != self._accumulation else None,
-            "experiment": self._experiment,
+            "experiment": self._settings and self._settings.record,
             "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
             "trained": self._trained,
         }
@@ -430,6 +444,7 @@ class MPITrainStrategy(DDPStrategy):
             reload_train_loader(trainer)
         if self._position.finished:
             self._check_experiment(finished=True)
+            note_result(trainer.default_root_dir)
             self._restore_generators()
             self._restore_metrics()
             rank_zero_info(
@@ -441,9 +456,10 @@ class MPITrainStrategy(DDPStrategy):
                 tensor.copy_(entry.get("trained", {}).get(name, tensor))
 
     def _check_experiment(self, finished: bool = False) -> None:
-        self._experiment["datasets"] = restart.describe_datasets(self._trainer)
-        if "experiment" in self._loaded:
-            restart.compare(self._trainer, self._loaded["experiment"], self._experiment, finished)
+        restart.add_loaders(self._settings, self._trainer, self._accumulation)
+        if self._position is not None:
+            saved = self._loaded.get("experiment")
+            restart.judge(self._trainer, self._settings, saved, finished, self._newest)
 
     def process_dataloader(self, dataloader: object) -> object:
         """Skip the batches that a resumed run has done, and set the epoch of an `mt.Sampler`."""

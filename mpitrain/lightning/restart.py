@@ -2,90 +2,95 @@
 
 from __future__ import annotations
 
-import re
-from argparse import Namespace
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import is_dataclass
+from inspect import getattr_static
 from pathlib import PurePath
 from typing import Any
 
+from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
+from torch.utils import data
 
-from mpitrain.checkpoint import experiment
+from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment, options_of
+from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
+from mpitrain.lightning.loaders import PositionedLoader
 from mpitrain.lightning.position import is_builtin
 from mpitrain.optim.options import resolve_method
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
-# Hyperparameters that change with the job, or for a longer run.
-MAY_DIFFER = re.compile(
-    r"batch_size|workers|devices|^num_nodes$|world_size|resume|^(max_|num_|n_)?(epoch|step)s$"
-)
-DATA_PATH = re.compile(r"[._](data(set)?_?(dir|path|folder)|root)$")  # may be a job's own copy
+SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")
+ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSampler)  # of the dataset
 
 
 def savers(trainer: Any) -> list[ModelCheckpoint]:
     return [callback for callback in trainer.callbacks if isinstance(callback, ModelCheckpoint)]
 
 
-def describe_arguments(trainer: Any) -> dict[str, Any]:
-    """Describe what decides the result, before a checkpoint or a scheduler changes it."""
+def describe(trainer: Any) -> Experiment:
+    """Describe the settings, before a checkpoint or a scheduler changes them."""
     strategy = trainer.strategy
-    arguments = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
-    arguments.update(precision=trainer.precision, gradient_clip_val=trainer.gradient_clip_val)
-    arguments["optimizers"] = [type(optimizer).__name__ for optimizer in trainer.optimizers]
-    arguments["schedulers"] = [type(x.scheduler).__name__ for x in trainer.lr_scheduler_configs]
-    groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
-    arguments["lr"] = [group.get("initial_lr", group.get("lr")) for group in groups]
-    for name in ("weight_decay", "momentum", "betas"):
-        arguments[name] = [group.get(name) for group in groups]
+    experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
+    values = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
+    values["schedulers"] = [type(each.scheduler).__name__ for each in trainer.lr_scheduler_configs]
+    experiment.add(TRAINING, values | {name: getattr(trainer, name) for name in SETTINGS})
+    limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
+    experiment.add(TRAINING, {"limit_train_batches": limit}, scaled=True)
+    experiment.add_optimizers(trainer.optimizers)
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
-        arguments.update(_flatten(getattr(owner, "hparams", {}), f"{label}.hparams"))
-    return dict(experiment.describe(arguments, {}, trainer.world_size))
+        experiment.add(OTHER, {f"{label}.hparams": getattr(owner, "hparams", None)})
+    return experiment
 
 
-def _flatten(value: Any, name: str) -> dict[str, Any]:
-    """Return the settings of a nested configuration by dotted name."""
-    if isinstance(value, Namespace) or is_dataclass(type(value)):
-        value = getattr(value, "__dict__", value)
-    if not isinstance(value, Mapping):
-        return {name: experiment.plain(value)}
-    found = {}
-    for key in value:
-        if not MAY_DIFFER.search(str(key)):
-            with suppress(Exception):  # OmegaConf raises for a missing value
-                found.update(_flatten(value[key], f"{name}.{key}"))
-    return found
-
-
-def describe_datasets(trainer: Any) -> Any:
+def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None:
     """Describe the training data on rank 0, unless it may change with the epoch."""
     if trainer.reload_dataloaders_every_n_epochs or not trainer.is_global_zero:
-        return {}
-    loaders = enumerate(CombinedLoader(trainer.train_dataloader).flattened)
-    datasets = {f"training dataset {index}": getattr(x, "dataset", None) for index, x in loaders}
-    return experiment.describe({}, datasets, trainer.world_size)["datasets"]
+        return
+    sizes, batches = [], accumulation * trainer.world_size
+    for index, loader in enumerate(CombinedLoader(trainer.train_dataloader).flattened):
+        loader = loader._loader if type(loader) is PositionedLoader else loader
+        dataset, batcher = (getattr_static(loader, x, None) for x in ("dataset", "batch_sampler"))
+        sampler: Any = getattr_static(loader if batcher is None else batcher, "sampler", batcher)
+        if type(sampler) is DistributedSamplerWrapper:
+            sampler = getattr(sampler.dataset, "_sampler", None)
+        if type(sampler) in INDEX_LISTS:
+            sampler = data.SubsetRandomSampler(sampler)
+        name, length = f"training dataset {index}", None
+        if type(sampler) in ASK_LENGTH:
+            length = len(getattr(sampler, "data_source", getattr(sampler, "dataset", ())))
+        elif type(sampler) is Sampler:
+            length = sampler.length
+        experiment.add_data(name, length, [dataset, sampler])
+        experiment.add(OTHER, {f"the seed of {name}": getattr_static(sampler, "seed", None)})
+        size = getattr_static(batcher, "batch_size", None)
+        sizes.append(size * batches if type(size) is int else f"{batches} batches")
+    experiment.add(TRAINING, {"the global batch size": sizes}, scaled=True)
+    experiment.add(OTHER, {"the steps of an epoch": trainer.num_training_batches / accumulation})
 
 
-def compare(trainer: Any, saved: Any, current: Any, finished: bool) -> None:
-    """Warn of differences, or raise Mismatch if `fit` would return the old model. Collective."""
-    found = experiment.differences(saved, current)
-    refused = [name for name in found if not experiment.PER_JOB.search(name)]
-    if (datasets := current["datasets"].values()) and all(x and x["digest"] for x in datasets):
-        refused = [name for name in refused if not DATA_PATH.search(name)]  # the samples decide
-    found, refused = trainer.strategy.broadcast((found, refused))
-    text = f"{'; '.join(found.values())}. For a new experiment, use another default_root_dir"
-    if finished and refused:
-        raise Mismatch(
-            f"the module has loaded {trainer.ckpt_path}, a finished run with other settings: {text}"
-        )
-    if found:
-        rank_zero_warn(
-            f"continuing {trainer.ckpt_path} with its weights and its optimizer's options, "
-            f"although {text}"
-        )
+def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newest: Any) -> None:
+    """Judge a resume on rank 0, which alone knows its data, and raise on all ranks. Collective."""
+    for initial in (True, False):  # a hook may have put the new options into effect
+        for name, value in options_of(trainer.optimizers, initial).items():
+            if value == experiment.record["values"].get(name):
+                experiment.kinds[name] = TRAINING
+    refusal = None
+    try:
+        if trainer.is_global_zero:
+            experiment.judge(
+                saved,
+                path=trainer.ckpt_path,
+                directory=trainer.default_root_dir,
+                finished=finished,
+                automatic=trainer.ckpt_path == newest,
+                remedy="use another default_root_dir (save_hyperparameters(ignore=...) leaves out "
+                "values that do not matter)",
+            )
+    except Mismatch as error:
+        refusal = error
+    if refusal := trainer.strategy.broadcast(refusal):
+        raise refusal
 
 
 def describe_limits(trainer: Any) -> dict[str, Any]:

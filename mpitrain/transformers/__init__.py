@@ -16,6 +16,7 @@ except ModuleNotFoundError as error:
     ) from error
 
 from mpitrain import compressors, synchronizers
+from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.transformers.callback import Callback
@@ -30,6 +31,7 @@ def train(
     *,
     compressor: Any = None,
     synchronizer: Any = None,
+    experiment: Any = None,
     resume_from_checkpoint: bool | str | Path | None = True,
     ignore_keys_for_eval: list[str] | None = None,
 ) -> TrainOutput:
@@ -42,6 +44,8 @@ def train(
         trainer: A `Trainer`, or an instance of a subclass.
         compressor: A name or an object, as for `register_compression`.
         synchronizer: A name or an object, as for `register_synchronizer`.
+        experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
+            with another value is refused. Code and the contents of the data are not compared.
         resume_from_checkpoint: True resumes from the newest complete checkpoint in `output_dir`,
             if there is one, or loads the result of a run that has ended. False starts at step 0.
             A path names a checkpoint.
@@ -65,7 +69,21 @@ def train(
     synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
     method = compressors.make_compressor(compressor), synchronizer
     _check(trainer, has_method=method != (None, None))
-    # A model keeps its hook, so a second call keeps the callback.
+    check_name(experiment)
+    callback = _add_callback(trainer, method)
+    start = plan_start(trainer, method, experiment, resume_from_checkpoint)
+    result = callback.run(start, ignore_keys_for_eval)
+    note_result(trainer.args.output_dir)
+    if callback.hook is not None:
+        traffic = callback.hook.traffic
+        result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
+    elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
+        result.metrics.update(sent_bytes=0, dense_bytes=0)
+    return result
+
+
+def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:
+    """Return our callback. A model keeps its hook, so a second call keeps the callback."""
     callback: Any = trainer.pop_callback(Callback) or Callback(trainer, *method)
     trainer.add_callback(callback)
     if method != callback.method:
@@ -73,14 +91,7 @@ def train(
             f"this Trainer already has the compressor and synchronizer {callback.method}, and "
             f"cannot change them to {method}; create a new Trainer"
         )
-    start = plan_start(trainer, method, resume_from_checkpoint)
-    result = callback.run(start, ignore_keys_for_eval)
-    if callback.hook is not None:
-        traffic = callback.hook.traffic
-        result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
-    elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
-        result.metrics.update(sent_bytes=0, dense_bytes=0)
-    return result
+    return callback
 
 
 def _check(trainer: Trainer, has_method: bool) -> None:

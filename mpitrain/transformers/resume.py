@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from transformers import Trainer, TrainerState, TrainingArguments
+from transformers import PretrainedConfig, Trainer, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import has_length
 
-from mpitrain.checkpoint import experiment
+from mpitrain.checkpoint import settings
+from mpitrain.checkpoint.experiment import NOT_OPTIONS, OTHER, RESTORED, TRAINING, Experiment
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
@@ -18,14 +21,13 @@ from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.user_code import warn
 
-# Loading the optimizer's state overwrites these.
-RESTORED = ["learning_rate", "weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
-COMPARED = [
+OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
+TRAINING_ARGUMENTS = [
     "optim",
     "optim_args",
+    "optim_target_modules",
     "lr_scheduler_type",
     "lr_scheduler_kwargs",
-    "warmup_steps",
     "max_grad_norm",
     "label_smoothing_factor",
     "neftune_noise_alpha",
@@ -39,7 +41,8 @@ COMPARED = [
     "metric_for_best_model",
     "greater_is_better",
 ]
-GROUPS, BATCH = "the optimizer's settings", "the global batch size"
+# Trainer sets these in a model's configuration, like the attributes of the base class.
+SET_BY_TRAINER = {"use_cache", "pad_token_id", "bos_token_id", "eos_token_id"}
 
 
 class Start(NamedTuple):
@@ -55,12 +58,14 @@ def say(trainer: Trainer, text: str) -> None:
         print(f"mpitrain: {text}", file=sys.stderr)
 
 
-def plan_start(trainer: Trainer, method: Any, request: bool | str | Path | None) -> Start:
+def plan_start(
+    trainer: Trainer, method: Any, name: Any, request: bool | str | Path | None
+) -> Start:
     """Choose the checkpoint and compare it with this run. Collective: only rank 0 reads."""
     result: list[Any] = [None]
     if trainer.is_world_process_zero():
         try:
-            result = [_plan(trainer.args, _describe(trainer, method), request)]
+            result = [_plan(trainer, _describe(trainer, method, name), request)]
         except (CheckpointError, OSError) as error:
             result = [error]
     if trainer.args.world_size > 1:
@@ -70,7 +75,8 @@ def plan_start(trainer: Trainer, method: Any, request: bool | str | Path | None)
     return result[0]
 
 
-def _plan(args: Any, record: dict[str, Any], request: bool | str | Path | None) -> Start:
+def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path | None) -> Start:
+    args, record = trainer.args, _record(trainer, experiment)
     output_dir, automatic = Path(args.output_dir), request is True
     found = checkpoints.find_all(output_dir, quiet=not automatic)
     record["start"] = found[0].start + 1 if found else 1
@@ -79,27 +85,38 @@ def _plan(args: Any, record: dict[str, Any], request: bool | str | Path | None) 
     if not request:
         return Start(record)
     if request is True:
-        saved = checkpoints.newest_complete(found)
+        saved = newest = checkpoints.newest_complete(found)
         final = checkpoints.read_final(output_dir, found)
         if final and _has_ended(final, record, automatic):
-            changes = _differences(final, record, finished=True)
-            if not (record["experiment"]["datasets"]["train_dataset"] or {}).get("digest"):
-                changes.setdefault("train_dataset", "its data cannot be compared")
-            if saved or not changes:  # a program that keeps no checkpoints may reuse its directory
-                saved = final
-            else:
-                warn(f"replacing the run in {str(output_dir)!r}: {'; '.join(changes.values())}")
+            if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
+                say(trainer, f'training again in {output_dir}, because of save_strategy="no"')
+                return Start(record)
+            saved = final
     elif defect := checkpoints.find_defect(Path(request)):
         raise Damaged(f"cannot resume from {str(request)!r}: {defect}; name another one")
     else:
-        saved = checkpoints.read(Path(request))
+        saved = newest = checkpoints.read(Path(request))
     if saved is None:
         return Start(record)
     higher = [old.step for old in found if old.start < saved.start and old.step > saved.step]
     if higher and automatic:
         warn(f"ignoring checkpoint-{max(higher)}: {str(saved.folder)!r} was written after it")
     finished = _has_ended(saved, record, automatic)
-    _compare(saved, record, finished, automatic)
+    try:
+        experiment.judge(
+            saved.record.get("experiment"),
+            path=saved.folder,
+            directory=saved.folder.parent,
+            finished=finished,
+            automatic=automatic,
+            remedy="use another output_dir or resume_from_checkpoint=False",
+            known=_known_differences(saved, record) if finished else (),
+        )
+    except Mismatch:
+        if newest:
+            raise
+        warn(f"replacing the run in {str(output_dir)!r}: it has other settings and no checkpoint")
+        return Start(record)
     return Start(record, saved, finished)
 
 
@@ -111,79 +128,88 @@ def _has_ended(saved: Saved, record: dict[str, Any], automatic: bool) -> bool:
     old = saved.record
     if not (automatic and old.get("ended") and old["length"] == record["length"]):
         return False
-    return all(callback in record["callbacks"] for callback in old["callbacks"])
+    return all(any(_may_equal(x, y) for y in record["callbacks"]) for x in old["callbacks"])
 
 
-def _differences(saved: Saved, record: dict[str, Any], finished: bool) -> dict[str, str]:
-    old, (steps, epochs) = saved.record, record["length"]
-    found = experiment.differences(old["experiment"], record["experiment"]) if old else {}
+def _may_equal(old: Any, new: Any) -> bool:
+    return not any(differs for differs, _ in settings.differences(old, new))
+
+
+def _known_differences(saved: Saved, record: dict[str, Any]) -> list[tuple[int, str]]:
+    """Return why a finished run is not what this start would train."""
+    found, old, (steps, epochs) = [], saved.record, record["length"]
     if saved.step > steps > 0:
-        found["length"] = f"it has {saved.step} steps, more than max_steps={steps}"
+        found.append((TRAINING, f"it has {saved.step} steps, more than max_steps={steps}"))
     if old and min(saved.epoch, old["length"][1]) > epochs > 0:
-        found["length"] = f"it has {saved.epoch:g} epochs, more than num_train_epochs={epochs}"
-    if finished and old and old["weights"] != record["weights"]:
-        found["weights"] = "the initial weights differ"
+        found.append((TRAINING, f"it has {saved.epoch:g} epochs, over num_train_epochs={epochs}"))
+    if old and old["weights"] != record["weights"]:  # as in every start of an unseeded program
+        found.append((OTHER, "the initial weights differ"))
     return found
 
 
-def _compare(saved: Saved, record: dict[str, Any], finished: bool, automatic: bool) -> None:
-    """Raise Mismatch if a change would have no effect, and warn of other changes."""
-    changes = _differences(saved, record, finished)
-    text = f"{str(saved.folder)!r} differs from this run: {'; '.join(changes.values())}"
-    ignored = changes.keys() & {*RESTORED, GROUPS}
-    tolerated = {"weights"}  # an unseeded program has new ones in every start
-    tolerated.update(filter(experiment.PER_JOB.search, changes))
-    if saved.record and saved.record["experiment"]["ranks"] != record["experiment"]["ranks"]:
-        tolerated |= {BATCH, GROUPS, "learning_rate", "warmup_steps"}  # often scaled by the ranks
-    if finished:
-        text, ignored = f"{text}. That run has ended, so nothing is trained", set(changes)
-    elif ignored:
-        text += f". Resuming keeps the old value of {', '.join(sorted(ignored))}"
-    if ignored - tolerated and (automatic or finished):
-        raise Mismatch(
-            f"{text}; for a new experiment, use another output_dir or resume_from_checkpoint=False"
-        )
-    if changes:
-        warn(text)
-    elif finished and not saved.record:
-        warn(f"{str(saved.folder)!r} records no arguments or data: check that it is of this run")
-
-
-def _describe(trainer: Trainer, method: Any) -> dict[str, Any]:
-    """Return the record of this run; see `checkpoints`."""
-    args, model = trainer.args, trainer.model
-    values = {name: getattr(args, name, None) for name in RESTORED + COMPARED}
-    # Of a subclass's arguments and the model's configuration, only floats are surely settings.
-    extra = {k: v for k, v in vars(args).items() if k not in TrainingArguments.__dataclass_fields__}
-    extra |= getattr(getattr(model, "config", None), "__dict__", {})
-    values = {name: value for name, value in extra.items() if isinstance(value, float)} | values
-    source = Path(extra.get("_name_or_path") or "").name  # its parent may be a job's scratch folder
-    if not source.startswith("checkpoint-"):
-        values["the pretrained model"] = source
+def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
+    args, model, data = trainer.args, trainer.model, trainer.train_dataset
+    experiment = Experiment(name, model, args.world_size)
+    declared = args.__dataclass_fields__
+    own = {
+        k: v for k, v in vars(args).items() if k in declared or type(v) in (int, float, str, bool)
+    }
+    for key in (*TrainingArguments.__dataclass_fields__, "_n_gpu", "mixed_precision"):
+        own.pop(key, None)
+    experiment.add(OTHER, own)
+    experiment.add(RESTORED, {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS})
+    experiment.add(RESTORED, {"learning_rate": args.learning_rate}, scaled=True)
+    values = {key: getattr(args, key, None) for key in TRAINING_ARGUMENTS}
     values["compressor"], values["synchronizer"] = method
-    values[BATCH] = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
     counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
     values["the number of parameters"] = sum(p.numel() for p in counted)
+    experiment.add(TRAINING, values)
+    batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+    values = {"the global batch size": batch, "warmup_steps": args.warmup_steps}
+    experiment.add(TRAINING, values, scaled=True)
     if trainer.optimizer is not None and not trainer.state.global_step:
-        values["the optimizer"] = trainer.optimizer
-        values[GROUPS] = [
-            {name: group[name] for name in ("weight_decay", "momentum", "betas") if name in group}
-            | {"lr": group.get("initial_lr", group.get("lr"))}
-            for group in trainer.optimizer.param_groups
-        ]
-    callbacks = _stateful_callbacks(trainer)
+        experiment.add_optimizers([trainer.optimizer])
+    elif trainer.optimizer_cls_and_kwargs:
+        cls, options = trainer.optimizer_cls_and_kwargs
+        keys = options.keys() - NOT_OPTIONS - {"model", "optimizer_dict"}
+        experiment.add(TRAINING, {"optimizers": [cls]})
+        experiment.add(RESTORED, {f"optimizer.{key}": options[key] for key in keys}, scaled=True)
+    experiment.add_data("train_dataset", len(data) if has_length(data) else None, [data])
+    for key in ("config", "peft_config"):
+        _add_configuration(experiment, key, getattr(model, key, None), OTHER)
+    return experiment
+
+
+def _add_configuration(experiment: Experiment, name: str, value: Any, kind: int) -> None:
+    """Add a model's configuration. The arguments of its class define the training."""
+    if not issubclass(type(value), PretrainedConfig):
+        return experiment.add(kind, {name: value})
+    values = dict(vars(value))
+    source = Path(values.pop("_name_or_path", None) or "").name  # may be in a job's scratch folder
+    if name == "config" and not source.startswith("checkpoint-"):
+        experiment.add(TRAINING, {"the pretrained model": source})
+    arguments = inspect.signature(type(value).__init__).parameters.keys()
+    defining = arguments - vars(PretrainedConfig()).keys() - SET_BY_TRAINER
+    for key, item in values.items():
+        _add_configuration(
+            experiment, f"{name}.{key}", item, TRAINING if key in defining else OTHER
+        )
+
+
+def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
+    """Return the record of this run; see `checkpoints`."""
+    args, callbacks = trainer.args, _stateful_callbacks(trainer)
     stoppers = [[each, each.state().get("args")] for each in callbacks] or [
         each
         for each in trainer.callback_handler.callbacks
         if not type(each).__module__.startswith("transformers.")
     ]
-    datasets = {"train_dataset": trainer.train_dataset}
     return {
-        "experiment": experiment.describe(values, datasets, args.world_size),
-        "weights": sum(digest(param) for param in model.parameters() if has_mean(param)),
+        "experiment": experiment.record,
+        "weights": sum(digest(param) for param in trainer.model.parameters() if has_mean(param)),
         "length": [args.max_steps, 0] if args.max_steps > 0 else [0, args.num_train_epochs],
-        "callbacks": experiment.plain(stoppers),
+        "callbacks": settings.plain(stoppers),
         "ended": False,
     }
 

@@ -1,87 +1,129 @@
-"""Descriptions of experiments differ exactly where the experiments do."""
+"""A start is refused, warned or continued according to how its record differs."""
 
 import json
-import os
-import random
+import sys
+import warnings
+from argparse import Namespace
+from functools import partial
+from pathlib import Path
 
 import numpy
 import pytest
 import torch
-from torch.utils.data import Dataset, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, Subset, SubsetRandomSampler, WeightedRandomSampler
 
 import mpitrain as mt
-from mpitrain.checkpoint import experiment, rng
+from mpitrain.checkpoint.experiment import OTHER, RESTORED, TRAINING, Experiment, note_result
+from mpitrain.errors import Mismatch, UsageError
 
 
-class Augmented(Dataset):
-    def __init__(self, label, noise=random.random):
-        self.label, self.noise = label, noise
-        self.generator, self.file = numpy.random.default_rng(), None
-
-    def __len__(self):
-        return 20
-
-    def __getitem__(self, index):
-        self.file = "open"
-        x = torch.rand(2).bfloat16() + numpy.random.rand() + self.noise() + self.generator.random()
-        return {"x": x, "label": self.label, "source": object()}
+def describe(value=None, kind=TRAINING, name=None, ranks=2, data=None):
+    experiment = Experiment(name, torch.nn.Linear(1, 1), ranks)
+    experiment.add(kind, {"x": value})
+    experiment.add_data("data", 8, [data])
+    return experiment
 
 
-def describe(data=None, ranks=2, **arguments):
-    return experiment.describe(arguments, {"data": data}, ranks)
+def outcome(old, new, **options):
+    """Return "refused: TEXT", "warned: TEXT" or ""."""
+    options = {"finished": True, "automatic": True, "directory": "unused", **options}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            new.judge(json.loads(json.dumps(old.record)), path="run", remedy="move", **options)
+        except Mismatch as error:
+            return f"refused: {error}"
+    assert len(caught) <= 1
+    return "".join(f"warned: {each.message}" for each in caught)
 
 
-def compare(saved, current):
-    return list(experiment.differences(json.loads(json.dumps(saved)), current).values())
-
-
-def test_arguments_are_compared_by_value():
-    same = {"betas": (0.9, numpy.float32(0.5)), "limit": float("nan"), "weights": {1: 2}}
-    saved = describe(lr=0.1, hook=object(), removed=1, **same)
-    assert compare(saved, describe(lr=0.2, hook=object(), added=1, **same)) == [
-        "lr was 0.1 and is 0.2"
-    ]
-    assert compare(describe(method=mt.DiLoCo(every=2)), describe(method=mt.DiLoCo(every=3)))
+@pytest.mark.parametrize(
+    "kind, expected",
+    [
+        (OTHER, ["warned", "warned", "warned"]),
+        (TRAINING, ["refused", "warned", "warned"]),
+        (RESTORED, ["refused", "refused", "warned"]),
+    ],
+)
+def test_only_a_change_without_effect_is_refused(kind, expected):
+    starts = {}, {"finished": False}, {"finished": False, "automatic": False}
+    texts = [outcome(describe(1, kind), describe(2, kind), **start) for start in starts]
+    assert [text.partition(":")[0] for text in texts] == expected
+    assert all("x was 1 and is 2" in text and "move" in text for text in texts)
 
 
 @pytest.mark.parametrize(
     "make",
     [
-        Augmented,
-        lambda label: [numpy.array([label, object()])],
-        lambda label: TensorDataset(torch.full((3, 40), label).T, torch.zeros(40)),
+        lambda n: (numpy.float32(n), float("nan"), {1: {"a", "b"}}),
+        lambda n: Namespace(data=Path(str(n))),
+        lambda n: mt.DiLoCo(every=n),
+        lambda n: partial(torch.optim.SGD, lr=n),
+        lambda n: [torch.relu, torch.nn.GELU][n - 1],
+        lambda n: torch.full((2, 3), n).bfloat16().T,
+        lambda n: dict.fromkeys(range(99), n),
     ],
 )
-def test_other_samples_are_found_and_augmentation_is_not(make):
-    saved = describe(make(1))
-    torch.rand(1), numpy.random.rand(), random.random()
-    assert compare(saved, describe(make(1), ranks=3)) == []
-    assert compare(saved, describe(make(2))) == ["data has other samples"]
+def test_settings_are_compared_by_value(make):
+    assert outcome(describe(make(1)), describe(make(1))) == ""
+    text = outcome(describe(make(1)), describe(make(2)))
+    assert text.startswith("refused") and len(text) < 1000
 
 
-def test_describing_changes_neither_generators_nor_the_dataset():
-    data = Augmented(1)
-    before = rng.capture(), data.generator.bit_generator.state, None
-    assert describe(Subset(data, range(9)))["datasets"]["data"]["digest"]
-    assert (rng.capture(), data.generator.bit_generator.state, data.file) == before
+def test_an_unknown_value_is_neither_equal_nor_touched():
+    def fail(*_):
+        pytest.fail("the user's code has run")
+
+    names = "getattribute", "getitem", "len", "iter", "repr", "eq"
+    methods = {f"__{name}__": fail for name in names}
+    graph, cycle = type("Graph", (), methods)(), []
+    cycle.append(cycle)
+    for value in graph, type("Lazy", (dict,), methods)(a=graph), lambda: 0, cycle, "${model.lr}":
+        text = outcome(*(describe(value, data=Subset(graph, [0])) for _ in range(2)))
+        assert text.startswith("warned") and "cannot be compared" in text
 
 
-def test_describing_does_not_advance_an_iterator_of_the_dataset():
-    class Wrapper(Augmented):
-        def __getitem__(self, index):
-            return next(self.label)
+@pytest.mark.parametrize(
+    "select",
+    [
+        lambda n: Subset(Subset([], torch.arange(4).roll(n)), range(2)),
+        lambda n: ConcatDataset([Subset([], [f"key {n}"])]),
+        lambda n: SubsetRandomSampler(numpy.random.permutation(9) + n),
+        lambda n: WeightedRandomSampler([1, n], 2),
+    ],
+)
+def test_other_indices_are_refused_unless_they_may_be_a_shard(select):
+    saved = describe(data=select(1))
+    assert outcome(saved, describe(data=select(1))) == ""
+    assert outcome(saved, describe(data=select(2))).startswith("refused")
+    assert outcome(saved, describe(data=select(2), ranks=3)).startswith("warned")
 
-    describe(data := Wrapper(iter(range(20))))
-    assert data[0] == 0
+
+def test_the_name_is_json_and_compared_exactly():
+    saved = describe(name={"a": 1, "b": (2,)})
+    assert outcome(saved, describe(name={"b": [2], "a": 1})) == ""
+    for other in None, {"a": True, "b": [2]}:
+        assert outcome(saved, describe(name=other, ranks=3), finished=False).startswith("refused")
+    with pytest.raises(UsageError, match=r"experiment=\{1\}.*give a JSON value"):
+        describe(name={1})
 
 
-def test_only_the_length_counts_of_unrepeatable_or_unreadable_samples():
-    for noise in (lambda: os.urandom(1)[0]), None:
-        saved = describe(Augmented(1, noise))
-        assert compare(saved, describe(Augmented(1, noise))) == []
-        assert compare(saved, describe([1])) == ["data had 20 samples and has 1"]
+def test_flags_are_compared_and_long_words_are_not_stored(monkeypatch):
+    def start(line):
+        monkeypatch.setattr(sys, "argv", line.split())
+        return describe()
+
+    saved = start(f"/a/train.py --lr 1 --key {'secret' * 3} --fast")
+    assert "secret" not in json.dumps(saved.record)
+    assert outcome(saved, start(f"/b/train.py --fast --key={'secret' * 3} --lr=1")) == ""
+    text = outcome(saved, start(f"train.py --lr -2 --key {'public' * 3} model.depth=3"))
+    assert text.startswith("warned") and "--lr on the command line was '1' and is '-2'" in text
+    assert all(name in text for name in ("--key", "--fast", "model.depth"))
 
 
-def test_shards_and_streams_are_not_compared():
-    assert compare(describe(range(0, 101, 2)), describe(range(0, 101, 3), ranks=3)) == []
-    assert compare(describe(stream := iter([1])), describe([2])) == [] and list(stream) == [1]
+def test_each_further_start_in_a_process_has_a_warning_of_its_own(tmp_path):
+    texts = []
+    for _ in range(3):
+        texts.append(outcome(describe(), describe(), directory=tmp_path))
+        note_result(tmp_path / "sub" / "..")
+    assert texts[0] == "" and texts[1] != texts[2] and "its own directory" in texts[2]
