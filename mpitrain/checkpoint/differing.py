@@ -1,7 +1,8 @@
 """Finds the tensors that a save takes for replicated but that differ between ranks.
 
 A rank writes only its share of them, so reading all would cost more than the save on many ranks.
-The ranks compare a sample, and every byte only if the samples differ.
+Of the parameters that training keeps equal and their optimizer state, the ranks compare a sample,
+and every byte only if the samples differ. Buffers and other parameters are compared whole.
 """
 
 import zlib
@@ -9,12 +10,14 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from mpitrain.checkpoint import bulk, dtensors, per_rank
 from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.directory import LOG
-from mpitrain.checkpoint.layout import BLOCK, Entry
+from mpitrain.checkpoint.layout import BLOCK, Entry, quoted
+from mpitrain.checkpoint.names import clean, unwrapped
 from mpitrain.checkpoint.rawbytes import bytes_of
 from mpitrain.errors import Disagreement, SaveFailed
 
@@ -24,20 +27,24 @@ REPLICAS = "replicas"  # marks the group of one shard of HSDP
 PASS_METHOD = "with a synchronizer, pass state={'method': method}"
 
 
-def samples(state: Any, size: int) -> dict[Any, int]:
+def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
     """Return a checksum for each group of tensors that other ranks should hold too. Local."""
     if size == 1:
         return {}
     groups: dict[Any, list[Any]] = {"replicated": [], "buffers": []}
     for name, value in state.buffers.items():
         groups.setdefault(_group_of(name), []).append(value)
-    weights = set(map(id, state.buffers.values()))
+    weights, whole = set(), set(map(id, state.buffers.values()))
+    kept_equal = _kept_equal(parts["model"], parts["optimizer"])
     first_paths: dict[Any, str] = {}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
         if entry.path.startswith("/model/"):
             weights.add(id(tensor))
         if entry.held == "all":
             groups["replicated"].append(tensor)
+            _, part, name, *_ = entry.path.split("/")
+            if part != "state" and name not in kept_equal:  # a method has averaged its state
+                whole.add(id(tensor))
         elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
             place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
@@ -47,7 +54,20 @@ def samples(state: Any, size: int) -> dict[Any, int]:
                 f"{first_paths.setdefault(mesh, entry.path)} {mesh.get_coordinate()[1]}",
             )
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
-    return {group: _sample(values, weights) for group, values in groups.items()}
+    return {group: _sample(values, weights, whole) for group, values in groups.items()}
+
+
+def _kept_equal(model: Any, optimizer: Any) -> set[str]:
+    """Return the quoted names of the parameters that DistributedOptimizer or DDP keeps equal."""
+    if model is None:
+        return set()
+    groups = optimizer.param_groups if hasattr(optimizer, "communication_plan") else []
+    ids = {id(param) for group in groups for param in group["params"]}
+    for ddp in (each for each in model.modules() if isinstance(each, DistributedDataParallel)):
+        ignored = ddp.parameters_to_ignore
+        ids |= {id(x) for name, x in ddp.module.named_parameters() if name not in ignored}
+    named = unwrapped(model).named_parameters()
+    return {quoted(clean(name)) for name, x in named if id(x) in ids and x.requires_grad}
 
 
 def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
@@ -115,13 +135,13 @@ def _group_of(buffer_name: str) -> str:
 def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
     """Return the keys whose values are not those of rank 0 on some rank. Collective."""
     own: dict[Any, int] = {}
-    on_all(comm, lambda: own.update({key: _checksum(x) for key, x in values.items()}), SaveFailed)
+    on_all(comm, lambda: own.update({key: checksum(x) for key, x in values.items()}), SaveFailed)
     first = comm.broadcast_object(own)
     flags = comm.all_gather_object(bytes(own.get(key) != crc for key, crc in first.items()))
     return [key for key, *differs in zip(first, *set(flags), strict=True) if any(differs)]
 
 
-def _checksum(value: Any) -> int:
+def checksum(value: Any) -> int:
     if not isinstance(value, torch.Tensor):
         return zlib.crc32(per_rank.Row(value, "/model").digest)
     data = bytes_of(value, 0, value.nbytes) if value.nbytes else b""
@@ -129,25 +149,29 @@ def _checksum(value: Any) -> int:
 
 
 @torch.no_grad()
-def _sample(values: list[Any], weights: set[int]) -> int:
+def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
     """Return a checksum of a part of each tensor, with few copies from a device.
 
     weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
+    whole: The ids of the tensors of which every element counts.
     """
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     others = [value for value in values if not isinstance(value, torch.Tensor)]
-    whole = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES
+    small = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES
     pieces: dict[Any, list[torch.Tensor]] = {}
     for tensor in tensors:
         count = tensor.numel()
+        if count > RUNS * RUN_LENGTH and id(tensor) in whole:
+            others.append(tensor)
+            continue
         if tensor.ndim == 2 and count and id(tensor) in weights:
             pieces.setdefault((tensor.device, tensor.dtype, "column"), []).append(tensor[:, 0])
         if not tensor.is_contiguous():  # in memory order, channels_last needs no copy
             dims = sorted(range(tensor.ndim), key=tensor.stride().__getitem__, reverse=True)
             tensor = tensor.permute(dims).contiguous()
-        if count > RUNS * RUN_LENGTH and not whole:
+        if count > RUNS * RUN_LENGTH and not small:
             tensor = tensor.as_strided((RUNS, RUN_LENGTH), ((count - RUN_LENGTH) // (RUNS - 1), 1))
         elif tensor.ndim != 1:
             tensor = tensor.view(count)
         pieces.setdefault((tensor.device, tensor.dtype, tensor.ndim), []).append(tensor)
-    return hash(tuple(map(_checksum, [*others, *map(torch.cat, pieces.values())])))
+    return hash(tuple(map(checksum, [*others, *map(torch.cat, pieces.values())])))

@@ -10,7 +10,15 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.checkpoint import fence, files
-from mpitrain.checkpoint.layout import ALIGN_FROM, ALIGNMENT, Entry, block_of, first_blocks, spans
+from mpitrain.checkpoint.layout import (
+    ALIGN_FROM,
+    ALIGNMENT,
+    MARKERS,
+    Entry,
+    block_of,
+    first_blocks,
+    spans,
+)
 from mpitrain.checkpoint.output import write_runs
 
 _spans = lru_cache(maxsize=1)(spans)  # a save asks several times
@@ -137,7 +145,10 @@ def tensor_rows(job):
 
 def attributes(job, shards):
     """Return the step's own attributes of the root group."""
-    typed = any(entry.path == "/documents/typed" for entry in job.entries)
-    versions = {"format_version": 3, "min_reader": 3} if typed else {"format_version": 2}
+    paths = {entry.path for entry in job.entries}
+    versions = {"format_version": 2}
+    for marker, (version, _) in MARKERS.items():
+        if f"/documents/{marker}" in paths:
+            versions = {"format_version": version, "min_reader": version}
     return {**versions, "step": job.step, "world_size": job.size, "block_bytes": job.block,
             "shards": shards}

@@ -7,7 +7,8 @@ h5ls and h5dump read it. Integers and floats are little-endian.
     /                       attributes: format, format_version, min_reader, step, world_size,
                             block_bytes
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
-                            scaler, data, state, extra, communication, owners, typed, provenance
+                            scaler, data, state, extra, communication, owners, typed, scalars,
+                            provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
                             what a wrapper put before it ("module.", "_orig_mod."); of a DTensor the
                             whole tensor, without mesh or placements
@@ -55,10 +56,12 @@ lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict":
 ...]} where a key is no string, {"$counter": ...} likewise, {"$bytes": base64}, {"$float": "nan"},
 {"$dtype": "float32"}; a dictionary that could be mistaken for one of these is written as "$dict".
 Two keys may name one path: they are one tensor (tied weights). Typed values are {"$parameter":
-[path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`.
+[path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`. A NumPy
+scalar, or a list of one type of them, is tagged with kind and size: {"$f4": 0.5}, {"$i8": [1, 2]}.
 
 The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
-metadata of the model's state dict, and "wrapper", the buffers of a wrapper around the model.
+metadata of the model's state dict, "wrapper", the buffers of a wrapper around the model, and the
+Sampler's "global_batch".
 
 The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of a
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they
@@ -84,8 +87,8 @@ system is coherent, every file has one writer: rank 0 writes all blocks of a sha
 
 **Versions.** A reader refuses a file whose min_reader is above its own VERSION and ignores groups
 and documents it does not know. Version 1 is the first; version 2 has `communication`, which readers
-of version 1 do not miss. Version 3 has typed values and then the document `typed`; a file without
-them is written as version 2.
+of version 1 do not miss. Version 3 has typed values and then the document `typed`, version 4 the
+tags of NumPy scalars and then `scalars`; a file with neither is written as version 2.
 
 **The directory** holds, besides: `latest`, the name of the newest file, a hint for people which the
 loader does not trust; `history.jsonl`, a line for each commit, load, failure and removal;
@@ -98,8 +101,10 @@ import re
 from typing import NamedTuple
 
 FORMAT = "mpitrain-checkpoint"
-VERSION = 3          # the newest format_version; raised when a reader needs to know
+VERSION = 4          # the newest format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads a file without typed values
+# Documents that mark a file: the version that it then needs, and the tags that need it.
+MARKERS = {"typed": (3, rb'{"\$(typed|parameter)":'), "scalars": (4, rb'{"\$[biuf]\d":')}
 BLOCK = 1 << 20      # bytes of a block, as written: small enough to spread and to stay in cache
 SPAN_BLOCKS = 8      # blocks of a DTensor that a rank assembles at a time
 LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take many times as much

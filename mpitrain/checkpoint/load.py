@@ -7,6 +7,9 @@ block read once, into its parameter, a damaged file would leave a mixture in the
 """
 
 import contextlib
+from functools import cache
+
+from torch.nn import Module
 
 from mpitrain.checkpoint import (
     classes,
@@ -128,6 +131,9 @@ def _check_part(reader, part, parts, comm):
             with _misfit(reader, f"state[{name!r}]: "):
                 if modules.loads_as_module(item):
                     modules.check_names(modules.renamed(state, item, None), item.state_dict(), item)
+                elif not (hasattr(item, "load_state_dict") or isinstance(state, dict)):
+                    raise Mismatch(f"a {type(state).__name__} cannot be loaded into a dict: pass "
+                                   "an object with load_state_dict()")
         return
     tree = decode(document, reader.outline)
     if part == "optimizer":
@@ -220,7 +226,7 @@ def _apply(comm, reader, parts, own):
     if parts["model"] is not None:
         with loading("model"):
             modules.load_model(reader, parts["model"], _own_buffers(comm, reader, parts),
-                               spare(comm.local_size))
+                               spare(comm.local_size), comm.rank == 0)
     if parts["optimizer"] is not None:
         with loading("optimizer"):
             saved = _read_optimizer(reader, parts["optimizer"], parts["model"])
@@ -242,6 +248,12 @@ def _apply(comm, reader, parts, own):
             parts["extra"].update(extra)
     if _resumes(parts):
         _restore_generators(comm, reader, own)
+    if comm.rank == 0 and (batch := getattr(parts["data"], "global_batch", None)):
+        before = (reader.document("owners") or {}).get("global_batch", batch)
+        if before != batch:
+            LOG.warning("the global batch was %s and is %s, while the saved learning rate and "
+                        "schedule continue; to keep it, change batch_size or accumulate gradients",
+                        before, batch)
 
 
 def _read_optimizer(reader, optimizer, model):
@@ -286,10 +298,17 @@ def _read_into(reader, document, targets):
 
 def _load_object(comm, reader, item, path, document):
     """Load this rank's state into `item`. path: of its rows; document: rank 0's state."""
-    state = _own_state(comm, reader, path, lambda: _read_state(reader, item, document))
+    def read():
+        return _own_state(comm, reader, path, lambda: _read_state(reader, item, document))
+
+    state, check = read(), contextlib.nullcontext()
     if modules.loads_as_module(item):
         state = modules.renamed(state, item, torch_compat.module_metadata(state))
-    per_rank.set_state(item, state)
+    if isinstance(item, Module) and torch_compat.module_metadata(state) is not None:
+        again = cache(lambda: {names.clean(name): value for name, value in read().items()})
+        check = modules.verified(item, state, lambda name, x: x.copy_(again()[name]), not comm.rank)
+    with check:
+        per_rank.set_state(item, state)
     saved = reader.index.world_size
     if comm.rank == 0 and comm.size != saved and path in reader.index.datasets:
         LOG.warning("%s differed between the %d ranks that saved it; all %d ranks load rank 0's",

@@ -1,12 +1,15 @@
 """Checks saved state against a module, and loads it as `load_state_dict` would.
 
 Tensors are read straight into the parameters. Only modules with load logic of their own get copies,
-and only they can tell whether other names or shapes fit.
+and only they can tell whether other names or shapes fit. Such logic is often meant for pretrained
+weights, so its result is compared with what was saved.
 """
 
+import copy
 import inspect
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -15,6 +18,8 @@ from torch.nn.parameter import is_lazy
 
 from mpitrain.checkpoint import dtensors, names
 from mpitrain.checkpoint.crew import share
+from mpitrain.checkpoint.differing import checksum
+from mpitrain.checkpoint.directory import LOG
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.tree import decode
 from mpitrain.errors import Mismatch
@@ -66,16 +71,17 @@ def check_model(reader: Reader, document: Any, model: Module, buffers: Any = ())
             )
 
 
-def load_model(reader: Reader, model: Module, buffers: Mapping[str, Any], threads: int) -> None:
+def load_model(
+    reader: Reader, model: Module, buffers: Mapping[str, Any], threads: int, warns: bool = True
+) -> None:
     """Load the model in place. Raises Mismatch, or whatever its own load logic does."""
     document, inner = reader.document("model"), names.unwrapped(model)
     custom, owners = _custom_prefixes(inner), reader.tree("owners") or {}
     for name, value in names.model_state(model).items():
         if is_lazy(value) and name in document:
             value.materialize(decode(document[name], reader.outline).shape)
-    held = {_address(x) for x in (*inner.parameters(), *inner.buffers()) if not is_lazy(x)}
-    current, state, direct = names.model_state(model), dict(buffers), {}
-    live = {name for name, x in current.items() if torch.is_tensor(x) and _address(x) in held}
+    current, state, direct = names.model_state(model), copy.deepcopy(dict(buffers)), {}
+    live = _live(current, inner)
     for name in (name for name in document if name not in buffers):
         value, saved = current.get(name), document[name]
         in_place = dtensors.is_dtensor(value) or (name in live and not name.startswith(custom))
@@ -88,20 +94,87 @@ def load_model(reader: Reader, model: Module, buffers: Mapping[str, Any], thread
         buffer.copy_(owners.get("wrapper", {}).get(name, buffer))
     if not custom and state.keys() <= live & direct.keys():
         return
-    # Not strict, because state_dict() may omit or rename tensors with no counterpart in the load.
-    options = inspect.signature(inner.load_state_dict).parameters
+
+    def restore(name: str, tensor: torch.Tensor) -> None:
+        if name in buffers:
+            tensor.copy_(buffers[name])
+        else:
+            reader.fill(tensor, document[name]["$tensor"])
+
+    given = renamed(state, inner, owners.get("modules"))
+    with verified(inner, given, restore, warns):
+        result = _load_leniently(inner, given)
+        for name in map(names.clean, getattr(result, "missing_keys", ())):
+            if name in current and name not in state:
+                raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
+        for name in map(names.clean, getattr(result, "unexpected_keys", ())):
+            if name not in current and state.keys() != current.keys():
+                raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
+            if name in live and name in state:
+                current[name].detach().copy_(state[name])
+
+
+def _load_leniently(module: Module, state: Any) -> Any:
+    """Not strict, because state_dict() may omit or rename tensors that the load does not."""
+    options = inspect.signature(module.load_state_dict).parameters
     lenient = "strict" in options or any(x.kind is x.VAR_KEYWORD for x in options.values())
-    result = inner.load_state_dict(
-        renamed(state, inner, owners.get("modules")), **({"strict": False} if lenient else {})
-    )
-    for name in map(names.clean, getattr(result, "missing_keys", ())):
-        if name in current and name not in state:
-            raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
-    for name in map(names.clean, getattr(result, "unexpected_keys", ())):
-        if name not in current:
-            raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
-        if name in live and name in state:
-            current[name].detach().copy_(state[name])
+    try:
+        return module.load_state_dict(copy.copy(state), **({"strict": False} if lenient else {}))
+    except RuntimeError as error:
+        if loads_as_module(module) or "key(s) in state_dict" not in str(error):
+            raise
+    return Module.load_state_dict(module, state, strict=False)  # the override expects other names
+
+
+@contextmanager
+def verified(
+    module: Module, state: Any, restore: Callable[[str, torch.Tensor], object], warns: bool
+) -> Iterator[None]:
+    """Warn unless the block, which loads `state`, leaves exactly that in `module`.
+
+    `restore(name, tensor)` writes a saved tensor back. It is not called if the load may have been
+    a migration: of a module with another `_version`, other names or other extra state.
+    """
+    custom, before = _custom_prefixes(module), module.state_dict()
+    old, new = (torch_compat.module_metadata(each) or {} for each in (state, before))
+    migrated = tuple(_prefix(name) for name in new if old.get(name, new[name]) != new[name])
+    derived = {name for name in before if torch.is_tensor(before[name])} - _live(before, module)
+    expected = {
+        name: _signature(value)
+        for name, value in state.items()
+        if name in derived or names.clean(name).startswith(custom)
+        if not names.clean(name).startswith(migrated)
+    }
+    same_names = state.keys() == before.keys()
+    yield
+    after = module.state_dict()
+    changed = [name for name in expected if _signature(after.get(name)) != expected[name]]
+    restorable = same_names and _live(after, module).issuperset(changed)
+    restorable = restorable and all(after[name].shape == expected[name][0] for name in changed)
+    for name in changed if restorable else ():
+        restore(names.clean(name), after[name].detach())
+    if changed and warns:
+        LOG.warning(
+            "load_state_dict or a hook of %s has dropped or changed the saved %r (entries in all: "
+            "%d), %s. Convert pretrained weights elsewhere; for a migration, raise the module's "
+            "_version",
+            type(module).__name__,
+            changed[0],
+            len(changed),
+            "so the saved values were put back" if restorable else "and its result is kept",
+        )
+
+
+def _signature(value: Any) -> tuple[Any, int]:
+    local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
+    return getattr(value, "shape", None), checksum(local)
+
+
+def _live(state: Mapping[str, Any], module: Module) -> set[str]:
+    """Return the names of the tensors in `state` that are the module's own, and no copies."""
+    held = {_address(x) for x in (*module.parameters(), *module.buffers()) if not is_lazy(x)}
+    tensors = {name: x for name, x in state.items() if torch.is_tensor(x) and not is_lazy(x)}
+    return {name for name, x in tensors.items() if _address(x) in held}
 
 
 def renamed(saved: Mapping[str, Any], module: Module, versions: Any) -> Any:

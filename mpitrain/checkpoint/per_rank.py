@@ -73,7 +73,7 @@ def set_state(item: Any, state: Any) -> None:
     if hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     else:
-        _assign(item, state, set())
+        _assign(item, state if type(state) is type(item) else dict(state), set())
 
 
 def _assign(old: Any, new: Any, seen: set[int]) -> Any:

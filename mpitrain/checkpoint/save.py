@@ -106,7 +106,7 @@ def agreed_state(comm, step, parts, start):
     def describe():
         described = _described(comm, step, parts, held)
         rows = {path: (row.digest, row.nbytes) for path, row in held[0].rows.items()}
-        return described, start(), differing.samples(held[0], comm.size), rows
+        return described, start(), differing.samples(held[0], comm.size, parts), rows
 
     replies = on_all(comm, describe, SaveFailed)
     state, first = held[0], replies[0][0]

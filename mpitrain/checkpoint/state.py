@@ -3,6 +3,7 @@
 import contextlib
 import json
 import platform
+import re
 import socket
 import time
 import warnings
@@ -13,7 +14,7 @@ import torch
 
 from mpitrain.checkpoint import communication, dtensors, names, per_rank, rng
 from mpitrain.checkpoint.dtypes import dtype_name
-from mpitrain.checkpoint.layout import LARGEST_TEXT, Entry, quoted
+from mpitrain.checkpoint.layout import LARGEST_TEXT, MARKERS, Entry, quoted
 from mpitrain.checkpoint.rawbytes import check_plain
 from mpitrain.checkpoint.tree import Tensors, encode
 from mpitrain.errors import UsageError
@@ -110,6 +111,8 @@ def _encode_model(model, weights, shared, own):
 def _encode_owners(parts, weights, tensors):
     document = {"classes": names.owner_classes(parts),
                 "layouts": names.owner_classes(parts, by_layout=True)}
+    if type(batch := getattr(parts["data"], "global_batch", None)) is int:
+        document["global_batch"] = batch
     if weights is not None:
         document["wrapper"] = encode(names.wrapper_buffers(parts["model"]), "/owners", tensors)
     if metadata := torch_compat.module_metadata(weights):
@@ -120,8 +123,9 @@ def _encode_owners(parts, weights, tensors):
 
 def _texts(documents):
     texts = {name: _text_of(name, document) for name, document in documents.items()}
-    if any(tag in text for text in texts.values() for tag in (b'{"$typed":', b'{"$parameter":')):
-        texts["typed"] = b"true"  # see `job.attributes`
+    for marker, (_, tags) in MARKERS.items():
+        if any(re.search(tags, text) for text in texts.values()):
+            texts[marker] = b"true"
     return texts
 
 

@@ -10,6 +10,7 @@ import math
 import warnings
 from collections import Counter
 from enum import Enum
+from functools import partial
 
 import numpy
 import torch
@@ -20,6 +21,8 @@ from mpitrain.checkpoint.layout import quoted
 from mpitrain.errors import Damaged, UsageError
 
 PLAIN = {float, bytes, list, tuple, dict, Counter, torch.dtype}
+SCALARS = {numpy.dtype(code).type: f"${code}"
+           for code in ("b1", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8")}
 
 
 class Tensors(dict):
@@ -45,6 +48,8 @@ def encode(value, path, tensors):
     """Return `value` as JSON can hold it, its tensors put into `tensors` under `path`."""
     if value is None or type(value) in (bool, int, str):
         return value
+    if type(value) in SCALARS:
+        return {SCALARS[type(value)]: encode(value.item(), path, tensors)}
     if type(value) not in PLAIN:
         return _encode_object(value, path, tensors)
     if isinstance(value, float):
@@ -54,9 +59,15 @@ def encode(value, path, tensors):
     if isinstance(value, torch.dtype):
         return {"$dtype": str(value).removeprefix("torch.")}
     if isinstance(value, (list, tuple)):
-        items = [encode(item, f"{path}/{k}", tensors) for k, item in enumerate(value)]
+        items = _encode_items(value, path, tensors)
         return {"$tuple": items} if isinstance(value, tuple) else items
     return _encode_dict(value, path, tensors)
+
+
+def _encode_items(items, path, tensors):
+    if items and type(items[0]) in SCALARS and len(set(map(type, items))) == 1:
+        return {SCALARS[type(items[0])]: encode(numpy.array(items).tolist(), path, tensors)}
+    return [encode(item, f"{path}/{k}", tensors) for k, item in enumerate(items)]
 
 
 def _encode_object(value, path, tensors):
@@ -127,10 +138,16 @@ def _decode_dtype(name, _):
     return getattr(torch, name)
 
 
+def _decode_scalars(kind, value, tensor_at):
+    value = decode(value, tensor_at)
+    return list(map(kind, value)) if isinstance(value, list) else kind(value)
+
+
 _DECODERS = {
+    **{tag: partial(_decode_scalars, kind) for kind, tag in SCALARS.items()},
     "$tensor": lambda path, tensor_at: tensor_at(path),
     "$array": lambda path, tensor_at: _array(tensor_at(path)),
-    "$tuple": lambda items, tensor_at: tuple(decode(item, tensor_at) for item in items),
+    "$tuple": lambda items, tensor_at: tuple(decode(items, tensor_at)),
     "$dict": lambda pairs, tensor_at: dict(_pairs(pairs, tensor_at)),
     "$counter": lambda pairs, tensor_at: Counter(dict(_pairs(pairs, tensor_at))),
     "$bytes": lambda text, _: base64.b64decode(text, validate=True),

@@ -6,8 +6,10 @@ import torch
 from checkpoint_ranks import together
 from checkpoint_runs import bits, small_blocks  # noqa: F401
 
-from mpitrain.checkpoint import Checkpoints, convert, differing
+import mpitrain as mt
+from mpitrain.checkpoint import Checkpoints, convert
 from mpitrain.checkpoint.verify import verify_file
+from mpitrain.comm import threaded
 from mpitrain.errors import Mismatch
 
 
@@ -46,10 +48,9 @@ def load(path, size, names=("model", "optimizer")):
 @pytest.mark.parametrize(
     "options", [{}, {"mode": "sharded"}, {"coherent": False}, {"blocking": False}]
 )
-def test_each_rank_gets_its_expert_back(tmp_path, options, caplog, monkeypatch):
-    monkeypatch.setattr(differing, "WHOLE_BYTES", 0)
+def test_each_rank_gets_its_expert_back(tmp_path, options, caplog):
     ranks = [build(0), build(0, mean=1), build(2)]
-    ranks[1]["model"][0].weight.data[0, 20] = -5  # outside the sample
+    ranks[1]["model"][0].weight.data[0, 20] = -5
     save(tmp_path, ranks, **options)
     assert load(tmp_path, 3) == list(map(contents, ranks))
     assert caplog.text.count("the ranks differ in /model/0.weight") == 1
@@ -87,12 +88,25 @@ def test_replicas_that_differ_by_rounding_train_on_another_number_of_ranks(tmp_p
     assert load(tmp_path, 3) == [contents(ranks[0])] * 3 and "load rank 0's" in caplog.text
 
 
-def test_one_row_of_an_embedding_table_is_found(tmp_path, monkeypatch):
-    monkeypatch.setattr(differing, "WHOLE_BYTES", 0)
-    ranks = [{"model": torch.nn.Embedding.from_pretrained(torch.ones(999, 8))} for _ in range(2)]
-    ranks[1]["model"].weight[7] = 2
-    with h5py.File(save(tmp_path, ranks)) as file:
-        assert list(file["per_rank/tensors/model/weight"][:, 7, 3]) == [1, 2]
+@pytest.mark.parametrize("name", ["buffer", "frozen", "untrained", "trained"])
+def test_one_element_is_found_and_of_synchronized_parameters_one_row(tmp_path, name):
+    def model():
+        keys = "frozen", "untrained", "trained"
+        module = torch.nn.ParameterDict({key: torch.zeros(40000, 8) for key in keys})
+        module.register_buffer("buffer", torch.zeros(40000, 8))
+        module.frozen.requires_grad_(False)
+        return module
+
+    def program(comm):
+        saved, loaded = model(), model()
+        inner = torch.optim.SGD([saved.frozen, saved.trained])
+        optimizer = mt.DistributedOptimizer(inner, saved, comm, buffers="local")
+        getattr(saved, name).data[7, slice(None) if name == "trained" else 3] = comm.rank
+        Checkpoints(tmp_path, comm=comm).save(1, saved, optimizer)
+        Checkpoints(tmp_path, comm=comm).load(loaded)
+        return getattr(loaded, name)[7, 3].item()
+
+    assert threaded.run(3, program) == [0, 1, 2]
 
 
 def test_each_rank_gets_the_extra_state_of_its_model_back(tmp_path):

@@ -1,14 +1,15 @@
 """Files of every version of the format that was ever written must stay readable.
 
 golden/version-1 was saved by version 1 of the format from `run()` on one rank; version-2 has what
-the rank keeps back of its gradients, too; version-3 has a typed value. To add a version: run this
-file, which saves `run()` anew under golden/, and leave the old ones as they are.
+the rank keeps back of its gradients, too; version-3 has a typed value, version-4 NumPy scalars.
+To add a version: run this file, which saves `run()` anew under golden/, and leave the old ones.
 """
 
 import shutil
 from collections import deque
 from pathlib import Path
 
+import numpy
 import pytest
 import torch
 from checkpoint_ranks import together
@@ -17,6 +18,7 @@ from mpitrain.checkpoint import Checkpoints, layout
 from mpitrain.data import Sampler
 
 GOLDEN = sorted((Path(__file__).parents[1] / "golden").iterdir())
+SCALARS = {"losses": [numpy.float32(0.1), numpy.float32("inf")], "best": numpy.int64(3)}
 KEPT = {
     "plan": {"schedule": "dear", "buckets": []},
     "rows": {"bucket 0": torch.arange(6, dtype=torch.bfloat16) / 8},
@@ -93,6 +95,8 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
         assert flat(found[part].state_dict()) == flat(expected[part].state_dict())
     if golden.name >= "version-3":
         assert repr(found["extra"].pop("recent")) == "deque([1], maxlen=2)"
+    if golden.name >= "version-4":
+        assert repr(found["extra"].pop("scalars")) == repr(SCALARS)
     assert flat(found["extra"]) == flat(expected["extra"])
     taken = found["optimizer"].taken
     assert flat(taken) == (flat(KEPT) if golden.name != "version-1" else None)
@@ -100,9 +104,16 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
     assert drawn == torch.rand(3).tolist()
 
 
+def test_numpy_scalars_of_release_f4c27bb_keep_their_types(tmp_path):
+    shutil.copytree(Path(__file__).parents[1] / "released" / "scalars-f4c27bb", tmp_path / "run")
+    Checkpoints(tmp_path / "run").load(extra=(extra := {}))
+    assert extra == SCALARS and type(extra["losses"][0]) is numpy.float32
+
+
 if __name__ == "__main__":
     state = run()
     state["extra"]["recent"] = deque([1], maxlen=2)
+    state["extra"]["scalars"] = SCALARS
     torch.manual_seed(2024)
     folder = Path(__file__).parents[1] / "golden" / f"version-{layout.VERSION}"
     path = together(1, lambda comm: Checkpoints(folder, comm=comm).save(3, **state))[0]

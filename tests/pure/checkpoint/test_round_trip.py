@@ -59,7 +59,35 @@ def test_values_keep_their_types(tmp_path):
     assert [(type(x), repr(x)) for x in loaded] == [(type(x), repr(x)) for x in values]
     assert (loaded[0].rate, loaded[1].unit) == (0.1, "s")
     with h5py.File(tmp_path / "step-00000001.h5") as file:
-        assert file.attrs["min_reader"] == 3
+        assert file.attrs["min_reader"] == 4
+
+
+@pytest.mark.parametrize("shape", [list, tuple, deque, lambda x: [{"loss": each} for each in x]])
+def test_numpy_scalars_take_little_more_space_than_floats(tmp_path, shape):
+    values, sizes = numpy.random.default_rng(0).random(3000, "float32"), []
+    for name, items in {"python": values.tolist(), "numpy": list(values)}.items():
+        assert repr(round_trip(tmp_path / name, Box(shape(items)), Box()).value) == repr(
+            shape(items)
+        )
+        sizes.append((tmp_path / name / "step-00000001.h5").stat().st_size)
+    tags = 0 if isinstance(shape, type) else len('{"$f4":}') * len(values)
+    assert sizes[1] < sizes[0] + tags + 8192  # a document more, and alignment
+
+
+def test_a_dict_takes_any_dict_and_refuses_the_rest(tmp_path):
+    module, listing = torch.nn.Linear(2, 2), Box()
+    assert round_trip(tmp_path, module, {})["weight"].equal(module.weight)
+    assert round_trip(tmp_path, module, defaultdict(list)).keys() == {"weight", "bias"}
+    listing.state_dict = lambda: [1]
+    with pytest.raises(Mismatch, match="a list cannot be loaded into a dict.*nothing was modified"):
+        round_trip(tmp_path, listing, {})
+
+
+def test_a_resume_names_a_changed_global_batch(tmp_path, caplog):
+    Checkpoints(tmp_path).save(1, data=mt.Sampler(640, 64))
+    for batch in (64, 63):
+        Checkpoints(tmp_path).load(data=mt.Sampler(640, batch))
+    assert [text[:33] for text in caplog.messages] == ["the global batch was 64 and is 63"]
 
 
 def test_a_dict_keeps_its_aliases_and_gets_the_saved_types(tmp_path):
@@ -119,11 +147,57 @@ def compiled(module):
 
 @pytest.mark.parametrize("parts", [lambda x: {"model": x}, lambda x: {"state": {"x": x}}])
 @pytest.mark.parametrize("before, after", [(compiled, lambda x: x), (lambda x: x, compiled)])
-def test_modules_migrate_and_resize_their_state(tmp_path, parts, before, after):
+def test_modules_migrate_and_resize_their_state(tmp_path, parts, before, after, caplog):
     first, second, new = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2), New()
     Checkpoints(tmp_path).save(1, **parts(torch.nn.Sequential(first, before(Old()))))
     Checkpoints(tmp_path).load(**parts(torch.nn.Sequential(second, after(new))))
     assert new.total == 2 and torch.equal(first.weight, second.weight)
+    assert not caplog.text
+
+
+def pretrained(loader):
+    """Return a model whose load logic is meant for other weights than its own."""
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    load = model.load_state_dict
+    overrides = {
+        "drops": lambda state: load({"0.weight": state["0.weight"]}, strict=False),
+        "renames": lambda state: load({f"0.{k}": x for k, x in state.items()}, strict=False),
+        "forwards": lambda state: model[0].load_state_dict(state),
+    }
+    if loader in overrides:
+        model.load_state_dict = overrides[loader]
+    elif loader == "scales":
+        model.register_load_state_dict_pre_hook(lambda _, state, *rest: state["1.bias"].mul_(2))
+    else:
+        model[1].register_load_state_dict_post_hook(lambda head, _: head.reset_parameters())
+    return model
+
+
+@pytest.mark.parametrize("loader", ["drops", "renames", "forwards", "scales", "resets"])
+def test_a_loader_for_pretrained_weights_does_not_change_a_checkpoint(tmp_path, caplog, loader):
+    saved, model, average = (pretrained(loader) for _ in range(3))
+    Checkpoints(tmp_path).save(1, model=saved, state={"x": saved})
+    Checkpoints(tmp_path).load(model=model)
+    assert bits(model.state_dict()) == bits(saved.state_dict())
+    if loader != "forwards":  # which raises in `state`
+        Checkpoints(tmp_path).load(state={"x": average})
+        assert bits(average.state_dict()) == bits(saved.state_dict())
+        assert caplog.text.count("the saved values were put back") == 2
+
+
+def test_a_migration_without_a_version_is_kept_and_reported(tmp_path, caplog):
+    Checkpoints(tmp_path).save(1, model=Old())
+    (new := New())._version = 3
+    Checkpoints(tmp_path).load(model=new)
+    assert new.total == 2 and "'percent' (entries in all: 1), and its result is kept" in caplog.text
+
+
+def test_a_quantization_aware_module_loads_in_silence(tmp_path, caplog):
+    saved, fresh = (torch.ao.quantization.default_per_channel_weight_fake_quant() for _ in range(2))
+    saved(torch.randn(3, 4))
+    Checkpoints(tmp_path).save(1, model=saved)
+    Checkpoints(tmp_path).load(model=fresh)
+    assert bits(fresh.state_dict()) == bits(saved.state_dict()) and not caplog.text
 
 
 def test_an_averaged_model_keeps_its_count(tmp_path):
