@@ -152,6 +152,8 @@ class Sampler(torch.utils.data.Sampler):
         self._pace = SchedulerTracker()     # see `follow_scheduler`
         self._resumed = False   # whether a saved epoch is to be continued
         self._generator = None  # what torch's generator was before the loader drew from it
+        if self.size > 1:
+            checks.dividing_samplers[id(self)] = self
 
     def __len__(self):
         return self.length // self.global_batch

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Any
+from weakref import WeakValueDictionary
 from zlib import crc32
 
 import numpy
@@ -35,6 +36,7 @@ from mpitrain.utils.user_code import warn
 
 ROWS = 64  # sampled from each tensor or array
 _latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of the latest dataset
+dividing_samplers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by id
 
 
 def check_data(loader: Any, comm: Group | None = None) -> None:

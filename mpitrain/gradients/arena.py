@@ -205,7 +205,8 @@ class Arena:
         tail = self.flats[self._last]
         self.flags = tail[tail.numel() - flags:]
         edge = min(limit, EDGE_BYTES) if limit < inf else inf
-        self._cut(cut(kinds, self.sizes, limit, edge) if groups is None else groups)
+        self.default_groups = cut(kinds, self.sizes, limit, edge)
+        self._cut(self.default_groups if groups is None else groups)
 
     def recut(self, groups):
         """Return an Arena of the same memory and slots in other buckets; this one is void then.

@@ -28,6 +28,7 @@ from mpitrain.optim.discarded_gradients import all_cleared
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
+from mpitrain.optim.step_checks import SameBatchesCheck
 from mpitrain.optim.strategy import Strategy
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.protocol import traits_of
@@ -110,6 +111,8 @@ class Coordinator:
         self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
         self.release = weakref.finalize(self, cleanup.close)
         self.release.atexit = False
+        self.same_batches = SameBatchesCheck(params, comm)
+        cleanup.callback(self.same_batches.close)
         hooks = Hooks(params)
         self.strategy = strategy = Strategy(
             comm=comm,
@@ -150,10 +153,13 @@ class Coordinator:
         cleanup.callback(hooks.detach)
         if group.size > 1 and (strategy.between_nodes or not strategy.rounds.local):
             hooks.attach(gradients)
-        strategy.watch_model(model, "opt")
+        self._watch_model(comm, on_lazy_init)
+
+    def _watch_model(self, comm: Comm, on_lazy_init: Callable[[], object]) -> None:
+        self.strategy.watch_model(self.replica.model, "opt")
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)
-        if strategy.sees_discards:
+        if self.strategy.sees_discards:
             self._watch_for_zeroed_gradients()
 
     def _add_autotuner(self, comm: Comm, options: Options, schedule: str) -> None:
@@ -198,6 +204,12 @@ class Coordinator:
         for name in {name.rpartition(".")[0] for name in self.replica.lazy}:
             module = self.replica.model.get_submodule(name)
             self._cleanup.callback(left_behind.before(module, disable_dynamo(hook)).remove)
+
+    def pin_buckets(self) -> None:
+        """Before a save, stop tuning the buckets if results depend on them. Collective."""
+        comm = self.strategy.gradient_comm
+        if self.strategy.codecs or (comm.size > 2 and not getattr(comm, "reproducible", False)):
+            self.autotuner.pin()
 
     def end_first_step(self) -> None:
         """Stop extending the timeout for the first step."""

@@ -152,7 +152,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._end_round()
             else:
                 self._saves = self._saves[1], self._saves[1]
-                strategy.compare_batches(round_ended=False)
+            parts.same_batches.step()
             gradients.changed()
             parts.changes.note()
         if strategy.needs_scale and parts.consistency.hyperparameters.scale is not None:
@@ -177,7 +177,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         checksum = parts.consistency.checksum(self.steps, strategy.rounds)
         control.finish(parts.gradients.lane.lane, checksum)
         self._saves = self._saves[1], control.saves
-        strategy.compare_batches(round_ended=True)
         if not (parts.autotuner.over or strategy.rounds.local):
             parts.autotuner.step()
 
@@ -471,6 +470,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is None:
             return self.state_dict()
         self._coordinator.strategy.average()
+        self._coordinator.pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
 
     def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:

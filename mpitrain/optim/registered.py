@@ -217,7 +217,7 @@ class RegisteredMethod:
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        strategy.compare_batches(round_ended=strategy.step())
+        strategy.step()
         if trace.on:
             trace.note("traffic", nbytes=strategy.nbytes)
 

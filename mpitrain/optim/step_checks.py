@@ -2,74 +2,60 @@
 
 from collections.abc import Sequence
 from functools import partial
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
-from mpitrain.utils.protocols import Channel, Work
+from mpitrain.data import checks
+from mpitrain.executors.engine.control import FINGERPRINTS
+from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import disable_dynamo
 from mpitrain.utils.user_code import warn
 
-STEPS = 2  # whose gradients are compared; the first may be a warm-up on a fixed batch
-TOLERANCE = 1e-5  # relative; the kernels of a GPU need not be deterministic
+STEP = 12  # whose gradients are compared; earlier ones may be a warm-up on a fixed batch
 CHANGES = 3  # of a parameter without a step; SAM changes it less often
 
 
 class SameBatchesCheck:
-    """Compares the ranks' local gradients of the first steps, in one small all-reduce.
+    """Compares a fingerprint of one step's local gradients in the control all-reduce.
 
     Create it before the hooks that take gradients into buckets.
     """
 
-    def __init__(self, params: Sequence[Tensor], channel: Channel, rank: int, size: int) -> None:
-        self._channel, self._rank, self._size = channel, rank, size
-        self._steps = 0 if size > 1 else STEPS
-        self._summaries: dict[tuple[int, int], Tensor] = {}  # norm and sum, by step and parameter
-        shape = 2, STEPS, len(params), 2
-        self._extremes = torch.zeros(shape, dtype=torch.float64, device="cpu")  # of x and -x
-        self._work: Work | None = None
+    def __init__(self, params: Sequence[Tensor], comm: Comm) -> None:
+        self._comm, self._steps = comm, 0
+        self._fingerprint = comm.control.fingerprint = comm.control.common_fingerprint = 0
+        self._summaries: dict[int, Tensor] = {}  # norm and sum, by parameter
         self._handles = [
             param.register_post_accumulate_grad_hook(partial(self._record, index))
             for index, param in enumerate(params)
-            if param.requires_grad and param.is_floating_point() and size > 1
+            if param.requires_grad and param.is_floating_point() and comm.size > 1
         ]
 
     @disable_dynamo
     def _record(self, index: int, param: Tensor) -> None:
-        if type(param.grad) is Tensor and param.grad.layout is torch.strided:
-            gradient = param.grad.detach()
-            self._summaries[self._steps, index] = torch.stack([gradient.norm(), gradient.sum()])
+        grad = param.grad
+        if self._steps == STEP - 1 and type(grad) is Tensor and grad.layout is torch.strided:
+            self._summaries[index] = torch.stack([grad.detach().norm(), grad.detach().sum()])
 
-    def step(self, may_wait: bool = True) -> None:
-        """Call it after the same steps on all ranks.
-
-        It never waits in the step that launches the all-reduce: with two optimizers, another rank
-        may still be in a backward that needs this rank's next call.
-        """
-        if may_wait:
-            self.finish()
+    def step(self) -> None:
+        """Call it after each step. Local."""
+        comm, control = self._comm, self._comm.control
         self._steps += 1
-        if self._steps == STEPS:
+        if self._steps == STEP:
             self.close()
-            while self._summaries:
-                place, summary = self._summaries.popitem()
-                self._extremes[0][place] = summary.cpu().nan_to_num(0.0, 0.0, 0.0)
-            self._extremes[1] = -self._extremes[0]
-            flat = self._extremes.view(-1)
-            self._work = self._channel.all_reduce(flat, op="max", what="gradient norms")
-
-    def finish(self) -> None:
-        """Wait for the all-reduce, if it is in flight, and warn if the gradients were equal."""
-        work, self._work = self._work, None
-        if work is None:
-            return
-        work.wait()
-        spread, scale = self._extremes.sum(0), self._extremes[0].abs().sum(-1, keepdim=True)
-        if self._rank == 0 and scale.any() and (spread <= TOLERANCE * scale).all():
+            pairs = [summary.abs().tolist() for summary in self._summaries.values()]
+            norm, total = (sum(pair[column] for pair in pairs) for column in (0, 1))
+            if 0 < norm < torch.inf and not checks.dividing_samplers:
+                text = f"{norm:.4e} {total:.4e}"  # the kernels of a GPU need not be deterministic
+                self._fingerprint = control.fingerprint = crc32(text.encode()) % FINGERPRINTS
+        elif self._fingerprint == control.common_fingerprint != 0 and comm.rank == 0:
+            self._fingerprint = 0
             warn(
-                f"all {self._size} ranks compute the same gradients, so they seem to read the same "
-                "batches: divide the data with mpitrain.Sampler or DistributedSampler, or seed "
-                "each rank's data differently"
+                f"all {comm.size} ranks computed the same gradients in step {STEP}. Unless that is "
+                "intended, they read the same batches: divide the data with mpitrain.Sampler or "
+                "DistributedSampler, or seed each rank's data differently"
             )
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ from mpitrain.optim.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover
-from mpitrain.optim.step_checks import IdleOptimizerCheck, SameBatchesCheck
+from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
@@ -111,12 +111,8 @@ class Strategy:
 
     def _add_checks(self) -> None:
         comm, params = self._comm, self._params
-        self._lockstep = self._traits.waits_for_all_ranks
-        channel = self._dense.lane if self.stateful else self.channel
-        self._same_batches = SameBatchesCheck(params, channel, comm.rank, comm.size)
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
         self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
-        self._cleanup.callback(self._same_batches.close)
         self._cleanup.callback(self._idle.close)
         # With a deferred update the gradients are still in flight at the step.
         self.sees_discards = self.keeps_state and self._options["schedule"] not in DEFERRED
@@ -241,17 +237,12 @@ class Strategy:
         self.channel.all_reduce(values, op="max", what="costs").wait()
 
     def watch_model(self, model: torch.nn.Module, owner: str) -> None:
-        """Warn if `model` is evaluated or saved within a round. The program calls us `owner`."""
+        """Warn if `model` is evaluated within a round. The program calls us `owner`."""
         if isinstance(self.rounds, LocalRounds):
             self._cleanup.callback(self.rounds.extended_timeout.close)
-            warns = self._comm.rank == 0 and self._comm.size > 1
-            for handle in UnsyncedWarning(self, owner).watch(model) if warns else ():
+            if self._comm.rank == 0 and self._comm.size > 1:
+                handle = model.register_forward_pre_hook(UnsyncedWarning(self, owner).evaluated)
                 self._cleanup.callback(handle.remove)
-
-    def compare_batches(self, round_ended: bool) -> None:
-        """Call it after each step, and also where a rank without batches ends a round."""
-        if round_ended or not self.rounds.uneven:
-            self._same_batches.step(round_ended or self._lockstep)
 
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
@@ -342,7 +333,6 @@ class Strategy:
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
         self.model_average.synchronize()
-        self._same_batches.finish()
         if self.stateful:
             self._pipeline.wait_all()
 

@@ -263,9 +263,9 @@ class LocalRounds(Rounds):
 
 
 class UnsyncedWarning:
-    """Model hooks that warn once if a replica is evaluated or saved within a round.
+    """A model hook that warns once if a replica is evaluated within a round.
 
-    They cannot end the round, because often only one rank evaluates. Pickled models refer to the
+    It cannot end the round, because often only one rank evaluates. Pickled models refer to the
     names `evaluated`, `saved` and `rounds`; copies do not warn.
     """
 
@@ -274,28 +274,20 @@ class UnsyncedWarning:
         self._owner = owner  # the object with the method synchronize()
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
-    def watch(self, model: torch.nn.Module) -> list[torch.utils.hooks.RemovableHandle]:
-        forward = model.register_forward_pre_hook(self.evaluated)
-        return [forward, model.register_state_dict_pre_hook(self.saved)]
-
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
-        if self.rounds is not None and not module.training:
-            self._warn(self.rounds(), "evaluates")
-
-    def saved(self, module: torch.nn.Module, prefix: str, keep_vars: bool) -> None:
-        if self.rounds is not None:
-            self._warn(self.rounds(), "saves")
-
-    def _warn(self, rounds: Rounds | None, action: str) -> None:
+        rounds = None if self.rounds is None or module.training else self.rounds()
         if rounds is not None and not rounds.level:
             self.rounds = None
             warnings.warn(
-                f"the program {action} the model of one rank, which has taken local steps since "
-                f"the last synchronization: do it on all ranks inside `with "
+                "the program evaluates the model of one rank, which has taken local steps since "
+                "the last synchronization: do it on all ranks inside `with "
                 f"{self._owner}.averaged_model():`, or call {self._owner}.synchronize() on all "
                 "ranks first",
-                stacklevel=5,
+                stacklevel=4,
             )
+
+    def saved(self, *args: object) -> None:
+        """Do nothing: reading `state_dict()` is no sign of a save."""
 
     def __getstate__(self) -> dict[str, Any]:
         return {"rounds": None}

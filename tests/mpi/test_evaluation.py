@@ -233,15 +233,28 @@ def test_a_replaced_optimizer_is_noticed_and_accumulation_is_not(start):
     assert equal_on_all_ranks(run.weights())
 
 
+@pytest.mark.parametrize("start", ["optimizer"], indirect=True)
 @pytest.mark.parametrize("method", ["bsp", DILOCO], ids=repr)
-def test_only_equal_nonzero_gradients_mean_the_same_batches(start, method):
+def test_only_equal_nonzero_gradients_mean_the_same_batches(start, method, monkeypatch):
+    monkeypatch.setattr("mpitrain.data.checks.dividing_samplers", {})  # of other tests
     with warnings_with("same batches", 1):
-        start(method).train(range(5), rank=0)
+        start(method).train(range(20), rank=0)
     with warnings_with("same batches", 0):
-        start(method).train(range(3), rank=0, factor=0.0)
+        start(method).train(range(16), rank=0, factor=0.0)
         run = start(method)
-        run.train([0], rank=0)  # a warm-up
-        run.train(range(3))
+        run.train(range(10), rank=0)  # a warm-up
+        run.train(range(6))
+        mt.Sampler(64, 2)
+        start(method).train(range(16), rank=0)
+
+
+def test_within_a_round_an_evaluation_warns_and_state_dict_does_not(start):
+    run = start(DILOCO)
+    run.train([0])
+    with warnings_with("of one rank", 0):
+        run.model.state_dict()
+    with warnings_with("evaluates the model of one rank", 1):
+        run.model.eval()(torch.ones(2, 32).double())
 
 
 @pytest.mark.parametrize("start", ["optimizer", "ddp", "hook"], indirect=True)
@@ -287,3 +300,14 @@ def test_master_weights_keep_their_error_feedback(start):
         for param, master in masters.items():
             param.data.copy_(master)
     assert run.weights().equal(expected.train(range(4)))
+
+
+def test_a_save_finds_one_element_of_a_parameter_that_ddp_ignores(comm, gloo, tmp_path):
+    model = nn.ParameterDict({name: torch.zeros(300_000) for name in ("shared", "own")})
+    DDP._set_params_and_buffers_to_ignore_for_model(model, ["own"])
+    ddp = DDP(model, process_group=gloo)
+    model.own.data[99] = comm.rank
+    with mt.Checkpoints(comm.broadcast_object(str(tmp_path))) as checkpoints:
+        checkpoints.save(1, model=ddp)
+        checkpoints.load(model=ddp)
+    assert model.own[99] == comm.rank

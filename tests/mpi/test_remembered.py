@@ -133,6 +133,8 @@ def test_what_was_taken_up_is_saved_again(comm, saved, cuts):
     where, _, earlier = saved("auto")
     model = Net()
     optimizer = resumed(where, comm, model)
+    optimizer.full_state_dict()  # a save before the first step
+    assert optimizer.communication_plan() == earlier.communication_plan()
     train(model, optimizer, comm, [STEPS])
     assert optimizer.communication_plan() == earlier.communication_plan()
 
@@ -159,6 +161,38 @@ def test_what_was_chosen_for_something_else_is_left(comm, saved, model, options)
     other = wrapped(fresh, comm, **options)
     train(fresh, other, comm, [STEPS])
     assert layout(optimizer) == layout(other)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:compressor=.*does not pay")
+@pytest.mark.parametrize(
+    "step, options",
+    [
+        *((step, {"compressor": "random_k"}) for step in (0, 3, 13)),
+        (13, {"compressor": "int4", "bucket_bytes": 9000}),
+        (17, {"compressor": "int4", "schedule": "dear"}),
+        (9, {"schedule": "priority", "algorithm": "ring"}),
+        (13, {"algorithm": "ring"}),
+    ],
+    ids=str,
+)
+def test_a_resume_during_autotuning_is_exact(comm, tmp_path, step, options):
+    def run():
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(*(torch.nn.Linear(32, 32) for _ in range(4)))
+        torch.manual_seed(comm.rank)
+        with wrapped(model, comm, **options) as optimizer, Checkpoints(where, comm=comm) as store:
+            first = store.load(model, optimizer)
+            for done in range(first, step + 45):
+                if done == step and not first:
+                    store.save(step, model, optimizer)
+                optimizer.zero_grad()
+                model(torch.randn(4, 32)).square().mean().backward()
+                optimizer.step()
+        return torch.nn.utils.parameters_to_vector(model.parameters())
+
+    where = comm.broadcast_object(str(tmp_path))
+    assert torch.equal(run(), run())
 
 
 def test_a_layout_that_was_still_on_trial_is_left(comm, saved, cuts):

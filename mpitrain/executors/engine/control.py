@@ -11,7 +11,8 @@ read at `step()`, so it costs a step nothing but its 64 bytes.
 max(digest) == -max(-digest) exactly if all ranks hold the same digest: of their calls, and of what
 their optimizer told when it stepped. `layout` is a wish of rank 0, the others send none: which cut
 into buckets all use from here on (see `gradients.trials`).
-`fresh`: a rank has gradients to reduce, which `anyone` asks for between two updates.
+`fresh`: a rank has gradients to reduce, which `anyone` asks for between two updates. The low bits
+of `told` are a fingerprint, which may differ between ranks.
 
 It is not for data: what is larger than a flag travels in a lane.
 """
@@ -31,6 +32,7 @@ LOOK_EVERY = 0.2  # seconds between two looks for the stop file: a stat on a sha
 PATIENCE = 10.0   # seconds for the ranks to tell each other who is the odd one
 WORD = 8  # int64
 WISHES = 64  # values that a wish has
+FINGERPRINTS = 1 << 24  # values that a fingerprint has
 
 
 class Word(NamedTuple):
@@ -62,6 +64,8 @@ class Control:
         self._keys = 0         # who may wish, by number
         self._wishes = []      # for the next words, one each
         self._granted = {}     # by key: what a word has brought, and nobody has asked for yet
+        self.fingerprint = 0   # of this rank, see `SameBatchesCheck`
+        self.common_fingerprint = 0  # in the last word, if it was the same on all ranks
         self.word = Word()
         self.saves = 0         # words up to now that asked to save
         self._lane = lane
@@ -110,6 +114,7 @@ class Control:
             return
         self._look()
         digest, told = self._digest, self._told.digest if self._told else 0
+        told = (told * FINGERPRINTS + self.fingerprint) % (1 << 62)
         self._buffer[:] = (digest, -digest, self.stop and max(1, self.reason), self.save,
                            self._wishes[0] if self._wishes else 0, fresh, told, -told)
         self.save = False  # what is asked from here on is for the next word
@@ -149,8 +154,10 @@ class Control:
         digest, minus, stop, save, layout, _, agreed, other = map(int, self._buffer)
         if digest != -minus:
             self._explain()
-        before, self._told = self._told, told if agreed == -other else None
-        if agreed != -other:
+        self.common_fingerprint = agreed % FINGERPRINTS if agreed == -other else 0
+        equal = agreed // FINGERPRINTS == -other // FINGERPRINTS
+        before, self._told = self._told, told if equal else None
+        if not equal:
             before.explain()
         self.word = Word(bool(stop), bool(save), layout)
         self.agreed_reason = stop

@@ -12,7 +12,8 @@ more, and the cut of the arena; where the schedule is to be found too, everythin
 backward. Which of them is fastest where ranks fill the cores is measured, not guessed.
 
 Moving bounds changes no sum of two ranks, nor any in a Communicator made with reproducible=True;
-elsewhere the last bits of a sum over 3 ranks or more may depend on it.
+elsewhere the last bits of a sum over 3 ranks or more may depend on it. So may a compressor's
+result. A resumed run cannot repeat the timings, so a save during the trials then calls `pin`.
 """
 
 import os
@@ -69,6 +70,8 @@ class Trials:
         self._auto = schedule == "auto"
         self._first = ("at_end" if crowded else "wait_free") if self._auto else schedule
         self._cut, self._crowded = cut, crowded
+        self._asked = {"schedule": schedule, "bucket_bytes": "auto" if cut else gradients.limit}
+        self._resumed = {}          # the plan that the first step will take up
         self._rank, self._nodes = comm.rank, comm.node_count
         self._control = comm.control
         self._quiet = quiet
@@ -123,7 +126,8 @@ class Trials:
         self._quiet()
         self.layout = layout
         arena = self.gradients.arena
-        self.gradients.recut(TABLE[layout.schedule], cut_at(arena.kinds, layout.ends))
+        groups = cut_at(arena.kinds, layout.ends) if self._cut else arena.default_groups
+        self.gradients.recut(TABLE[layout.schedule], groups)
 
     def _note(self):
         """Time the step that has ended; wish for the next layout when the turn is over. Rank 0."""
@@ -149,20 +153,34 @@ class Trials:
 
     # -- from one program to the next ------------------------------------------------------------
 
+    def pin(self):
+        """Keep the default buckets and try only schedules. Collective after the first step."""
+        if self.over or not self._cut or self.gradients.places.remembered is not None:
+            return
+        self._cut, self.over = False, not self._auto
+        learning = self.gradients.learning
+        learning.on, learning.more = self.gradients.arena is None, False
+        self._restart()
+        if self.layout is not None:
+            self._use(Layout(self._first, ()))
+
     def plan(self, comm):
         """Return how gradients travel, as plain values; see `remembered`. Local."""
-        return remembered.plan(self.gradients, self._asked(), self.over,
+        plan = remembered.plan(self.gradients, self._asked, self.over,
                                self.described()["schedule"], comm)
+        if self.gradients.arena is None:
+            plan.update(self._resumed)
+        return {**plan, "pinned": not self._cut}
 
     def resume(self, plan, comm):
         """Begin with the layout of `plan`, if it fits and no step was made. Local, on all ranks."""
-        if self.gradients.arena is None:
-            self.gradients.places.remembered = remembered.fitting(
-                plan, self.gradients, self._asked(), comm)
-
-    def _asked(self):
-        return {"schedule": "auto" if self._auto else self._first,
-                "bucket_bytes": "auto" if self._cut else self.gradients.limit}
+        if self.gradients.arena is not None or not isinstance(plan, dict):
+            return
+        if {"pinned": True, "asked": self._asked, "ranks": comm.size}.items() <= plan.items():
+            self.pin()
+        fits = remembered.fitting(plan, self.gradients, self._asked, comm)
+        self.gradients.places.remembered = fits
+        self._resumed = {key: plan[key] for key in ("schedule", "settled", "buckets") if fits}
 
     # -- the plan --------------------------------------------------------------------------------
 

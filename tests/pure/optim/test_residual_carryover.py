@@ -308,17 +308,3 @@ def test_a_load_in_the_same_process_goes_back_to_the_first_steps(options):
     trained(3, 9, between=between, **options)
     for first, second in ends.values():
         assert torch.equal(first, second)
-
-
-def test_a_load_between_two_meetings_is_not_taken_for_a_save(tmp_path, recwarn):
-    def program(comm):
-        net = network()
-        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=LOCAL)
-        checkpoints = mt.Checkpoints(tmp_path, comm=comm)
-        opt.step()
-        checkpoints.save(1, model=net, optimizer=opt)
-        opt.step()
-        assert checkpoints.load(model=net, optimizer=opt) == 1
-
-    run(2, program)
-    assert not [one for one in recwarn if "the model of one rank" in str(one.message)]

@@ -10,7 +10,6 @@ from methods import batch, loss_of, network, sgd, trained, values
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 
-pytestmark = pytest.mark.filterwarnings("ignore:the program saves the model of one rank")
 SIZE, STEPS = 3, 14
 METHODS = {
     "top_k": {"compressor": mt.TopK(0.1)},

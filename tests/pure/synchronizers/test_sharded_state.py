@@ -12,8 +12,6 @@ from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import shards
 
-pytestmark = pytest.mark.filterwarnings("ignore:the program saves the model of one rank")
-
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
