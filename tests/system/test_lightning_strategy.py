@@ -10,7 +10,8 @@ from shared_launch import SharedLaunch, selected
 pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 NAMES = """plain methods scaler optimizers resume sampler history model_checkpoint raised_max_steps
 other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
-derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader"""
+derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
+same_samples"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -18,7 +19,8 @@ def on(backend, names):
     return [f"{backend}:{name}" for name in names.split()]
 
 
-CASES = on("gloo", "plain methods") + on("mpitrain", f"{NAMES} released generated_programs")
+CASES = on("gloo", "plain methods") + on("mpitrain", NAMES)
+CASES += on("mpitrain", "released released_record generated_programs")
 
 
 def start(command, environ, out, cases):

@@ -5,16 +5,19 @@
 A framework is loop, ddp, trainer or lightning. Its module builds the program from new objects in
 `start(draw, directory, stop_at=None, save_at=())`, resumes from `directory`, and returns a Result.
 It requests a stop after step `stop_at`. After the steps in `save_at` it saves and continues.
-In CI, lightning_cases.py and trainer_cases.py run three draws of each.
+A further start with a changed setting must be refused or warn. In CI,
+lightning_cases.py and trainer_cases.py run three draws of each.
 """
 
 import gc
 import importlib
 import random
 import sys
+import tempfile
 import warnings
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -45,6 +48,15 @@ LOOP_METHODS = [
     {"synchronizer": mt.Stale()},
     {"synchronizer": mt.LASG()},
 ]
+CHANGES = {  # the new value, and what the message must say
+    "lr": (0.01, "was 0.02 and is 0.01"),
+    "batch": (BATCH // 2, "global batch"),
+    "fold": (1, "indices"),
+    "frozen": (True, "trainable parameters"),
+    "experiment": ({"fold": 2}, '{"fold": 2}'),
+    "threshold": (0.7, "threshold was 0.5 and is 0.7"),
+    "flag": ("b", "--flag on the command line was 'a' and is 'b'"),
+}
 
 
 class Draw(NamedTuple):
@@ -65,6 +77,15 @@ class Draw(NamedTuple):
     dropout: float
     batch_norm: bool
     stops: list
+    workers: int  # with any, the data is a LazyFile
+    change: str  # the setting below that a further start changes
+    lr: float = 0.02
+    batch: int = BATCH
+    fold: int = 0  # the order of a Subset
+    frozen: bool = False
+    experiment: dict | None = None
+    threshold: float = 0.5  # a hyperparameter that training does not use
+    flag: str = "a"  # on the command line
 
 
 class Result(NamedTuple):
@@ -94,13 +115,15 @@ def draw_program(framework, seed):
         dropout=choice([0.0, 0.2]),
         batch_norm=choice([False, True]),
         stops=sorted(generator.sample(range(1, epochs * batches // accumulate), choice([1, 2]))),
+        workers=choice([0, 0, 0, 2]),
+        change=choice(list(CHANGES)),
     )
 
 
 def make_network(draw):
     torch.manual_seed(draw.seed)
     return torch.nn.Sequential(
-        torch.nn.Linear(WIDTH, 2 * WIDTH),
+        torch.nn.Linear(WIDTH, 2 * WIDTH).requires_grad_(not draw.frozen),
         torch.nn.BatchNorm1d(2 * WIDTH) if draw.batch_norm else torch.nn.Identity(),
         torch.nn.Tanh(),
         torch.nn.Dropout(draw.dropout),
@@ -108,12 +131,56 @@ def make_network(draw):
     )
 
 
-def make_data(draw):
+class LazyFile(torch.utils.data.Dataset):
+    """Opens its file at the first read. Forked workers would share one that the rank has opened."""
+
+    opened_in_rank = False
+
+    def __init__(self, pairs, convert):
+        self.count, self.convert, self.file = len(pairs), convert, None
+        self.folder = tempfile.TemporaryDirectory()
+        pairs.numpy().tofile(Path(self.folder.name, "pairs"))
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        LazyFile.opened_in_rank = True  # a worker sets only its own copy
+        self.file = self.file or Path(self.folder.name, "pairs").open("rb")  # noqa: SIM115
+        pair = torch.empty(2, WIDTH)
+        self.file.seek(index * pair.nbytes)
+        self.file.readinto(pair.numpy())
+        return self.convert(pair)
+
+
+class LoggedReads(torch.utils.data.Dataset):
+    """Logs the indices that each process of this rank reads."""
+
+    def __init__(self, samples):
+        self.samples, self.folder = samples, tempfile.TemporaryDirectory()
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        worker = torch.utils.data.get_worker_info()
+        with Path(self.folder.name, f"worker {worker.id}" if worker else "rank").open("a") as log:
+            print(index, file=log)
+        return self.samples[index]
+
+    def reads(self):
+        return {path.name: path.read_text().split() for path in Path(self.folder.name).iterdir()}
+
+
+def make_data(draw, convert=lambda pair: pair):
     """Return training and held-out (input, target) pairs. Noise makes the held-out loss turn."""
     count, generator = BATCH * dist.get_world_size(), torch.Generator().manual_seed(draw.seed)
     pairs = torch.randn((draw.batches + 1) * count, 2, WIDTH, generator=generator)
     pairs[:, 1] += 0.5 * pairs[:, 0]
-    return pairs[count:], pairs[:count]
+    samples = list(map(convert, pairs))
+    data = LazyFile(pairs[count:], convert) if draw.workers else samples[count:]
+    order = torch.arange(len(data)).roll(draw.fold).tolist()
+    return torch.utils.data.Subset(data, order), samples[:count]
 
 
 def flat(module):
@@ -164,10 +231,72 @@ def check_resume(start, draw, folder):
     dist.broadcast(first := own.clone(), 0)
     check("all ranks evaluate one model and end equal", torch.equal(first, own))
     again = start(draw, folder / "stopped")
-    check("a further start trains nothing", again.trained == 0)
-    check_same("a further start gives the same result", again, result)
+    if again.trained:
+        check("a further start trains nothing", saves_nothing(draw))
+        check_same("a finished run is trained anew", again, start(draw, folder / "anew"))
+    else:
+        check("a finished run is trained again", not saves_nothing(draw) or result.step in saved)
+        check_same("a further start gives the same result", again, result)
+    check("only workers open the file", not LazyFile.opened_in_rank)
 
 
+def saves_nothing(draw):
+    return draw.framework == "trainer" and not (draw.save_every or draw.keep_best)
+
+
+def check_change(start, draw, folder):
+    """Start again, with another setting, where `check_resume` has finished a run."""
+    adapter = draw.framework in ("trainer", "lightning")
+    name = draw.change if adapter else "batch"
+    value, phrase = CHANGES[name]
+    changed = draw._replace(**{name: value})
+    with (
+        mock.patch.object(sys, "argv", ["train.py", "--flag", changed.flag]),
+        mock.patch("logging.Logger.warning") as logged,
+        warnings.catch_warnings(record=True) as caught,
+    ):
+        warnings.simplefilter("always")
+        try:
+            result = start(changed, folder / "whole")
+        except mt.errors.Mismatch as error:
+            right = adapter and name not in ("threshold", "flag") and phrase in str(error)
+            return check(f"a change of {name} is refused: {error}", right)
+    if adapter and result.trained:
+        return check_same("another setting is trained anew", result, start(changed, folder / "own"))
+    texts = [*(str(each.message) for each in caught), *map(str, logged.call_args_list)]
+    check(f"a change of {name} only warns", not adapter or name in ("threshold", "flag"))
+    check(f"one warning in {texts}", dist.get_rank() or sum(phrase in x for x in texts) == 1)
+
+
+def check_unequal_steps(start, draw, folder):
+    """Ranks take their own numbers of local steps between calls of `synchronize`."""
+    if draw.framework != "loop":  # DDP itself needs equal numbers
+        return
+    draw, size = draw._replace(dropout=0.0, batch_norm=False), dist.get_world_size()
+    *replicas, model = (make_network(draw) for _ in range(size + 1))
+    *plain, inner = (torch.optim.SGD(each.parameters(), 0.1) for each in (*replicas, model))
+    rank, choices = dist.get_rank(), random.Random(draw.seed).choices
+
+    def train(network, optimizer, batches):
+        for x in batches:
+            optimizer.zero_grad()
+            (network(x) - x).square().mean().backward()
+            optimizer.step()
+
+    with mt.DistributedOptimizer(inner, model, synchronizer=mt.LocalSGD(every=99)) as optimizer:
+        for _ in range(draw.epochs):
+            data = [torch.randn(count, BATCH, WIDTH) for count in choices([1, 2, 14], k=size)]
+            train(model, optimizer, data[rank])
+            optimizer.synchronize()
+            for each in zip(replicas, plain, data, strict=True):
+                train(*each)
+            mean = sum(map(flat, replicas)) / size
+            for replica in replicas:
+                torch.nn.utils.vector_to_parameters(mean.clone(), replica.parameters())
+    check("unequal steps give the mean", torch.allclose(flat(model), mean, atol=1e-6))
+
+
+@mock.patch.object(sys, "argv", ["train.py", "--flag", "a"])
 def run(folder, frameworks, seeds):
     """Check the draws in an initialized process group; return those that failed."""
     failed = []
@@ -177,7 +306,7 @@ def run(folder, frameworks, seeds):
         for seed in seeds:
             draw, verdict = draw_program(framework, seed), "passed"
             try:
-                for test in (check_evaluation, check_resume):
+                for test in (check_evaluation, check_resume, check_change, check_unequal_steps):
                     test(start, draw, Path(folder, f"{framework}-{seed}"))
             except AssertionError as error:
                 failed.append(verdict := f"FAILED: {error}; {draw}")

@@ -24,6 +24,7 @@ class Module(lightning.LightningModule):
     def __init__(self, draw):
         super().__init__()
         self.draw, self.network, self.evaluated, self.trained = draw, make_network(draw), [], 0
+        self.hparams.threshold = draw.threshold
         torch.manual_seed(dist.get_rank())
 
     def training_step(self, pairs, index):
@@ -38,7 +39,7 @@ class Module(lightning.LightningModule):
         self.log("loss", self.training_step(pairs, index), sync_dist=True)
 
     def configure_optimizers(self):
-        optimizer = torch.optim.AdamW(self.parameters(), lr=0.02)
+        optimizer = torch.optim.AdamW(self.parameters(), lr=self.draw.lr)
         if self.draw.scheduler is None:
             return optimizer
         if self.draw.scheduler == "plateau":
@@ -98,7 +99,7 @@ def make_trainer(draw, directory, stop_at, save_at):
         options["val_check_interval"] = steps * draw.accumulate
     trainer = lightning.Trainer(
         accelerator="cpu",
-        strategy=MPITrainStrategy(**draw.method),
+        strategy=MPITrainStrategy(**draw.method, experiment=draw.experiment),
         default_root_dir=directory,
         logger=CSVLogger(directory),
         callbacks=hooks,
@@ -114,7 +115,8 @@ def make_trainer(draw, directory, stop_at, save_at):
 
 def start(draw, directory, stop_at=None, save_at=()):
     trainer, module = make_trainer(draw, directory, stop_at, save_at), Module(draw)
-    loaders = [DataLoader(pairs, BATCH) for pairs in make_data(draw)]
+    data, held_out = make_data(draw)
+    loaders = DataLoader(data, draw.batch, num_workers=draw.workers), DataLoader(held_out, BATCH)
     try:
         trainer.fit(module, *loaders, ckpt_path=last_checkpoint(trainer))
     except SystemExit:

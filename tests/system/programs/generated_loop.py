@@ -54,7 +54,7 @@ class Program:
         else:
             self.scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
         self.data, self.held_out = make_data(draw)
-        self.sampler = mt.Sampler(len(self.data), BATCH)
+        self.sampler = mt.Sampler(len(self.data), draw.batch)
         self.parts = {"model": self.model, "optimizer": optimizer, "scheduler": self.scheduler}
         self.parts.update(data=self.sampler, state=state)
         self.checkpoints, self.best = mt.Checkpoints(directory), mt.Checkpoints(directory / "best")
@@ -67,7 +67,8 @@ class Program:
 
     def train(self, stop_at, save_at):
         """Return whether it has stopped before the end."""
-        draw, loader = self.draw, DataLoader(self.data, batch_sampler=self.sampler)
+        draw = self.draw
+        loader = DataLoader(self.data, batch_sampler=self.sampler, num_workers=draw.workers)
         for _ in self.sampler.epochs(draw.epochs):
             for index, pairs in self.sampler.batches(loader):
                 last = index + 1 == draw.batches

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from generated import BATCH, Result, flat, make_data, make_network
+from generated import Result, flat, make_data, make_network
 from safetensors.torch import load_file
 from transformers import (
     EarlyStoppingCallback,
@@ -82,9 +82,10 @@ def make_arguments(draw, directory, metric, choice):
         use_cpu=True,
         disable_tqdm=True,
         num_train_epochs=draw.epochs,
-        per_device_train_batch_size=BATCH,
+        per_device_train_batch_size=draw.batch,
+        dataloader_num_workers=draw.workers,
         gradient_accumulation_steps=draw.accumulate,
-        learning_rate=0.02,
+        learning_rate=draw.lr,
         lr_scheduler_type=SCHEDULERS[draw.scheduler],
         lr_scheduler_kwargs={"patience": 0, "factor": 0.5} if draw.scheduler == "plateau" else {},
         metric_for_best_model=metric,
@@ -99,16 +100,17 @@ def make_arguments(draw, directory, metric, choice):
 
 def start(draw, directory, stop_at=None, save_at=()):
     choice, metric = random.Random(draw.seed).choice, "loss"
-    data, held_out = ([{"x": x, "labels": y} for x, y in pairs] for pairs in make_data(draw))
+    data, held_out = make_data(draw, lambda pair: {"x": pair[0], "labels": pair[1]})
     if choice([True, False, False]):
         held_out, metric = {"a": held_out, "b": held_out[::2]}, choice(["a_loss", "b_loss"])
     args, model = make_arguments(draw, directory, metric, choice), Model(draw)
+    args.threshold = draw.threshold
     script = Script(stop_at, save_at, args.save_strategy)
     callbacks = [script, EarlyStoppingCallback(draw.patience)] if draw.patience else [script]
     trainer = Trainer(model, args, None, data, held_out, callbacks=callbacks)
     trainer.remove_callback(PrinterCallback)
     try:
-        train(trainer, **draw.method)
+        train(trainer, **draw.method, experiment=draw.experiment)
     except SystemExit:
         return Result(trainer.state.global_step, script.trained, stopped=True)
     finally:

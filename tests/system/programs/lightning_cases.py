@@ -37,7 +37,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import CombinedLoader
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
@@ -511,12 +511,12 @@ def finished():
 
     with warns("a crash loses"):
         assert run(Monitored(signal_at=2 * STEPS * ACCUMULATE)).code is not None
-    first, again = run(Monitored()), run(Monitored(batch_size=4), loader=DataLoader(DATA, 4))
+    first, again = run(Monitored()), run(Monitored(batch_size=4))
     assert first.global_step == again.global_step == 4 * STEPS and not again.model.seen
     assert torch.equal(flat(first.model), flat(again.model))
     assert again.callback_metrics["score"] == 2 and not again.model.validated
-    with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*other samples"):
-        run(Monitored(), method={}, loader=DataLoader(-DATA, 2))
+    with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*global batch size was"):
+        run(Monitored(), method={}, loader=DataLoader(DATA, 4))
     with warns("width was 1 and is 2"):
         assert run(Monitored(width=2), patience=4).global_step == 6 * STEPS
 
@@ -563,8 +563,53 @@ def requeued():
     run(job_id=1, data_dir="a", depth=1)
     with warns("config.job_id was 1 and is 2"):
         assert not run(job_id=2, data_dir="b", depth=1).seen
-    with pytest.raises(mt.errors.Mismatch, match="config.depth was 1 and is 2"):
-        run(job_id=2, data_dir="b", depth=2)
+
+
+def experiments():
+    """A change that would have no effect is refused, and a second fit in a process warns."""
+
+    class Slower(Module):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
+
+    class Overriding(Slower):
+        def on_train_start(self):
+            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.1
+
+    def run(kind=Module, fold=0, experiment=None, max_steps=1, **options):
+        loader = DataLoader(DATA, 2, sampler=SubsetRandomSampler(range(fold, 48, 2)))
+        return fit(
+            "sweep", kind(), {"experiment": experiment}, loader, max_steps=max_steps, **options
+        )
+
+    run()
+    with warns("another experiment: this process [^;]* its own directory. That run has ended"):
+        run()
+    for change, text in [
+        ({"fold": 1}, "indices"),
+        ({"accumulate_grad_batches": 1}, "global batch"),
+        ({"limit_train_batches": 1}, "limit_train_batches"),
+        ({"experiment": "b", "max_steps": 2}, "experiment was"),
+        ({"kind": Slower, "max_steps": 2}, "optimizer.lr was 0.5 and is 0.1"),
+    ]:
+        with pytest.raises(mt.errors.Mismatch, match=text):
+            run(**change)
+    named = out / backend / "sweep" / "finished-step=1.ckpt"
+    for options in {"kind": Slower, "ckpt_path": named}, {"kind": Overriding}:
+        with warns("optimizer.lr was 0.5 and is 0.1"):
+            assert run(max_steps=2, **options).global_step == 2
+
+
+def same_samples():
+    """The same processes read the same samples as with DDPStrategy."""
+
+    def reads(method, workers):
+        loader = DataLoader(generated.LoggedReads(DATA), 2, shuffle=True, num_workers=workers)
+        fit(f"reads {method} {workers}", Module(), method, loader)
+        return loader.dataset.reads()
+
+    for workers in (0, 2):
+        assert reads({}, workers) == reads(None, workers) != {}
 
 
 def whole_epochs():
@@ -699,6 +744,17 @@ def released():
     path = Path(__file__).parents[2] / "pure" / "released" / "lightning-897b5fa.ckpt"
     whole = fit("released whole", Module(0.2), DILOCO, callbacks=[SaveAt(3)])
     assert_close(fit("released", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
+
+
+def released_record():
+    """Release f4c27bb saved this file on two ranks, after one epoch."""
+    path = Path(__file__).parents[2] / "pure" / "released" / "lightning-f4c27bb.ckpt"
+    with warns("experiment: an older release has recorded only some of its settings. That run"):
+        assert not fit("record", Module(0.2), DILOCO, ckpt_path=path, max_epochs=1).model.seen
+    with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*dataset 0 was 48 and is 24"):
+        fit("record", Module(0.2), {}, DataLoader(DATA[:24], 2), ckpt_path=path, max_epochs=1)
+    whole = fit("record whole", Module(0.2), DILOCO, callbacks=[SaveAt(STEPS)])
+    assert_close(fit("record", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
 
 
 def stop_for_other_ranks():

@@ -22,6 +22,7 @@ import torch.distributed as dist
 from accelerate_resume import check_exact_resume
 from safetensors.torch import load_file
 from transformers import (
+    BertConfig,
     EarlyStoppingCallback,
     PrinterCallback,
     Trainer,
@@ -293,7 +294,8 @@ def early_stopping_survives_a_stop_and_ends_the_run():
 def a_callback_that_saves_and_stops_only_pauses_the_run():
     halt = At([2], lambda control: setattr(control, "should_training_stop", True))
     for name, saves, expected in ("paused", [2], [2, 1]), ("halted", [], [2, 0]):
-        starts = [make(name, halt, save_at(*saves), max_steps=3) for _ in range(2)]
+        options = {"max_steps": 3, "save_strategy": "steps"}
+        starts = [make(name, halt, save_at(*saves), **options) for _ in range(2)]
         assert [count_steps(trainer) for trainer in starts] == expected
     evaluate = At([2], lambda _: first.evaluate())
     first = make("paused-evaluated", halt, save_at(2), evaluate, max_steps=3)
@@ -315,11 +317,14 @@ def another_experiment_never_gets_the_old_model():
         return make(name, max_steps=max_steps, **options)
 
     train(other("changed", save_strategy="steps"))
-    (reversed_data := other("changed")).train_dataset.reverse()
+    (shorter := other("changed")).train_dataset.pop()
+    (frozen := other("changed")).model.first.requires_grad_(False)
     (slower := other("changed", 3)).optimizer.param_groups[0]["lr"] = 0.01
     for trainer, method, text in [
-        (reversed_data, {}, "train_dataset has other samples"),
-        (slower, {}, "keeps the old value of the optimizer's settings"),
+        (shorter, {}, "the length of train_dataset was"),
+        (frozen, {}, "trainable parameters was '2 of 2"),
+        (slower, {}, "optimizer.lr was 0.1 and is 0.01"),
+        (other("changed", 3), {"experiment": 2}, "experiment was 'null' and is '2'"),
         (other("changed", 3, learning_rate=1.0), {}, "learning_rate was 5e-05 and is 1.0"),
         (other("changed"), TOP_K, "compressor was None"),
         (other("changed", 1), {}, "more than max_steps=1"),
@@ -330,7 +335,60 @@ def another_experiment_never_gets_the_old_model():
     assert count_steps(longer, "max_grad_norm was 0.8 and is 2.0") == 2
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
     train(other("sweep"))
-    assert count_steps(other("sweep", seed=1), "replacing the run") == 2
+    assert count_steps(other("sweep", seed=1, save_strategy="steps"), "replacing the run") == 2
+    assert count_steps(other("sweep", seed=1), "each experiment needs its own directory") == 0
+
+
+@case
+def the_configuration_and_a_given_optimizer_class_are_compared():
+    def start(eps=1e-8, **config):
+        trainer = make("configured", max_steps=1, save_strategy="steps")
+        trainer.optimizer, trainer.optimizer_cls_and_kwargs = None, (torch.optim.Adam, {"eps": eps})
+        trainer.model.config = BertConfig(**config)
+        return trainer
+
+    train(start())
+    assert count_steps(start(job=7, pad_token_id=1), "config.job was '(not set)' and is 7") == 0
+    for name, value in {"hidden_act": "relu", "num_attention_heads": 4, "eps": 0.1}.items():
+        with pytest.raises(mt.errors.Mismatch, match=f"{name} was .* and is {value!r}"):
+            train(start(**{name: value}))
+
+
+@case
+def without_saves_a_stopped_run_resumes_and_a_finished_one_trains_again():
+    for _ in range(2):
+        step = stop("unsaved", 2, {})
+        assert [count_steps(make("unsaved")) for _ in range(2)] == [STEPS - step, STEPS]
+
+
+@case
+def the_same_processes_read_the_same_samples_as_with_plain_trainer():
+    def reads(run, workers):
+        options = {"dataloader_num_workers": workers, "train_sampling_strategy": "random"}
+        trainer = make("reads", max_steps=2 * EPOCH, **options)
+        trainer.train_dataset = generated.LoggedReads(trainer.train_dataset)
+        run(trainer)
+        return trainer.train_dataset.reads()
+
+    for workers in (0, 2):
+        assert reads(train, workers) == reads(Trainer.train, workers) != {}
+
+
+@case
+def a_record_of_release_f4c27bb_is_compared():
+    """That release has written it on 2 ranks; the best checkpoint and generators are left out."""
+
+    def start(patience=1, **options):
+        return make("f4c27bb", EarlyStoppingCallback(patience), **WORSENING | options)
+
+    released = Path(__file__).parents[2] / "pure" / "released" / "trainer-f4c27bb"
+    on_rank_0(lambda: shutil.copytree(released, FOLDER / "f4c27bb"))
+    assert count_steps(start(), "only some of its settings", **DILOCO, experiment=1) == 0
+    (other := start(seed=1)).optimizer.param_groups[0]["lr"] = 0.2
+    other.train_dataset.pop()
+    with pytest.raises(mt.errors.Mismatch, match="lr was 0.1.*train_dataset was 32"):
+        train(other, **DILOCO)
+    assert count_steps(start(patience=9), **DILOCO) == STEPS - 4
 
 
 @case
@@ -347,7 +405,7 @@ def a_checkpoint_of_release_897b5fa_resumes():
     """That release has written it on 2 ranks with DILOCO; its generator states are left out."""
     released = Path(__file__).parents[2] / "pure" / "released" / "trainer"
     on_rank_0(lambda: shutil.copytree(released, FOLDER / "released"))
-    assert count_steps(make("released", max_steps=3), "records no arguments", **DILOCO) == 0
+    assert count_steps(make("released", max_steps=3), "records no settings", **DILOCO) == 0
     assert count_steps(trainer := make("released"), **DILOCO) == STEPS - 3
     if SIZE == 2:
         expected = trained(make("current", save_at(3)), **DILOCO)
@@ -365,7 +423,7 @@ def weights_that_a_callback_writes_at_the_end_are_averaged_and_kept():
         def on_train_end(self, args, state, control, model, **kwargs):
             model.first.weight.data[:] = self.total / 2
 
-    first, again = (make("derived", Average, max_steps=2) for _ in range(2))
+    first, again = (make("derived", Average, max_steps=2, save_strategy="steps") for _ in range(2))
     count_steps(first, "'first.weight', differed between ranks", **DILOCO)
     mean = sum(everywhere(first.pop_callback(Average).total / 2)) / SIZE
     torch.testing.assert_close(first.model.first.weight.data, mean)
