@@ -35,7 +35,7 @@ def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
     for name, value in state.buffers.items():
         groups.setdefault(_group_of(name), []).append(value)
     weights, whole = set(), set(map(id, state.buffers.values()))
-    kept_equal = _kept_equal(parts["model"], parts["optimizer"])
+    kept_equal = _kept_equal(parts["model"], parts["optimizer"], size)
     first_paths: dict[Any, str] = {}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
         if entry.path.startswith("/model/"):
@@ -57,15 +57,17 @@ def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
     return {group: _sample(values, weights, whole) for group, values in groups.items()}
 
 
-def _kept_equal(model: Any, optimizer: Any) -> set[str]:
+def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
     """Return the quoted names of the parameters that DistributedOptimizer or DDP keeps equal."""
     if model is None:
         return set()
-    groups = optimizer.param_groups if hasattr(optimizer, "communication_plan") else []
+    spans = getattr(getattr(optimizer, "comm", None), "size", 0) == size
+    groups = optimizer.param_groups if spans and hasattr(optimizer, "communication_plan") else []
     ids = {id(param) for group in groups for param in group["params"]}
-    for ddp in (each for each in model.modules() if isinstance(each, DistributedDataParallel)):
-        ignored = ddp.parameters_to_ignore
-        ids |= {id(x) for name, x in ddp.module.named_parameters() if name not in ignored}
+    for ddp in model.modules():
+        if isinstance(ddp, DistributedDataParallel) and ddp.process_group.size() == size:
+            ignored = ddp.parameters_to_ignore
+            ids |= {id(x) for name, x in ddp.module.named_parameters() if name not in ignored}
     named = unwrapped(model).named_parameters()
     return {quoted(clean(name)) for name, x in named if id(x) in ids and x.requires_grad}
 

@@ -6,8 +6,10 @@ The file holds whole tensors, so its contents do not depend on the mesh. `gather
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -153,7 +155,12 @@ def fill(tensor: Any, name: str, read: Callable[[memoryview, int], None]) -> Non
 
 def memory_of(tensor: Tensor) -> memoryview:
     """Return the bytes of a contiguous CPU tensor."""
-    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy().data
+    flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    if type(flat) is not Tensor or not flat.data_ptr():
+        return flat.numpy().data
+    # numpy() would forbid every later resize_(), which the observers of quantization need.
+    array = {"shape": (len(flat),), "typestr": "|u1", "data": (flat.data_ptr(), False)}
+    return numpy.asarray(SimpleNamespace(__array_interface__=array, owner=flat)).data
 
 
 def empty_slot(param: Any, slot: str, saved: Tensor, current: object) -> Tensor | None:

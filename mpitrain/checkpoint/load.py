@@ -304,7 +304,7 @@ def _load_object(comm, reader, item, path, document):
     state, check = read(), contextlib.nullcontext()
     if modules.loads_as_module(item):
         state = modules.renamed(state, item, torch_compat.module_metadata(state))
-    if isinstance(item, Module) and torch_compat.module_metadata(state) is not None:
+    if isinstance(item, Module) and isinstance(state, dict) and set(map(type, state)) == {str}:
         again = cache(lambda: {names.clean(name): value for name, value in read().items()})
         check = modules.verified(item, state, lambda name, x: x.copy_(again()[name]), not comm.rank)
     with check:

@@ -9,7 +9,7 @@ import copy
 import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -132,10 +132,12 @@ def verified(
 ) -> Iterator[None]:
     """Warn unless the block, which loads `state`, leaves exactly that in `module`.
 
-    `restore(name, tensor)` writes a saved tensor back. It is not called if the load may have been
-    a migration: of a module with another `_version`, other names or other extra state.
+    `restore(name, tensor)` writes a saved tensor back, if a parameter was skipped or only
+    parameters were changed. Anything else may be a migration, or a cache that was reset.
     """
-    custom, before = _custom_prefixes(module), module.state_dict()
+    custom, before = _custom_prefixes(module), {}
+    with suppress(Exception):  # it may have no state until it is loaded
+        before = module.state_dict()
     old, new = (torch_compat.module_metadata(each) or {} for each in (state, before))
     migrated = tuple(_prefix(name) for name in new if old.get(name, new[name]) != new[name])
     derived = {name for name in before if torch.is_tensor(before[name])} - _live(before, module)
@@ -145,12 +147,17 @@ def verified(
         if name in derived or names.clean(name).startswith(custom)
         if not names.clean(name).startswith(migrated)
     }
+    initial = {name: _signature(before.get(name)) for name in expected}
     same_names = state.keys() == before.keys()
     yield
     after = module.state_dict()
-    changed = [name for name in expected if _signature(after.get(name)) != expected[name]]
+    result = {name: _signature(after.get(name)) for name in expected}
+    changed = [name for name in expected if result[name] != expected[name]]
+    parameters = set(map(_address, module.parameters()))
     restorable = same_names and _live(after, module).issuperset(changed)
-    restorable = restorable and all(after[name].shape == expected[name][0] for name in changed)
+    if restorable := restorable and all(result[x][0] == expected[x][0] for x in changed):
+        skipped = all(result[name] == initial[name] for name in changed)
+        restorable = (any if skipped else all)(_address(after[x]) in parameters for x in changed)
     for name in changed if restorable else ():
         restore(names.clean(name), after[name].detach())
     if changed and warns:
@@ -165,16 +172,18 @@ def verified(
         )
 
 
-def _signature(value: Any) -> tuple[Any, int]:
-    local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
-    return getattr(value, "shape", None), checksum(local)
+def _signature(value: Any) -> tuple[Any, int | None]:
+    try:
+        local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
+        return getattr(value, "shape", None), checksum(local)
+    except (ValueError, RuntimeError):  # lazy, on the meta device, or nothing that could be saved
+        return None, None
 
 
 def _live(state: Mapping[str, Any], module: Module) -> set[str]:
     """Return the names of the tensors in `state` that are the module's own, and no copies."""
-    held = {_address(x) for x in (*module.parameters(), *module.buffers()) if not is_lazy(x)}
-    tensors = {name: x for name, x in state.items() if torch.is_tensor(x) and not is_lazy(x)}
-    return {name for name, x in tensors.items() if _address(x) in held}
+    held = set(map(_address, (*module.parameters(), *module.buffers())))
+    return {name for name, x in state.items() if torch.is_tensor(x) and _address(x) in held}
 
 
 def renamed(saved: Mapping[str, Any], module: Module, versions: Any) -> Any:
@@ -221,4 +230,6 @@ def _prefix(module_name: str) -> str:
 
 
 def _address(tensor: Any) -> Any:
+    if is_lazy(tensor) or tensor.layout != torch.strided:
+        return id(tensor)
     return dtensors.identity(tensor) if dtensors.is_dtensor(tensor) else tensor.data_ptr()

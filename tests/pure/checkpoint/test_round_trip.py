@@ -192,9 +192,25 @@ def test_a_migration_without_a_version_is_kept_and_reported(tmp_path, caplog):
     assert new.total == 2 and "'percent' (entries in all: 1), and its result is kept" in caplog.text
 
 
+@pytest.mark.parametrize("factor", [1, 2])
+def test_a_loader_that_sets_a_buffer_keeps_its_result(tmp_path, caplog, factor):
+    def migrate(module, _):
+        module.weight.data *= factor
+        module.version.fill_(2)
+
+    old, new = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    for version, module in enumerate([old, new], 1):
+        module.register_buffer("version", torch.tensor(version))
+        module.register_buffer("graph", torch.eye(2).to_sparse(), persistent=False)
+    new.register_load_state_dict_post_hook(migrate)
+    assert round_trip(tmp_path, old, new).version == 2 and new.weight.equal(factor * old.weight)
+    assert "its result is kept" in caplog.text
+
+
 def test_a_quantization_aware_module_loads_in_silence(tmp_path, caplog):
     saved, fresh = (torch.ao.quantization.default_per_channel_weight_fake_quant() for _ in range(2))
-    saved(torch.randn(3, 4))
+    Checkpoints(tmp_path).save(0, model=saved)
+    saved(torch.randn(3, 4))  # resizes its buffers
     Checkpoints(tmp_path).save(1, model=saved)
     Checkpoints(tmp_path).load(model=fresh)
     assert bits(fresh.state_dict()) == bits(saved.state_dict()) and not caplog.text
