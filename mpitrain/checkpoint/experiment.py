@@ -13,22 +13,22 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from inspect import getattr_static
+from pathlib import Path
 from typing import Any
 
 import numpy
 import torch
 from torch.utils import data
 
-from mpitrain.checkpoint.settings import UNSET, differences, digest, plain
+from mpitrain.checkpoint.settings import UNSET, attribute, differences, digest, plain
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils.user_code import warn
 
-# A change of a setting: only warns; has no effect on a finished run; has none on any resumed run.
-OTHER, TRAINING, RESTORED = range(3)
+# A changed setting is refused: never; for a finished run; also if the checkpoint was found
+# automatically, because the load overwrites it; also for any checkpoint in the run's directory.
+OTHER, TRAINING, RESTORED, NAME = range(4)
 NOT_OPTIONS = {"params", "param_names", "initial_lr", "fused", "foreach", "capturable"}
 INDEX_LISTS = (list, tuple, range, numpy.ndarray, torch.Tensor)
-LONGEST_WORD = 16  # stored as text; a longer argument may be a token, and checkpoints get published
 SHOWN = 20  # differences in a message
 _results: Counter[str] = Counter()  # calls of `train` or `fit` that have returned, by directory
 
@@ -53,7 +53,7 @@ class Experiment:
 
     def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
         self.record: dict[str, Any] = {"values": {"experiment": check_name(name)}, "ranks": ranks}
-        self.kinds = {"experiment": RESTORED}
+        self.kinds = {"experiment": NAME}
         self._scaled: set[str] = set()
         trains = bytes(param.requires_grad for param in model.parameters())
         summary = f"{sum(trains)} of {len(trains)} (digest {digest(trains)})"
@@ -66,9 +66,19 @@ class Experiment:
         self.kinds.update(dict.fromkeys(values, kind))
         self._scaled.update(values if scaled else ())
 
-    def add_optimizers(self, optimizers: Sequence[Any]) -> None:
+    def add_optimizers(self, optimizers: Sequence[Any], schedulers: Sequence[Any]) -> None:
         self.add(TRAINING, {"optimizers": [type(each).__name__ for each in optimizers]})
         self.add(RESTORED, options_of(optimizers), scaled=True)
+        self.add(TRAINING, {"schedulers": [type(each).__name__ for each in schedulers]})
+        numbers = [
+            {
+                name: x
+                for name, x in getattr(each, "__dict__", {}).items()
+                if type(x) in (int, float)
+            }
+            for each in schedulers
+        ]
+        self.add(OTHER, {"scheduler": numbers})  # they often follow the length of the run
 
     def add_data(self, name: str, length: int | None, parts: Sequence[Any]) -> None:
         """Add a dataset's length, and the indices in `parts`: itself and its samplers."""
@@ -90,7 +100,8 @@ class Experiment:
         """Raise Mismatch if a change would have no effect; warn once of anything else.
 
         Args:
-            saved: The record of the checkpoint at `path`, in the run's `directory`, or None.
+            saved: The record of the checkpoint at `path`, or None.
+            directory: That of this run.
             finished: Whether nothing would be trained.
             automatic: False if the program has named the checkpoint, and so wants its state.
             remedy: How to start a new experiment.
@@ -111,11 +122,12 @@ class Experiment:
         effect = "That run has ended, so nothing is trained" if finished else effect
         text = f"{str(path)!r} may be of another experiment: {'; '.join(phrases)}. {effect}"
         text += f"; for a new experiment, {remedy}"
-        if finished and worst > OTHER:
+        own = automatic or Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
+        if (finished and worst > OTHER) or (own and worst == NAME):
             raise Mismatch(text)
         if automatic and worst == RESTORED:
-            raise Mismatch(f"{text}. To resume anyway, pass that checkpoint's path")
-        warn(f"{text}. To have other experiments refused, name each with experiment=")
+            raise Mismatch(f"{text}. To resume anyway, replace the automatic resume by that path")
+        warn(f"{text}. A different experiment= makes a shared directory an error")
 
     def _compare(self, saved: Any) -> Iterator[tuple[int, str]]:
         if not saved:
@@ -147,15 +159,15 @@ def _indices(part: Any) -> Iterator[Any]:
     """Yield what torch's own subsets and samplers select."""
     kind = type(part)
     if issubclass(kind, (data.Subset, data.SubsetRandomSampler)):
-        indices = getattr_static(part, "indices", None)
+        indices = attribute(part, "indices", None)
         if type(indices) in INDEX_LISTS and type(indices) is not range:  # which may be huge
             with suppress(ValueError, TypeError):  # a dataset's keys need not be numbers
                 array = numpy.array(indices.tolist() if torch.is_tensor(indices) else indices, "i8")
                 indices = array if issubclass(kind, data.Subset) else numpy.sort(array)
         yield indices
-        yield from _indices(getattr_static(part, "dataset", None))
+        yield from _indices(attribute(part, "dataset", None))
     elif issubclass(kind, data.WeightedRandomSampler):
-        yield getattr_static(part, "weights", None)
+        yield attribute(part, "weights", None)
     elif kind is data.ConcatDataset:
         for dataset in part.datasets:
             yield from _indices(dataset)
@@ -169,8 +181,10 @@ def _command_line() -> dict[str, Any]:
         if option := re.match(r"--[\w.-]+$|-[a-zA-Z]$|[\w.+/-]+=(?=[^=])", word):
             words = found.setdefault(f"{option[0].rstrip('=')} on the command line", [])
             word = word[option.end() :]
-        if word:
-            words.append(word if len(word) <= LONGEST_WORD else f"#{digest(os.fsencode(word))}")
+        if re.fullmatch(r"[\d.e+-]+", word):
+            words.append(word)
+        elif word:  # it may be a password or a token, and checkpoints get published
+            words.append(f"text #{digest(os.fsencode(word))[:6]}")
     return {name: " ".join(words) or "(given)" for name, words in found.items()}
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from inspect import getattr_static
 from pathlib import PosixPath
-from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -22,10 +22,11 @@ CLASS = "$class"  # an object is {CLASS: its class's name, "value": ...}; withou
 UNSET = "(not set)"
 
 
-def plain(value: Any, parents: tuple[int, ...] = ()) -> Any:
+def plain(value: Any, parents: tuple[Any, ...] = ()) -> Any:
     """Return `value` as JSON. Subclasses are read by the methods of their built-in base."""
-    kind, nested = type(value), partial(plain, parents=(*parents, id(value)))
-    if id(value) in parents or (kind is str and "${" in value):  # OmegaConf has yet to resolve it
+    kind, nested = type(value), partial(plain, parents=(*parents, value))
+    unresolved = kind is str and "${" in value and any(map(_is_omegaconf, parents))
+    if unresolved or any(value is parent for parent in parents):
         return {CLASS: kind.__name__}
     if value is None or kind in (bool, int, str):
         return value
@@ -42,7 +43,7 @@ def plain(value: Any, parents: tuple[int, ...] = ()) -> Any:
             return [nested(item) for item in base.__iter__(value)]
     if dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind) if field.init]
-        return {kind.__name__: {name: nested(getattr_static(value, name, UNSET)) for name in names}}
+        return {kind.__name__: {name: nested(attribute(value, name)) for name in names}}
     if kind in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided:
         if not (value.is_meta or value.is_quantized):
             return digest(value.detach().cpu().flatten().clone().view(torch.uint8).numpy())
@@ -65,9 +66,18 @@ def _content(value: Any) -> Any:
         return value.func, value.args, value.keywords
     if issubclass(kind, (type, FunctionType, BuiltinFunctionType)):
         return None if "<" in value.__qualname__ else value.__qualname__  # a lambda or a closure
-    if (omegaconf := sys.modules.get("omegaconf")) and issubclass(kind, omegaconf.Container):
-        return omegaconf.OmegaConf.to_container(value)
-    return None
+    return sys.modules["omegaconf"].OmegaConf.to_container(value) if _is_omegaconf(value) else None
+
+
+def _is_omegaconf(value: Any) -> bool:
+    """Reading its items would run the program's resolvers."""
+    return issubclass(type(value), getattr(sys.modules.get("omegaconf"), "Container", ()))
+
+
+def attribute(owner: Any, name: str, default: Any = None) -> Any:
+    """Return a stored attribute, without calling a property or `__getattr__`."""
+    found = getattr_static(owner, name, default)
+    return getattr(owner, name, default) if type(found) is MemberDescriptorType else found  # a slot
 
 
 def digest(data: Any) -> str:

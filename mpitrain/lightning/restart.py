@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from inspect import getattr_static
 from pathlib import PurePath
 from typing import Any
 
@@ -13,6 +12,7 @@ from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
 from torch.utils import data
 
 from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment, options_of
+from mpitrain.checkpoint.settings import attribute
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.lightning.loaders import PositionedLoader
@@ -33,11 +33,12 @@ def describe(trainer: Any) -> Experiment:
     strategy = trainer.strategy
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
     values = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
-    values["schedulers"] = [type(each.scheduler).__name__ for each in trainer.lr_scheduler_configs]
     experiment.add(TRAINING, values | {name: getattr(trainer, name) for name in SETTINGS})
     limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
     experiment.add(TRAINING, {"limit_train_batches": limit}, scaled=True)
-    experiment.add_optimizers(trainer.optimizers)
+    experiment.add_optimizers(
+        trainer.optimizers, [x.scheduler for x in trainer.lr_scheduler_configs]
+    )
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
         experiment.add(OTHER, {f"{label}.hparams": getattr(owner, "hparams", None)})
     return experiment
@@ -50,8 +51,8 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
     sizes, batches = [], accumulation * trainer.world_size
     for index, loader in enumerate(CombinedLoader(trainer.train_dataloader).flattened):
         loader = loader._loader if type(loader) is PositionedLoader else loader
-        dataset, batcher = (getattr_static(loader, x, None) for x in ("dataset", "batch_sampler"))
-        sampler: Any = getattr_static(loader if batcher is None else batcher, "sampler", batcher)
+        dataset, batcher = (attribute(loader, x, None) for x in ("dataset", "batch_sampler"))
+        sampler: Any = attribute(loader if batcher is None else batcher, "sampler", batcher)
         if type(sampler) is DistributedSamplerWrapper:
             sampler = getattr(sampler.dataset, "_sampler", None)
         if type(sampler) in INDEX_LISTS:
@@ -62,8 +63,9 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
         elif type(sampler) is Sampler:
             length = sampler.length
         experiment.add_data(name, length, [dataset, sampler])
-        experiment.add(OTHER, {f"the seed of {name}": getattr_static(sampler, "seed", None)})
-        size = getattr_static(batcher, "batch_size", None)
+        order = {key: attribute(sampler, key) for key in ("seed", "shuffle")}
+        experiment.add(OTHER, {f"{name}'s sampler": order})
+        size = attribute(batcher, "batch_size", None)
         sizes.append(size * batches if type(size) is int else f"{batches} batches")
     experiment.add(TRAINING, {"the global batch size": sizes}, scaled=True)
     experiment.add(OTHER, {"the steps of an epoch": trainer.num_training_batches / accumulation})

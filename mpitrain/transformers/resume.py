@@ -41,6 +41,7 @@ TRAINING_ARGUMENTS = [
     "metric_for_best_model",
     "greater_is_better",
 ]
+OTHER_ARGUMENTS = ["average_tokens_across_devices", "label_names", "remove_unused_columns", "tf32"]
 # Trainer sets these in a model's configuration, like the attributes of the base class.
 SET_BY_TRAINER = {"use_cache", "pad_token_id", "bos_token_id", "eos_token_id"}
 
@@ -106,16 +107,16 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
         experiment.judge(
             saved.record.get("experiment"),
             path=saved.folder,
-            directory=saved.folder.parent,
+            directory=output_dir,
             finished=finished,
             automatic=automatic,
             remedy="use another output_dir or resume_from_checkpoint=False",
             known=_known_differences(saved, record) if finished else (),
         )
-    except Mismatch:
+    except Mismatch as error:
         if newest:
             raise
-        warn(f"replacing the run in {str(output_dir)!r}: it has other settings and no checkpoint")
+        warn(f"replacing the run, which has no checkpoint: {str(error).partition('. That run')[0]}")
         return Start(record)
     return Start(record, saved, finished)
 
@@ -156,11 +157,12 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
     }
     for key in (*TrainingArguments.__dataclass_fields__, "_n_gpu", "mixed_precision"):
         own.pop(key, None)
-    experiment.add(OTHER, own)
+    experiment.add(OTHER, own | {key: getattr(args, key, None) for key in OTHER_ARGUMENTS})
     experiment.add(RESTORED, {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS})
     experiment.add(RESTORED, {"learning_rate": args.learning_rate}, scaled=True)
     values = {key: getattr(args, key, None) for key in TRAINING_ARGUMENTS}
     values["compressor"], values["synchronizer"] = method
+    values["split_batches"] = trainer.accelerator.split_batches
     sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
     counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
     values["the number of parameters"] = sum(p.numel() for p in counted)
@@ -169,7 +171,8 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
     values = {"the global batch size": batch, "warmup_steps": args.warmup_steps}
     experiment.add(TRAINING, values, scaled=True)
     if trainer.optimizer is not None and not trainer.state.global_step:
-        experiment.add_optimizers([trainer.optimizer])
+        schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
+        experiment.add_optimizers([trainer.optimizer], schedulers)
     elif trainer.optimizer_cls_and_kwargs:
         cls, options = trainer.optimizer_cls_and_kwargs
         keys = options.keys() - NOT_OPTIONS - {"model", "optimizer_dict"}
@@ -189,7 +192,8 @@ def _add_configuration(experiment: Experiment, name: str, value: Any, kind: int)
     source = Path(values.pop("_name_or_path", None) or "").name  # may be in a job's scratch folder
     if name == "config" and not source.startswith("checkpoint-"):
         experiment.add(TRAINING, {"the pretrained model": source})
-    arguments = inspect.signature(type(value).__init__).parameters.keys()
+    classes: Any = type(value).__mro__
+    arguments = {key for cls in classes for key in inspect.signature(cls.__init__).parameters}
     defining = arguments - vars(PretrainedConfig()).keys() - SET_BY_TRAINER
     for key, item in values.items():
         _add_configuration(

@@ -4,6 +4,7 @@ import json
 import sys
 import warnings
 from argparse import Namespace
+from dataclasses import make_dataclass
 from functools import partial
 from pathlib import Path
 
@@ -57,6 +58,7 @@ def test_only_a_change_without_effect_is_refused(kind, expected):
     [
         lambda n: (numpy.float32(n), float("nan"), {1: {"a", "b"}}),
         lambda n: Namespace(data=Path(str(n))),
+        lambda n: make_dataclass("Options", ["text"], slots=True)("${prompt}" * n),
         lambda n: mt.DiLoCo(every=n),
         lambda n: partial(torch.optim.SGD, lr=n),
         lambda n: [torch.relu, torch.nn.GELU][n - 1],
@@ -78,7 +80,7 @@ def test_an_unknown_value_is_neither_equal_nor_touched():
     methods = {f"__{name}__": fail for name in names}
     graph, cycle = type("Graph", (), methods)(), []
     cycle.append(cycle)
-    for value in graph, type("Lazy", (dict,), methods)(a=graph), lambda: 0, cycle, "${model.lr}":
+    for value in graph, type("Lazy", (dict,), methods)(a=graph), lambda: 0, cycle:
         text = outcome(*(describe(value, data=Subset(graph, [0])) for _ in range(2)))
         assert text.startswith("warned") and "cannot be compared" in text
 
@@ -104,19 +106,22 @@ def test_the_name_is_json_and_compared_exactly():
     assert outcome(saved, describe(name={"b": [2], "a": 1})) == ""
     for other in None, {"a": True, "b": [2]}:
         assert outcome(saved, describe(name=other, ranks=3), finished=False).startswith("refused")
+    for directory, expected in (".", "refused"), ("branch", "warned"):
+        options = {"directory": directory, "finished": False, "automatic": False}
+        assert outcome(saved, describe(), **options).startswith(expected)
     with pytest.raises(UsageError, match=r"experiment=\{1\}.*give a JSON value"):
         describe(name={1})
 
 
-def test_flags_are_compared_and_long_words_are_not_stored(monkeypatch):
+def test_flags_are_compared_and_their_text_is_not_stored(monkeypatch):
     def start(line):
         monkeypatch.setattr(sys, "argv", line.split())
         return describe()
 
-    saved = start(f"/a/train.py --lr 1 --key {'secret' * 3} --fast")
+    saved = start("/a/train.py --lr 1 --key secret --fast")
     assert "secret" not in json.dumps(saved.record)
-    assert outcome(saved, start(f"/b/train.py --fast --key={'secret' * 3} --lr=1")) == ""
-    text = outcome(saved, start(f"train.py --lr -2 --key {'public' * 3} model.depth=3"))
+    assert outcome(saved, start("/b/train.py --fast --key=secret --lr=1")) == ""
+    text = outcome(saved, start("train.py --lr -2 --key public model.depth=3"))
     assert text.startswith("warned") and "--lr on the command line was '1' and is '-2'" in text
     assert all(name in text for name in ("--key", "--fast", "model.depth"))
 

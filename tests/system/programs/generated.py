@@ -55,7 +55,7 @@ CHANGES = {  # the new value, and what the message must say
     "frozen": (True, "trainable parameters"),
     "experiment": ({"fold": 2}, '{"fold": 2}'),
     "threshold": (0.7, "threshold was 0.5 and is 0.7"),
-    "flag": ("b", "--flag on the command line was 'a' and is 'b'"),
+    "flag": ("2", "--flag on the command line was '1' and is '2'"),
 }
 
 
@@ -85,7 +85,7 @@ class Draw(NamedTuple):
     frozen: bool = False
     experiment: dict | None = None
     threshold: float = 0.5  # a hyperparameter that training does not use
-    flag: str = "a"  # on the command line
+    flag: str = "1"  # on the command line
 
 
 class Result(NamedTuple):
@@ -296,7 +296,7 @@ def check_unequal_steps(start, draw, folder):
     check("unequal steps give the mean", torch.allclose(flat(model), mean, atol=1e-6))
 
 
-@mock.patch.object(sys, "argv", ["train.py", "--flag", "a"])
+@mock.patch.object(sys, "argv", ["train.py", "--flag", "1"])
 def run(folder, frameworks, seeds):
     """Check the draws in an initialized process group; return those that failed."""
     failed = []
