@@ -128,7 +128,8 @@ def check_resume(name, method, **options):
     expected = flat(whole.model)
     dist.broadcast(expected, 0)  # the replicas must agree too
     assert torch.equal(trained(make(name, **options | EVALUATING), **method), expected)
-    assert torch.equal(trained(make(name, no_step(), **options), **method), expected)
+    again = make(name, no_step(), **options, save_strategy="steps")  # "no" would train again
+    assert torch.equal(trained(again, **method), expected)
 
 
 @case
