@@ -16,7 +16,6 @@ The text is in `text`, the model in `model`, the options in `options`; none of t
 import math
 import os
 import random
-import signal
 import sys
 import time
 
@@ -31,7 +30,7 @@ from model import GPT
 from mpitrain import trace
 from mpitrain.cli.common import method_spec as methods
 from mpitrain.runtime import launch
-from mpitrain.runtime.preemption.ending import SIGNALS, Ending
+from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.progress import Progress, duration, metric
 from options import command_line, options
 from text import bigram_bits, digest, evaluated, language_reference, split
@@ -136,17 +135,11 @@ def train_step(step, model, opt, scheduler, read, told):
 def endless(train, sampler, workers):
     """Yield batches, epoch after epoch, from where the sampler stands."""
     loader = DataLoader(train, batch_sampler=sampler, num_workers=workers,
-                        persistent_workers=workers > 0, worker_init_fn=ignore_signals,
+                        persistent_workers=workers > 0,
                         generator=torch.Generator())   # else it draws from the one that is saved
     for _ in sampler.epochs():
         for _, batch in sampler.batches(loader):
             yield batch
-
-
-def ignore_signals(worker):
-    """Leave signals to the rank: a batch system sends them to its worker processes as well."""
-    for number in SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
 
 
 @torch.no_grad()
