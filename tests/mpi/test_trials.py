@@ -126,8 +126,9 @@ def test_a_checkpoint_between_layouts_goes_on_as_one_process_does(
     model, oracle = Net(), Net()
     opt = DistributedOptimizer(adamw(model.parameters()), model, comm, schedule)
     distributed(model, opt, comm, range(stop))
-    Checkpoints(where, comm=comm).save(stop, model=model, optimizer=opt)
     assert cuts and not opt._parts.autotuner.over
+    Checkpoints(where, comm=comm).save(stop, model=model, optimizer=opt)
+    assert opt.layout["settled"] == (comm.size > 2)  # where the buckets affect the sums
     again = Net()
     resumed = DistributedOptimizer(adamw(again.parameters()), again, comm, schedule)
     assert Checkpoints(where, comm=comm).load(model=again, optimizer=resumed) == stop
