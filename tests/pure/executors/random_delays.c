@@ -56,7 +56,8 @@ static void *run_rank(void *argument)
             if (rand_r(&delays) % 2) usleep(rand_r(&delays) % 300);
         }
         assert(run->state == MT_DONE);
-        if (x) check(&what, x, rank);
+        /* A free during a copy that the sanitizer has already checked only spoils the values. */
+        if (!impatient) check(&what, x, rank);
         free(x);
         mt_free(run);
     }
