@@ -70,14 +70,8 @@ class Experiment:
         self.add(TRAINING, {"optimizers": [type(each).__name__ for each in optimizers]})
         self.add(RESTORED, options_of(optimizers), scaled=True)
         self.add(TRAINING, {"schedulers": [type(each).__name__ for each in schedulers]})
-        numbers = [
-            {
-                name: x
-                for name, x in getattr(each, "__dict__", {}).items()
-                if type(x) in (int, float)
-            }
-            for each in schedulers
-        ]
+        states = [getattr(each, "__dict__", {}).items() for each in schedulers]
+        numbers = [{key: x for key, x in items if type(x) in (int, float)} for items in states]
         self.add(OTHER, {"scheduler": numbers})  # they often follow the length of the run
 
     def add_data(self, name: str, length: int | None, parts: Sequence[Any]) -> None:
@@ -108,7 +102,8 @@ class Experiment:
             known: Further differences, as (kind, phrase).
         """
         found = [*self._compare(saved), *known]
-        if (count := _results[os.path.realpath(directory)]) and (automatic or finished):
+        own = automatic or Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
+        if (count := _results[os.path.realpath(directory)]) and (own or finished):
             # With the count, Python's filter of repeated warnings lets each fold's through.
             text = f"this process has already finished that run (this is its start {count + 1})"
             found.insert(0, (OTHER, f"{text}, and each experiment needs its own directory"))
@@ -122,7 +117,6 @@ class Experiment:
         effect = "That run has ended, so nothing is trained" if finished else effect
         text = f"{str(path)!r} may be of another experiment: {'; '.join(phrases)}. {effect}"
         text += f"; for a new experiment, {remedy}"
-        own = automatic or Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
         if (finished and worst > OTHER) or (own and worst == NAME):
             raise Mismatch(text)
         if automatic and worst == RESTORED:
@@ -161,7 +155,7 @@ def _indices(part: Any) -> Iterator[Any]:
     if issubclass(kind, (data.Subset, data.SubsetRandomSampler)):
         indices = attribute(part, "indices", None)
         if type(indices) in INDEX_LISTS and type(indices) is not range:  # which may be huge
-            with suppress(ValueError, TypeError):  # a dataset's keys need not be numbers
+            with suppress(ValueError, TypeError, OverflowError):  # keys need not be positions
                 array = numpy.array(indices.tolist() if torch.is_tensor(indices) else indices, "i8")
                 indices = array if issubclass(kind, data.Subset) else numpy.sort(array)
         yield indices

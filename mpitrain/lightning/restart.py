@@ -40,7 +40,9 @@ def describe(trainer: Any) -> Experiment:
         trainer.optimizers, [x.scheduler for x in trainer.lr_scheduler_configs]
     )
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
-        experiment.add(OTHER, {f"{label}.hparams": getattr(owner, "hparams", None)})
+        hparams = getattr(owner, "hparams", {})
+        items = dict.items(hparams) if isinstance(hparams, dict) else [("", hparams)]
+        experiment.add(OTHER, {f"{label}.hparams.{key}".rstrip("."): x for key, x in items})
     return experiment
 
 

@@ -749,8 +749,9 @@ def released():
 def released_record():
     """Release f4c27bb saved this file on two ranks, after one epoch."""
     path = Path(__file__).parents[2] / "pure" / "released" / "lightning-f4c27bb.ckpt"
-    with warns("experiment: an older release has recorded only some of its settings. That run"):
-        assert not fit("record", Module(0.2), DILOCO, ckpt_path=path, max_epochs=1).model.seen
+    (wider := Module(0.2)).hparams.width = 2
+    with warns("only some of its settings; module.hparams.width was 1 and is 2. That run"):
+        assert not fit("record", wider, DILOCO, ckpt_path=path, max_epochs=1).model.seen
     with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*dataset 0 was 48 and is 24"):
         fit("record", Module(0.2), {}, DataLoader(DATA[:24], 2), ckpt_path=path, max_epochs=1)
     whole = fit("record whole", Module(0.2), DILOCO, callbacks=[SaveAt(STEPS)])
