@@ -11,7 +11,6 @@ import numpy
 import pytest
 import torch
 from gates import Plan, Prepared, interrupt, lock_is_free, make_engine, submit
-from patience import PATIENCE
 
 from mpitrain import trace
 from mpitrain.comm.lanes import Bound
@@ -190,9 +189,10 @@ def test_an_interrupt_anywhere_leaves_the_lock_to_others(way, monkeypatch):
         call = WAYS[way](ranks, torch.zeros(3))
         call()
         ranks.gate.clear()
-        threading.Timer(0.02, ranks.gate.set).start()
+        # It opens after 20 polls. A timer could open it before the call has begun to wait.
+        ranks.gate.is_set = itertools.chain([False] * 20, itertools.repeat(True)).__next__
         interrupted = interrupt(place, call)
-        ranks.gate.wait(PATIENCE)
+        ranks.gate.is_set = lambda: True
         assert lock_is_free(ranks.engine), place
         ranks.engine.close()
         if not interrupted:
