@@ -54,6 +54,8 @@ def collect(rank, size, parts):
             if per_rank.is_collective(objects[name])}
     if optimizer is not None:
         names.settle(optimizer)
+        if hasattr(optimizer, "_pin_buckets"):
+            optimizer._pin_buckets()
         state = names.optimizer_state(optimizer, model)
     named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
     stored_once = _encode_states(once, collective)

@@ -470,8 +470,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is None:
             return self.state_dict()
         self._coordinator.strategy.average()
-        self._coordinator.pin_buckets()
+        if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
+            self._pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
+
+    def _pin_buckets(self) -> None:
+        """`Checkpoints` calls it before it stores the buckets. Collective."""
+        self._parts.pin_buckets()
 
     def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         if self._coordinator is None or not self._parts.strategy.stateful:

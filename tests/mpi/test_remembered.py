@@ -195,6 +195,13 @@ def test_a_resume_during_autotuning_is_exact(comm, tmp_path, step, options):
     assert torch.equal(run(), run())
 
 
+@pytest.mark.many_ranks
+def test_a_dense_state_dict_leaves_autotuning_alone(comm):
+    optimizer = wrapped(Net(), comm)
+    optimizer.full_state_dict()
+    assert not optimizer.communication_plan()["pinned"]
+
+
 def test_a_layout_that_was_still_on_trial_is_left(comm, saved, cuts):
     where, _, _ = saved("auto", 20)
     model = Net()
