@@ -120,12 +120,13 @@ class Slot:
 class Part:
     """What travels at once: a bucket's span, or a piece of it."""
 
-    __slots__ = ("bound", "bounds", "bucket", "index", "span", "what", "work")
+    __slots__ = ("bound", "bounds", "bucket", "flag_bytes", "index", "span", "what", "work")
 
     def __init__(self, index, bucket, span, what):
         self.index = index
         self.bucket = bucket
         self.span = span
+        self.flag_bytes = 0     # at the end of the span, behind gradients
         self.what = what        # names it in errors and traces
         self.bounds = None      # of the ranks' chunks; None: not cut
         self.work = None
@@ -175,7 +176,7 @@ class Arena:
 
     params: all parameters; order: indices of those to lay out, first ready first. limit: bytes of a
     bucket; part: bytes of a part. groups: the positions in `order` of each bucket, if they are
-    known. flags: elements to add behind the last bucket, or `apart`, as a bucket of their own.
+    known. flags: elements to add behind the last dense bucket, or `apart`, as a bucket of theirs.
     codes: {index: the compressor of a parameter}; what has another one lies elsewhere.
     mapped: whether the node's other ranks may map it, which pays only if it is used many times.
     Memory: that of the gradients; with `layout_only` none, and its tensors are on the meta device.
@@ -189,7 +190,9 @@ class Arena:
                                  for i, kind in zip(order, kinds, strict=True)]
         self.sizes = [count * params[i].element_size()
                       for i, count in zip(order, counts, strict=True)]
-        self._part, self._last = part, "flags" if apart or not kinds else kinds[-1]
+        dense = [position for position, kind in enumerate(kinds) if kind[2] is None or not flags]
+        self._before_flags = None if apart or not dense else dense[-1]
+        self._part, self._last = part, "flags" if apart or not dense else kinds[dense[-1]]
         self._offsets, totals = [], dict.fromkeys((*kinds, self._last), 0)
         for kind, count in zip(kinds, counts, strict=True):
             self._offsets.append(totals[kind])
@@ -225,16 +228,18 @@ class Arena:
         return other
 
     def _cut(self, groups):
-        """Make the buckets and their parts; the flags are the tail of the last."""
+        """Make the buckets and their parts; the flags are the tail of the last dense one."""
         self.groups, self.buckets, self.parts = list(groups), [], []
         apart = [()] if self._last == "flags" else []
-        for number, group in enumerate([*self.groups, *apart], 1):
+        for group in [*self.groups, *apart]:
             flat = self.flats[self.kinds[group[0]] if group else self._last]
             lo = self._offsets[group[0]] if group else 0
             hi = self._offsets[group[-1]] + self._counts[group[-1]] if group else 0
-            hi = flat.numel() if number == len(self.groups) + len(apart) else hi
+            hi = flat.numel() if not group or group[-1] == self._before_flags else hi
             self._add([self.slots[position] for position in group], flat[lo:hi], self._part,
                       self.kinds[group[0]] if group else None)
+            if group and group[-1] == self._before_flags:
+                self.parts[-1].flag_bytes = self.flags.nbytes
 
     def _add(self, slots, span, size, kind):
         """Add a bucket, in parts of at most `size` bytes."""

@@ -1,13 +1,13 @@
 """Detects ranks whose hyperparameters, datasets or weights differ, at no extra message.
 
-The per-step control all-reduce carries a checksum of the hyperparameters. The first step adds one
-of the dataset, and every few steps add one weight. A mismatch is reported in the following step.
+`DistributedOptimizer` sends checksums of all three in its control all-reduce. That of the weights
+is also sent under DDP, behind the dense gradients; under FSDP2, with the flags of used parameters;
+and in their local steps, with the ranks' status. Only a mismatch causes messages, to describe it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from math import isnan
 from operator import is_
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -19,10 +19,15 @@ from mpitrain.comm import replicas
 from mpitrain.data import checks
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.digests import are_close, has_mean, sketch
+from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
-DRIFT_INTERVAL = 8  # steps
+DRIFT_INTERVAL = 31  # messages; a prime, so that steps of several backward passes are sampled too
+EARLY_SAMPLES = 2, 4, 16  # most causes act from the first step on
+SAMPLE_ELEMENTS = 1 << 22  # of a larger parameter, each sample reads the next block
+UNREDUCED_STEPS = 5  # in a row; fewer may reuse a gradient, or only create the optimizer's state
 DRIFT_TOLERANCE = 1e-3  # of the mean weight; above rounding, which may differ between processors
 _MUTABLE = torch.Tensor, list
 SCALE, FORMAT = "the scale of the GradScaler", "the memory format of the model"
@@ -120,43 +125,90 @@ def _comparable(value: Any) -> Any:
     return value if isinstance(value, str) else None
 
 
-class DriftCheck:
-    """Samples single weights, and warns once if they differ between ranks.
+class Sample(NamedTuple):
+    """A checksum of weights, 0 if there is none, and the collective to call if the ranks differ."""
 
-    The cause is in the program: per-rank noise, an embedding with `max_norm`, a load on one rank.
+    checksum: int
+    report: Callable[[], None]
+
+
+class DriftCheck:
+    """Warns once if trained parameters, of those in `params`, differ between the ranks of `comm`.
+
+    Call `take` for each message that can carry a checksum, and `sample` whenever the weights should
+    be equal. It counts the messages, not the steps, since a faulty rank may skip a step.
     """
 
-    def __init__(self, params: Sequence[torch.Tensor], names: Sequence[str], comm: Comm) -> None:
-        named = zip(names, params, strict=True)
-        self._params = [
-            (n, p) for n, p in named if p.is_floating_point() and p.numel() and p.is_cpu
-        ]
-        self._comm, self._samples = comm, 0
+    def __init__(self, params: Mapping[str, torch.Tensor], comm: Comm) -> None:
+        self.fired = self._due = False
+        self._params, self._comm = params, comm  # which keeps the ids valid
+        self._names = {id(p): name for name, p in params.items() if has_mean(shard_of(p))}
+        self._sketches: dict[str, torch.Tensor] = {}
+        self.messages = self._unreduced = 0
 
-    def with_weight(self, checksum: Checksum) -> Checksum | CombinedChecksum:
-        if not self._params:
-            return checksum
-        self._samples += 1
-        name, param = self._params[self._samples % len(self._params)]
-        position = crc32(f"{self._samples}".encode()) % param.numel()
-        weight = param.detach()[tuple(map(int, numpy.unravel_index(position, param.shape)))].item()
-        report = partial(self._report, name, param, weight)
-        return CombinedChecksum(checksum, crc32(f"{weight:.4g}".encode()), report)
+    def sample(self, optimizer: torch.optim.Optimizer) -> None:
+        """Read the parameters of `optimizer` if that is due. Local."""
+        for name, param in self._trained_by(optimizer).items() if self._due else ():
+            captures = param.is_cuda and torch.cuda.is_current_stream_capturing()
+            if name in self._sketches or captures:
+                continue
+            flat = shard_of(param).detach().reshape(-1)
+            if flat.numel() > SAMPLE_ELEMENTS:
+                blocks = flat.split(SAMPLE_ELEMENTS)
+                flat = blocks[self.messages // DRIFT_INTERVAL % len(blocks)]
+            self._sketches[name] = sketch(flat)
 
-    def _report(self, name: str, param: torch.Tensor, weight: float) -> None:
-        samples = self._comm.all_gather_object((weight, param.detach().abs().mean().item()))
-        first, limit = samples[0][0], DRIFT_TOLERANCE * max(mean for _, mean in samples)
-        for rank, (other, _) in enumerate(samples):
-            if not (abs(other - first) <= limit or isnan(other) and isnan(first)):
-                self._params = []
-                if self._comm.rank in (0, rank):
-                    warn(
-                        f"the ranks have different models: a weight of {name!r} is {first:.6g} on "
-                        f"rank 0 and {other:.6g} on rank {rank}. The program changes weights or "
-                        "gradients differently on each rank, for example with random numbers or "
-                        "by loading on one rank only. check_every=1 finds the first such step"
-                    )
-                return
+    def take(self) -> Sample | None:
+        """Return what this message is to carry; None on all ranks if nothing is due. Local."""
+        was_due, self._unreduced = self._due, 0
+        self.messages += 1
+        self._due = self.messages % DRIFT_INTERVAL == 0 or self.messages in EARLY_SAMPLES
+        if not was_due:
+            return None
+        sketches = {name: x.cpu() for name, x in self._sketches.items() if x.numel()}
+        self._sketches = {}
+        checksum = sum(crc32(x.view(torch.uint8).numpy().data) for x in sketches.values())
+        return Sample(checksum, partial(self._report, sketches))
+
+    def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
+        """Warn if `optimizer` keeps stepping with gradients, yet nothing is sent. Local."""
+        if self.messages and not self._unreduced:  # the usual case
+            self._unreduced = 1
+            return
+        names = [name for name, p in self._trained_by(optimizer).items() if p.grad is not None]
+        self._unreduced += bool(names)
+        if names and self._unreduced >= UNREDUCED_STEPS:
+            self.fired = True
+            warn(
+                f"the optimizer keeps stepping with unreduced gradients, first of {names[0]!r}, so "
+                "the ranks have different models unless the program averages them. Call the DDP "
+                "model itself, not its module, and run each step's last forward and backward "
+                "outside no_sync()"
+            )
+
+    def _trained_by(self, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
+        if self.fired or self._comm.size == 1:
+            return {}
+        params = (p for group in optimizer.param_groups for p in group["params"])
+        return {self._names[id(p)]: p for p in params if p.requires_grad and id(p) in self._names}
+
+    def _report(self, sketches: dict[str, torch.Tensor]) -> None:
+        first = self._comm.broadcast_object(sketches)
+        common = [name for name in self._params if name in first and name in sketches]
+        apart = (n for n in common if not are_close(first[n], sketches[n], DRIFT_TOLERANCE))
+        names = self._comm.all_gather_object(next(apart, ""))
+        if self.fired or not any(names):
+            return
+        self.fired = True
+        rank = next(rank for rank, name in enumerate(names) if name)
+        if self._comm.rank in (0, rank):
+            warn(
+                f"the ranks have different models: a weight of {names[rank]!r} differs between "
+                f"rank 0 and rank {rank}. Usual causes: a load, a skipped step or another learning "
+                "rate on some ranks; random changes to weights or gradients; an embedding with "
+                "max_norm; under DDP, a step's last forward inside no_sync(), or a parameter that "
+                "was unfrozen after the model was wrapped"
+            )
 
 
 def with_dataset(checksum: Checksum, comm: Comm) -> CombinedChecksum:
@@ -172,10 +224,11 @@ class ConsistencyCheck:
         gradients: Gradients,
         comm: Comm,
         sync: SchedulerSync,
+        drift: DriftCheck,
     ) -> None:
         compare = partial(replicas.compare, comm=comm, remedy=f": {REMEDY}")
         self.hyperparameters = Hyperparameters(optimizer, compare)
-        self._drift = DriftCheck(gradients.params, gradients.names, comm)
+        self._drift = drift
         self._gradients, self._comm, self._sync = gradients, comm, sync
 
     def checksum(self, step: int, rounds: Any) -> Checksum | CombinedChecksum | None:
@@ -189,8 +242,7 @@ class ConsistencyCheck:
         else:  # ranks that only follow in join() do not call their scaler
             scaler = None if gradients.attendance.joining else scaler
             checksum = self.hyperparameters.checksum(scaler, gradients.places.format)
+        sample = self._drift.take()
         if step == 0:
             return with_dataset(checksum, self._comm)
-        if step % DRIFT_INTERVAL == 0 and gradients.keeper is None and rounds.level:
-            return self._drift.with_weight(checksum)  # no update is pending, so weights are equal
-        return checksum
+        return checksum if sample is None else CombinedChecksum(checksum, *sample)

@@ -146,7 +146,7 @@ class Coordinator:
         cleanup.callback(group.retire, channel, update.detach if comm.size > 1 else lambda: None)
         self._add_autotuner(comm, options, schedule)
         self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)
-        self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync)
+        self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync, strategy.drift)
         self.first_step: FirstStep | None = FirstStep(comm)
         if trace.started():  # before the gradient hooks, which wait at the end of backward
             cleanup.callback(Phases(model).detach)

@@ -12,13 +12,17 @@ of a backward waits for all buckets and completes all futures, so that errors re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Slot, flat_view
+from mpitrain.optim.consistency import Sample
 from mpitrain.optim.strategy import Strategy
+
+CHECKSUM_BITS = 16
 
 
 def communication_hook(reducer: "BucketReducer", bucket: dist.GradBucket) -> Future[Tensor]:
@@ -44,6 +48,7 @@ class BucketReducer:
         self._slots: dict[int, Slot] = {}  # by id of the parameter
         self._futures: list[tuple[Future[Tensor], Tensor]] = []
         self._copies: list[tuple[Slot, Tensor]] = []  # with the gradient in DDP's bucket
+        self._sample: Sample | None = None  # whose checksum this backward sends
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         strategy, buffer = self.strategy, bucket.buffer()
@@ -62,7 +67,7 @@ class BucketReducer:
             if self._arena is not None:
                 self._launch(strategy, bucket)
         if bucket.is_last():
-            self._end()
+            self._end(strategy)
         return future
 
     def release(self) -> None:
@@ -86,11 +91,16 @@ class BucketReducer:
             self._arena, self._slots = None, {}
             return
         if self._arena is None:
-            self._arena = Arena(self._params, self._order, codes=strategy.layout.get("codes"))
+            # The flags are always sent, because the order of a sum may depend on its length.
+            codecs = strategy.layout.get("codes")
+            self._arena = Arena(self._params, self._order, codes=codecs, flags=2 * CHECKSUM_BITS)
             self._slots = {id(slot.param): slot for slot in self._arena.slots}
         for bucket in self._arena.buckets:
             bucket.reset()
         strategy.transport.begin(self._arena, self.accumulating)
+        self._sample = None if strategy.rounds.local else strategy.drift.take()
+        if self._sample is not None:
+            self._arena.flags.copy_(_as_flags(self._sample.checksum))
 
     def _launch(self, strategy: Strategy, bucket: dist.GradBucket) -> None:
         for param, gradient in zip(bucket.parameters(), _flat_gradients(bucket), strict=True):
@@ -104,11 +114,16 @@ class BucketReducer:
                     part.work = strategy.transport.start(part)
                 strategy.advance()
 
-    def _end(self) -> None:
+    def _end(self, strategy: Strategy) -> None:
         futures, copies, self._futures, self._copies = self._futures, self._copies, [], []
         for slot, gradient in copies:
             slot.bucket.wait()
             gradient.copy_(flat_view(slot.view))
+        if self._sample is not None and self._arena is not None:
+            if not (last := self._arena.buckets[-1]).slots:  # no gradient is sent dense
+                strategy.transport.start(last.parts[0]).wait()
+            if self._arena.flags.cpu().count_nonzero() > CHECKSUM_BITS:
+                self._sample.report()
         self.finish([buffer for _, buffer in futures if not buffer.is_sparse])
         for future, buffer in futures:
             future.set_result(buffer)
@@ -116,6 +131,12 @@ class BucketReducer:
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of a DDP model lists its hooks but does not call them, so it needs no state."""
         return type(None), ()
+
+
+def _as_flags(checksum: int) -> Tensor:
+    """Return bits and their complements. In any dtype, the mean of unequal ones has fewer zeros."""
+    bits = [checksum >> i & 1 for i in range(CHECKSUM_BITS)]
+    return torch.tensor([*bits, *(bool(checksum) - bit for bit in bits)], device="cpu")
 
 
 def _flat_gradients(bucket: dist.GradBucket) -> Sequence[Tensor]:

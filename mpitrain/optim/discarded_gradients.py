@@ -6,17 +6,14 @@ back. torch's global step hook says which parameters an optimizer has updated. U
 their values show whether the program updates them by hand, as from master weights.
 """
 
-import weakref
 from collections.abc import Iterable, Sequence
-from functools import cache
 
 from torch import Tensor
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_of
-from mpitrain.utils.torch_compat import disable_dynamo
 
 
 def all_cleared(params: Iterable[Tensor]) -> bool:
@@ -34,7 +31,6 @@ class DiscardedGradients:
         self._has_optimizer = False
         self._optimized: set[int] = set()  # the ids of parameters that an optimizer has stepped
         self._manual: set[int] = set()  # the indices of the others, once they have changed
-        _trackers().add(self)
 
     def after_commit(self) -> None:
         self._manual = {i for i in self._manual if id(self._params[i]) not in self._optimized}
@@ -70,16 +66,3 @@ class DiscardedGradients:
         for index in list(self._versions if indices is None else indices):
             del self._versions[index]
             self._earlier.pop(index, None)
-
-
-@cache
-def _trackers() -> weakref.WeakSet[DiscardedGradients]:
-    """Return the objects that are notified of steps. The first call registers the hook."""
-    trackers: weakref.WeakSet[DiscardedGradients] = weakref.WeakSet()
-
-    def notify(optimizer: Optimizer, *_: object) -> None:
-        for tracker in trackers:
-            tracker.before_step(optimizer)
-
-    register_optimizer_step_pre_hook(disable_dynamo(notify))
-    return trackers

@@ -4,13 +4,18 @@ After a unit's reduce-scatter, FSDP2 calls the post-accumulate hook of each para
 takes the shard out of `param.grad`, so that a second use of the unit cannot write into a message.
 A full bucket is copied into new memory and launched. At the end of backward that memory becomes
 the gradients, so they exist once, and only until `zero_grad`.
+
+Replicas may use different parameters, yet must launch the same buckets in the same order. During
+backward they follow a plan: the buckets of the last two passes, in the order of the last. At its
+end they all-reduce which gradients they have, and launch the other buckets that any of them needs.
 """
 
 import dataclasses
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import compress, takewhile
 from typing import Any
 
 import torch
@@ -48,6 +53,12 @@ class ShardReducer:
         self._on_begin, self._finish = begin, finish
         self._layout = _layout_of(units, params, strategy)
         self._held: dict[Slot, Tensor] = {}  # local gradients that have not been launched
+        self._late: dict[Slot, Tensor] = {}  # those that came when their bucket was full
+        self._used: set[Slot] = set()  # with a local gradient since the last reduction
+        self._full: dict[Bucket, int] = {}  # numbered from 1, in the order of this backward
+        backwards = reversed(self._layout.buckets)  # the usual order, until one has been seen
+        self._plan = [bucket for bucket in backwards if bucket.slots[0].view.nbytes >= SMALL_BYTES]
+        self._needed = set(self._layout.buckets)  # in the last pass
         self._in_flight: dict[Bucket, tuple[Work, dict[Slot, Tensor]]] = {}
         self._missing: dict[Bucket, set[Slot]] = {}  # of the buckets that are due in this backward
         self._in_backward = False
@@ -73,7 +84,7 @@ class ShardReducer:
         """Watch for the outermost backward; with reentrant checkpoints, hooks run in inner ones."""
         if self._in_backward and torch_compat.current_graph_task_id() == -1:  # it has raised
             self._wait()
-            self._held, self._missing, self._in_backward = {}, {}, False
+            self._clear()
             self._strategy.zero_grad()
         for tensor in _computed_tensors(output):
             tensor.register_hook(self._begin)
@@ -108,9 +119,13 @@ class ShardReducer:
             gradient = gradient.clone()
         if self._stream is not None:
             gradient.record_stream(self._stream)
-        self._held[slot] = self._held[slot].add_(gradient) if slot in self._held else gradient
-        if unit.requires_all_reduce and not self._missing[bucket] and bucket not in self._in_flight:
-            self._launch(bucket)
+        held = self._late if bucket in self._full else self._held
+        held[slot] = held[slot].add_(gradient) if slot in held else gradient
+        self._used.add(slot)
+        if unit.requires_all_reduce and not self._missing[bucket]:
+            self._full.setdefault(bucket, len(self._full) + 1)
+            for planned in takewhile(self._full.get, self._plan[len(self._in_flight) :]):
+                self._launch(planned)
 
     def _launch(self, bucket: Bucket) -> None:
         strategy, (dtype, device, compressor) = self._strategy, bucket.kind
@@ -119,12 +134,15 @@ class ShardReducer:
                 strategy.transport.begin(self._layout, self.accumulating)
                 for slot in self._layout.slots:
                     slot.used = False
-            values, views, end = torch.empty(len(bucket.span), dtype=dtype, device=device), {}, 0
-            for slot in (slot for slot in bucket.slots if slot in self._held):
+            values = torch.empty(len(bucket.span), dtype=dtype, device=device)
+            views, end = {}, 0
+            for slot in bucket.slots:
                 start = slot.view.storage_offset() - bucket.span.storage_offset()
-                values[end:start].zero_()  # padding, and unused parameters
-                end, slot.used = start + slot.view.numel(), True
-                views[slot] = values[start:end].view(slot.view.shape).copy_(self._held.pop(slot))
+                views[slot] = values[start : start + slot.view.numel()].view(slot.view.shape)
+                if slot in self._held:
+                    values[end:start].zero_()  # padding, and unused parameters
+                    views[slot].copy_(self._held.pop(slot))
+                    end, slot.used = start + slot.view.numel(), True
             values[end:].zero_()
             self._in_flight[bucket] = strategy.transport.start_on(bucket.parts[0], values), views
             if compressor is not None:
@@ -150,19 +168,61 @@ class ShardReducer:
     @torch_compat.disable_dynamo
     @torch.no_grad()
     def _end(self) -> None:
-        due, self._missing, self._in_backward = bool(self._missing), {}, False
-        while due and (self._held or self._in_flight):  # twice if a unit was used twice
-            for bucket in self._layout.buckets:
-                if bucket not in self._in_flight and not self._held.keys().isdisjoint(bucket.slots):
-                    self._launch(bucket)
-            for slot, mean in self._wait().items():
-                if slot in self._held:
-                    self._held[slot].add_(mean)
-                else:
-                    self._params[slot.index].grad = sharded_like(self._params[slot.index], mean)
-            self.accumulating = True
-        if due:
-            self._finish([shard_of(param.grad) for param in self._params if param.grad is not None])
+        if not self._missing:  # the gradients accumulate
+            self._in_backward = False
+            return
+        if self._used:
+            for bucket in self._plan[len(self._in_flight) :]:
+                self._launch(bucket)
+            used, again = self._agree()
+            self._reduce(used, again)
+            self._reduce(again)
+        self._clear()
+        self._finish([shard_of(param.grad) for param in self._params if param.grad is not None])
+
+    def _clear(self) -> None:
+        for collection in self._held, self._late, self._used, self._full, self._missing:
+            collection.clear()
+        self._in_backward = False
+
+    def _agree(self) -> tuple[set[Slot], set[Slot]]:
+        """Return the slots that any replica has used, and those to reduce twice. Collective."""
+        slots, buckets = self._layout.slots, self._layout.buckets
+        sample = self._strategy.drift.take()
+        rows: list[list[int]] = [
+            [slot in self._used for slot in slots],
+            [slot in self._late for slot in slots],
+            [self._params[slot.index].grad is not None for slot in slots],  # of an earlier pass
+            [self._full.get(bucket, len(buckets)) for bucket in buckets],
+            [sample.checksum % 2**31, -(sample.checksum % 2**31)] if sample else [0, 0],
+        ]
+        flags = torch.tensor(sum(rows, []), dtype=torch.int32, device="cpu")
+        work = self._strategy.flags_channel.all_reduce(flags, op="max", what="used parameters")
+        with self._own_stream():  # first, because only their waits launch their later phases
+            for bucket_work, _ in self._in_flight.values():
+                bucket_work.wait()
+        work.wait()
+        *masks, order, checksums = (row.tolist() for row in flags.split(list(map(len, rows))))
+        if sample is not None and sum(checksums):
+            sample.report()
+        used, late, earlier = (set(compress(slots, mask)) for mask in masks)
+        before, self._needed = self._needed, {slot.bucket for slot in used}
+        self._plan = sorted(before & self._needed, key=lambda b: (order[b.index], b.index))
+        return used, late | used & earlier
+
+    def _reduce(self, slots: Collection[Slot], again: Collection[Slot] = ()) -> None:
+        """Make the means of `slots` their gradients; of those in `again`, hold them once more."""
+        unsent = {slot.bucket for slot in slots} - self._in_flight.keys()
+        for bucket in sorted(unsent, key=lambda bucket: bucket.index):
+            self._launch(bucket)
+        for slot, mean in self._wait().items():
+            param = self._params[slot.index]
+            if slot in again:
+                rest = self._late.get(slot, shard_of(param.grad))
+                self._held[slot] = mean if rest is None else mean.add_(rest)
+            elif slot in slots:
+                param.grad = sharded_like(param, mean)
+        self.accumulating = True
 
 
 def _computed_tensors(output: object) -> Iterator[Tensor]:

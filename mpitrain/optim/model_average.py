@@ -3,22 +3,25 @@
 Within `ModelAverage.temporarily` the model holds the mean, and this rank's replica waits in host
 memory. A save there ends the round on the replica, as it would outside. The checkpoint then holds
 the evaluated mean as its model, and the weights to continue from in the method's state.
+
+Weights are replaced only in training mode, because `eval()` may merge or cache them.
 """
 
 import random
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy
 import torch
 from torch import Tensor
+from torch.nn import Module
 
 from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.rounds import Rounds
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import are_close, digest, has_mean, sketch
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
@@ -30,10 +33,16 @@ class ModelAverage:
     """`trained` are the optimizer's parameters, and `others` the rest of the model's."""
 
     def __init__(
-        self, comm: Comm, rounds: Rounds, trained: Named, others: Named, buffers: Buffers
+        self,
+        comm: Comm,
+        rounds: Rounds,
+        model: Module,
+        trained: Named,
+        others: Named,
+        buffers: Buffers,
     ) -> None:
         self._comm, self._rounds, self._buffers = comm, rounds, buffers
-        self._trained = trained
+        self._model, self._trained = model, trained
         self._params = {name: p for name, p in {**others, **trained}.items() if has_mean(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
         self._warned = False
@@ -41,6 +50,7 @@ class ModelAverage:
         self._tensors: Named = {}  # those that hold the mean
         self._replica: Named = {}  # their own values
         self._digests: dict[str, int] = {}  # of the mean
+        self._sketches: Named = {}  # the same, of weights that a change of mode rounds
 
     @property
     def active(self) -> bool:
@@ -62,17 +72,18 @@ class ModelAverage:
             return
         self._restore_generators = _snapshot_generators()
         averages = self._rounds.local and not self._rounds.uneven
-        try:
+        with ExitStack() as at_exit:
+            at_exit.callback(self._put_replica)
             if averages:
-                self._put_mean()
+                with self._mode(training=True):
+                    self._put_mean()
             yield
-            changed = self._tensors.keys() - self._unchanged()
-            if averages and any(self._comm.all_gather_object(bool(changed & self._trained.keys()))):
-                self.synchronize()  # or the program's change would count as a local update
-        finally:
-            _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
-            self.rewind_generators()
-            self._tensors, self._replica, self._restore_generators = {}, {}, None
+            if averages:
+                with self._mode(training=True):
+                    changed = (self._tensors.keys() - self._unchanged()) & self._trained.keys()
+                    if any(self._comm.all_gather_object(bool(changed))):
+                        self.synchronize()  # or the program's change would count as a local update
+                    at_exit.close()
 
     def rewind_generators(self) -> None:
         """Let a save within `temporarily` store the generators from which training continues."""
@@ -81,18 +92,22 @@ class ModelAverage:
 
     def synchronize(self) -> None:
         """End the round, and average the weights that the method has left apart. Collective."""
-        mean = _copies(self._tensors)
-        _write(self._tensors, self._replica)
-        self._rounds.finish()
-        if self._rounds.local and self._rounds.level:
-            average_tensors(list(self._apart().values()), self._comm)
-        self._replica = _copies(self._tensors)
-        _write(self._tensors, mean)
+        with self._mode(training=True):
+            mean = _copies(self._tensors)
+            _write(self._tensors, self._replica)
+            self._rounds.finish()
+            if self._rounds.local and self._rounds.level:
+                average_tensors(list(self._apart().values()), self._comm)
+            self._replica = _copies(self._tensors)
+            _write(self._tensors, mean)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the weights to continue from, where the model holds others. Local."""
         return {
-            name: {"replaces": self._digests[name], "values": self._replica[name]}
+            name: {
+                "replaces": digest(memory_of(self._tensors[name])),
+                "values": self._replica[name],
+            }
             for name in self._unchanged()
             if digest(self._replica[name]) != self._digests[name]
         }
@@ -113,7 +128,33 @@ class ModelAverage:
         average_tensors([param.data for param in apart.values()], self._comm)
         self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
-        self._tensors = tensors
+        self._tensors, self._sketches = tensors, {}
+        if self._mode_dependent():
+            with self._mode(training=False):
+                merged = (tensors.keys() - self._unchanged()) & self._params.keys()
+            self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in merged}
+
+    def _put_replica(self) -> None:
+        with self._mode(training=True):
+            _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
+        self.rewind_generators()
+        self._tensors, self._replica, self._restore_generators = {}, {}, None
+
+    def _mode_dependent(self) -> list[Module]:
+        """Return the modules with trained weights and a `train` method of their own."""
+        modules = (x for x in self._model.modules() if type(x).train is not Module.train)
+        return [x for x in modules if any(param.requires_grad for param in x.parameters())]
+
+    @contextmanager
+    def _mode(self, training: bool) -> Iterator[None]:
+        """Put the modules for which it matters into this mode, and afterwards back."""
+        modules = self._mode_dependent() if self._rounds.local else []
+        modes = [(module, module.training) for module in self._model.modules()] if modules else []
+        _set_modes([(module, training) for module in modules])
+        try:
+            yield
+        finally:
+            _set_modes(modes)
 
     def _apart(self) -> Named:
         """Return the parameters that differ between ranks and are to be averaged. Collective."""
@@ -136,8 +177,13 @@ class ModelAverage:
 
     def _unchanged(self) -> list[str]:
         """Return the tensors that still hold the mean. The program has written to the others."""
-        tensors = self._tensors.items()
-        return [name for name, x in tensors if digest(memory_of(x)) == self._digests[name]]
+        return [name for name, tensor in self._tensors.items() if self._holds_mean(name, tensor)]
+
+    def _holds_mean(self, name: str, tensor: Tensor) -> bool:
+        if digest(memory_of(tensor)) == self._digests[name]:
+            return True
+        known = self._sketches.get(name)
+        return known is not None and are_close(known, sketch(tensor.detach().flatten()))
 
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}
@@ -146,6 +192,12 @@ class ModelAverage:
         if self._comm.rank == 0 and not self._warned:
             self._warned = True
             warn(text)
+
+
+def _set_modes(modes: list[tuple[Module, bool]]) -> None:
+    for module, training in modes:  # a parent comes first, and sets its children
+        if module.training != training:
+            (module.train if training else module.eval)()
 
 
 def _copies(tensors: Named) -> Named:

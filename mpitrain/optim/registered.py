@@ -9,17 +9,19 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
+from functools import cache
 from math import nan
 from types import SimpleNamespace
 from typing import Any, Protocol
 
 import torch
-from torch.optim import Optimizer
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
+from mpitrain.optim.consistency import Sample
 from mpitrain.optim.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
@@ -69,6 +71,7 @@ class RegisteredMethod:
         if options["synchronizer"] is not None:
             _check_optimizer(groups, trained)
         self._scaler = scaler
+        self._sample: Sample | None = None  # from the end of the last round of local steps
         self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
 
     def _create_strategy(
@@ -127,8 +130,10 @@ class RegisteredMethod:
             _states.add(self)
             handles.append(self._optimizer.register_step_pre_hook(self._before_step))
             handles.append(self._optimizer.register_step_post_hook(self._after_step))
-        elif strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
-            self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
+        else:
+            _without_optimizer().add(self)
+            if strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
+                self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
         strategy.watch_model(model, "state")
         for handle in handles:
             self._cleanup.callback(handle.remove)
@@ -197,11 +202,21 @@ class RegisteredMethod:
                 f"scaler=scaler when you register the method; without it {consequence}"
             )
 
+    def _before_any_step(self, optimizer: Optimizer) -> None:
+        if self._discarded is not None:
+            self._discarded.before_step(optimizer)
+        if self._release.alive:
+            self._strategy.drift.sample(optimizer)
+            if not self._strategy.drift.messages:  # later, it may be one of many optimizers
+                self._strategy.drift.expect_message(optimizer)
+
     def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         given = kwargs.get("closure")  # Lightning's; a positional one may be something else
         closure = self._strategy.before_step(given, lambda: self._awaits_step and len(args) == 1)
         if given is not None:
             kwargs["closure"] = closure
+        if not (self._stepping or self._strategy.rounds.local):
+            self._strategy.drift.expect_message(self._optimizer)
         self._stepping = True
         self._strategy.rounds.begin()
 
@@ -217,9 +232,17 @@ class RegisteredMethod:
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        strategy.step()
+        if strategy.step() and strategy.rounds.local and isinstance(strategy.rounds, LocalRounds):
+            self._compare_replicas(strategy.rounds)
         if trace.on:
             trace.note("traffic", nbytes=strategy.nbytes)
+
+    def _compare_replicas(self, rounds: LocalRounds) -> None:
+        """Report a mismatch that this round's status has shown, and set the next checksum."""
+        if self._sample is not None and rounds.checksums_differ:
+            self._sample.report()
+        self._sample = self._strategy.drift.take()
+        rounds.checksum = self._sample.checksum if self._sample else 0
 
     # -- the public methods ----------------------------------------------------------------------
 
@@ -230,8 +253,8 @@ class RegisteredMethod:
 
     @property
     def in_sync(self) -> bool:
-        """Whether all ranks have the same model, which is false within a round of local steps."""
-        return self._strategy.level
+        """False within a round of local steps, and for good after a warning that ranks differ."""
+        return self._strategy.level and not self._strategy.drift.fired
 
     def averaged_model(self) -> AbstractContextManager[None]:
         """Return a context for evaluation, which changes no bit of the training that follows.
@@ -311,6 +334,19 @@ class RegisteredMethod:
                 "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
+
+
+@cache
+def _without_optimizer() -> weakref.WeakSet[RegisteredMethod]:
+    """Return the states that see the steps of all optimizers. The first call registers the hook."""
+    states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()
+
+    def notify(optimizer: Optimizer, *_: object) -> None:
+        for state in states:
+            state._before_any_step(optimizer)
+
+    register_optimizer_step_pre_hook(torch_compat.disable_dynamo(notify))
+    return states
 
 
 def _all_finite(gradients: list[torch.Tensor]) -> bool:

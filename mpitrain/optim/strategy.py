@@ -4,7 +4,7 @@
 the ranks synchronize. `state` is what a checkpoint holds of both.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -24,8 +24,9 @@ from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.consistency import DriftCheck
 from mpitrain.optim.method_state import CODEC, MethodState, renamed
-from mpitrain.optim.model_average import ModelAverage
+from mpitrain.optim.model_average import ModelAverage, Named
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import ResidualCarryover
 from mpitrain.optim.step_checks import IdleOptimizerCheck
@@ -62,7 +63,7 @@ class Strategy:
         sync: SchedulerSync,
         set_hooks: Callable[[bool], None],
         cleanup: ExitStack,
-        others: Mapping[str, torch.Tensor],
+        others: Named,
         dtensors: Sequence[torch.Tensor] = (),
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
@@ -84,6 +85,7 @@ class Strategy:
         self.over_nccl = has_nccl and (getattr(comm, "single_queue", False) or not self._mpi_only)
         flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
         dense = BSP(self.channel, options["algorithm"], flags)
+        self.flags_channel = dense.flags  # for host tensors, which must not wait for a device
         self.transport: BSP | CompressedTransport = dense
         self.buffers = self._model_buffers = Buffers(model, options["buffers"], self.channel)
         self.rounds: Rounds = EveryStep()
@@ -99,18 +101,25 @@ class Strategy:
         if self.stateful:
             self._combine(model, dense)
         self._configure_compression(dense)
-        trained = dict(zip(names, params, strict=True))
-        self.model_average = ModelAverage(comm, self.rounds, trained, others, self._model_buffers)
+        self._add_model_average(model, others)
+        self._add_checks(others)
+
+    def _add_model_average(self, model: torch.nn.Module, others: Named) -> None:
+        trained = dict(zip(self._names, self._params, strict=True))
+        self.model_average = ModelAverage(
+            self._comm, self.rounds, model, trained, others, self._model_buffers
+        )
         self.state.attach(
             rounds=self.rounds,
             transport=self.transport,
             codecs=self.codecs,
             model_average=self.model_average,
         )
-        self._add_checks()
 
-    def _add_checks(self) -> None:
+    def _add_checks(self, others: Named) -> None:
         comm, params = self._comm, self._params
+        trained = dict(zip(self._names, self._dtensors or params, strict=True))
+        self.drift = DriftCheck({**others, **trained}, comm)
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
         self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
         self._cleanup.callback(self._idle.close)
@@ -170,7 +179,7 @@ class Strategy:
             tools = Tools(
                 comm=comm,
                 optimizer=self._optimizer,
-                params=params,
+                params=list(params),  # `on_master_weights` replaces its items
                 codes=self.codecs,
                 buffers=buffers,
                 meter=self._meter,
@@ -265,6 +274,8 @@ class Strategy:
         """
         self.model_average.before_step()
         self._idle.restart(stepping=True)
+        if not (self.rounds.local or self.rounds.uneven):  # afterwards, updates may be in flight
+            self.drift.sample(self._optimizer)
         if not self.sees_discards:
             return closure
 
@@ -296,6 +307,8 @@ class Strategy:
         if self.rounds.local:
             self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
+        if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
+            self.drift.sample(self._optimizer)
         if round_ended and self._tuner is not None:
             self._tuner.step(warns=self._comm.rank == 0)
         return round_ended
@@ -352,6 +365,7 @@ class Strategy:
         self.state.load(renamed(old.state.collect(), new_names))
         self.carryover.replace(old.carryover)
         self.state.averaged = old.state.averaged
+        self.drift.fired = old.drift.fired
         vars(self._meter).update(vars(old._meter))
 
 

@@ -10,6 +10,7 @@ from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.background import AsyncMethod, Report
 from mpitrain.synchronizers.delayed_reduce import synchronize_devices
 from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.master_weights import on_master_weights
 from mpitrain.synchronizers.parameter_server import ParameterServers
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rank_status import Summary
@@ -94,13 +95,15 @@ class AsyncUpdates(AsyncMethod):
     def update(self, step: Step, closure: Closure) -> Any:
         if self._queue.has_new_params(allowed=self.in_sync):
             self.snapshot()
-        self._apply_incoming(self._options.compensation if closure is None else 0.0)
+        with on_master_weights(self._tools, stand_in=False):
+            self._apply_incoming(self._options.compensation if closure is None else 0.0)
         self._trained = True
         return step(closure)
 
     def finish(self, summary: Summary) -> None:
-        self._apply_incoming(0.0)
-        self._queue.broadcast_model()
+        with on_master_weights(self._tools, stand_in=False):
+            self._apply_incoming(0.0)
+            self._queue.broadcast_model()
         super().finish(summary)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -125,10 +128,11 @@ class AsyncUpdates(AsyncMethod):
         with self._lock:
             staleness, self._incoming_count = self._incoming_count, 0
             weight = update_weight(self._active_ranks, staleness)
-        for part in self._parts:
-            with self._lock:
-                part.add_update(weight)
-                synchronize_devices(self._queue.replica)
+        with on_master_weights(self._tools, stand_in=False):
+            for part in self._parts:
+                with self._lock:
+                    part.add_update(weight)
+                    synchronize_devices(self._queue.replica)
         with self._lock:
             self._calls += 1
             self._outgoing_count += self._trained

@@ -169,6 +169,7 @@ class Averaging(LocalMethod):
     `moments` is as in `LocalSGD`. A callable `outer` creates each fragment's rule: `_from_rule`.
     """
 
+    writes_weights = True
     drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
 
     @renamed_arguments(pace="period", rule="outer")

@@ -87,7 +87,7 @@ class CompressedTransport:
         compressor: Any = self._probe_compressor if probe else bucket_compressor(part)
         if not is_active(compressor):
             if not probe and part.bucket.slots:
-                self._meter.send(part.span.nbytes, 2)
+                self._meter.send(part.span.nbytes - part.flag_bytes, 2)
             return self._dense.start(part)
         if part.work is not None:
             wait_for_transfer(part.work)

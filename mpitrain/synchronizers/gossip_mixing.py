@@ -52,6 +52,8 @@ class GossipMixing(LocalMethod):
     `all_links` are this rank's possible links, if `links` picks among them at random.
     """
 
+    writes_weights = True
+
     def __init__(
         self,
         tools: Tools,

@@ -48,7 +48,7 @@ class LossScale:
         return True
 
     def status(self) -> tuple[float, float, float]:
-        """Return the last three fields of `RankStatus`."""
+        """Return `scale`, `growth_tracker` and `overflow` of `RankStatus`."""
         scaler = self._scaler()
         if scaler is None or scaler._scale is None:
             return 0.0, 0.0, 0.0

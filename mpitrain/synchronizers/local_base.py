@@ -12,12 +12,14 @@ import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.grad_scaler import LossScale
+from mpitrain.synchronizers.master_weights import on_master_weights
 from mpitrain.synchronizers.optimizer_state import UserOptions
 from mpitrain.synchronizers.rank_status import (
     END_ROUND,
@@ -46,6 +48,7 @@ class LocalMethod(ABC):
     in_sync = True  # all ranks have the same model, and nothing is in flight
     replicas_equal = False  # they have the same model even while something is in flight
     lockstep = True  # all ranks run an event in the same step
+    writes_weights = False  # to `Tools.params`, in `run` and `finish`, without the optimizer
     round_ended = False  # with the last step
     exchange_seconds = 0.0  # of the last exchange
     drift = 0.0
@@ -117,10 +120,11 @@ class LocalRounds(Rounds):
         self._step_seconds, self._event_time = 0.0, time.perf_counter()
         self._has_snapshot = self._joining = self._warned = False
         self.extended_timeout = contextlib.ExitStack()
+        self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
-            self._method.snapshot()
+            self._call(self._method.snapshot)
             self._has_snapshot = True
 
     def update(self, step: Step, closure: Closure, attributes: dict[str, Any]) -> Any:
@@ -195,9 +199,13 @@ class LocalRounds(Rounds):
         self._steps_since_event, self._event_time = 0, time.perf_counter()
         self._tools.reduce_gradients(not local)
 
+    def _call(self, function: Callable[..., None], *args: object) -> None:
+        with on_master_weights(self._tools) if self._method.writes_weights else nullcontext():
+            function(*args)
+
     def _run(self, event: int) -> None:
         gather = self.uneven or self._method.needs_status(event)
-        self._method.run(event, self._gather(event) if gather else None)
+        self._call(self._method.run, event, self._gather(event) if gather else None)
         self._check_round_time()
 
     def _gather(self, event: int) -> Summary:
@@ -210,9 +218,10 @@ class LocalRounds(Rounds):
             background.stop(done=event == IDLE)
         progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
         timing = self._step_seconds, method.exchange_seconds
-        own = RankStatus(*progress, *timing, *self._loss_scale.status())
+        own = RankStatus(*progress, *timing, *self._loss_scale.status(), self.checksum)
         summary = self._status.summarize(own, background is not None)
         self._loss_scale.align(summary)
+        self.checksums_differ = summary.checksums_differ
         if background is not None and next_event(summary) == END_ROUND:
             background.start()
         return summary
@@ -234,7 +243,7 @@ class LocalRounds(Rounds):
     def _finish(self, summary: Summary) -> None:
         self._steps = summary.max_steps
         if summary.updated:
-            self._method.finish(summary)
+            self._call(self._method.finish, summary)
             self._sync_buffers()
         self._leave_round()
         self._check_round_time()
@@ -258,7 +267,7 @@ class LocalRounds(Rounds):
                 self._sync_buffers()
                 control()
             else:
-                self._method.run(event, summary)
+                self._call(self._method.run, event, summary)
         self._finish(summary)
 
 

@@ -28,6 +28,7 @@ class RankStatus(NamedTuple):
     scale: float = 0.0  # the GradScaler's; 0 without a scaler
     growth_tracker: float = 0.0  # the scaler's steps without an overflow
     overflow: float = 0.0  # whether the last step overflowed
+    checksum: float = 0.0  # of weights that should be equal
 
 
 class Summary(NamedTuple):
@@ -45,6 +46,7 @@ class Summary(NamedTuple):
     scale: float = 0.0  # the smallest; 0 if no rank has a scaler
     growth_tracker: int = 0  # the smallest
     overflow: bool = False  # on any rank
+    checksums_differ: bool = False
 
 
 class StatusExchange:
@@ -58,18 +60,20 @@ class StatusExchange:
         sums = torch.tensor([own.updated, own.loss], dtype=torch.float64, device="cpu")
         work = self._channel.all_reduce(sums, op="sum", what="rank status")
         event, size = self.tagged(own.event), self._size
-        highest = event, self.tagged(own.steps), own.step_seconds, own.overflow
+        highest = event, self.tagged(own.steps), own.step_seconds, own.overflow, own.checksum
         lowest = [inf if own.event == IDLE else event, own.steps, own.exchange_seconds]
         lowest += [own.scale, own.growth_tracker] if own.scale else [inf, inf]
+        lowest.append(own.checksum)
         maxima = self.all_reduce([*highest, *(-value for value in lowest)], "max", "rank status")
         work.wait()
-        last, steps, step_seconds, overflow = maxima[:4]
-        first, min_steps, exchange_seconds, scale, tracker = (-value for value in maxima[4:])
+        last, steps, step_seconds, overflow, checksum = maxima[:5]
+        first, min_steps, exchange_seconds, scale, tracker, min_checksum = (-x for x in maxima[5:])
         events, ranks = zip(self.untagged(min(first, last)), self.untagged(last), strict=True)
         scaler = (scale, int(tracker)) if scale < inf else (0.0, 0)
         progress = events, int(sums[0]), float(sums[1]) / size, int(min_steps)
         timing = step_seconds, exchange_seconds
-        summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, bool(overflow))
+        flags = bool(overflow), checksum != min_checksum
+        summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, *flags)
         if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(
                 f"ranks {sorted(ranks)} are at different points of a round: all ranks must call "

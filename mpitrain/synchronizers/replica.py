@@ -44,10 +44,18 @@ class Replica:
         part_bytes: int = PART_BYTES,
     ) -> None:
         self.indices = list(order)
-        self.params = [params[i] for i in order]
+        self._all_params = params
         self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
-        self._low_precision = any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
         self._allocate()
+
+    @property
+    def params(self) -> list[torch.Tensor]:
+        """They are looked up anew, because master weights may stand in for them."""
+        return [self._all_params[i] for i in self.indices]
+
+    @property
+    def _low_precision(self) -> bool:
+        return any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
 
     def _allocate(self) -> None:
         templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
@@ -128,6 +136,7 @@ class Replica:
             self.read_params()
             _foreach(torch._foreach_sub_, self._views, self._anchor_views)
         for slot, param in zip(self.arena.slots, self.params, strict=True):
+            slot.param = param  # a stand-in has the `requires_grad` of its own exchange
             slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
 
     def advance_anchors(self) -> None:

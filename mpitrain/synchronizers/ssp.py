@@ -55,6 +55,8 @@ class SSP:
 class BoundedStaleness(PipelinedMethod):
     """The anchors hold the model: all completed mean updates, plus 1/size of own later updates."""
 
+    writes_weights = True
+
     def __init__(self, tools: Tools, bound: int) -> None:
         super().__init__(tools, bound)
         self._own_updates: deque[Flats] = deque()  # of the all-reduces in flight

@@ -1,4 +1,4 @@
-"""A fast digest of a tensor's values, to see whether they have changed or differ between ranks."""
+"""Fast summaries of a tensor's values, to see whether they have changed or differ between ranks."""
 
 from zlib import crc32
 
@@ -16,6 +16,22 @@ def digest(tensor: torch.Tensor) -> int:
     sums = bits[rest:].view(-1, COLUMNS).sum(0, dtype=bits.dtype)  # they wrap around
     summary = torch.cat([bits[:rest], sums]).cpu().numpy()
     return crc32(summary.tobytes(), crc32(repr(tuple(tensor.shape)).encode()))
+
+
+def sketch(flat: torch.Tensor) -> torch.Tensor:
+    """Return a few hundred sums that, unlike a digest, are close if the 1-D tensors are."""
+    if flat.numel() <= 4 * COLUMNS:
+        return flat.clone()
+    return torch.cat([flat.unfold(0, COLUMNS, COLUMNS).sum(0), flat[-COLUMNS:]])
+
+
+def are_close(first: torch.Tensor, second: torch.Tensor, tolerance: float = 0.0) -> bool:
+    """Return whether two sketches differ by no more than rounding, or `tolerance` of their mean."""
+    if (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    rounding, mean = 4 * torch.finfo(first.dtype).eps, first.abs().double().nan_to_num(0, 0).mean()
+    limit = max(rounding, tolerance) * float(mean.nan_to_num())
+    return torch.allclose(first, second, rtol=rounding, atol=limit, equal_nan=True)
 
 
 def has_mean(tensor: torch.Tensor) -> bool:

@@ -7,6 +7,7 @@ import copy
 import random
 import warnings
 from contextlib import closing, contextmanager
+from functools import partial
 
 import numpy
 import pytest
@@ -15,9 +16,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
+from torch.utils._pytree import tree_leaves
 
 import mpitrain as mt
 from mpitrain.errors import UsageError
+from mpitrain.optim.consistency import DriftCheck
 
 DILOCO = mt.DiLoCo(every=4)
 pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
@@ -34,9 +37,17 @@ def gloo():
 class Run:
     """A model and its method. `kind` is "optimizer", "ddp" or "hook": DDP without optimizer=."""
 
-    def __init__(self, kind, group, synchronizer="bsp", compressor=None, prepare=lambda _: None):
+    def __init__(
+        self,
+        kind,
+        group,
+        synchronizer="bsp",
+        compressor=None,
+        prepare=lambda _: None,
+        last=lambda: nn.Linear(32, 32),
+    ):
         torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(32, 32), nn.BatchNorm1d(32), nn.Linear(32, 32)).double()
+        model = nn.Sequential(nn.Linear(32, 32), nn.BatchNorm1d(32), last()).double()
         self.model = self.forward = model
         self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
         prepare(model)
@@ -311,3 +322,121 @@ def test_a_save_finds_one_element_of_a_parameter_that_ddp_ignores(comm, gloo, tm
         checkpoints.save(1, model=ddp)
         checkpoints.load(model=ddp)
     assert model.own[99] == comm.rank
+
+
+class LowRank(nn.Linear):
+    """Merges its adapter into the weight for evaluation."""
+
+    def __init__(self, trains_base):
+        super().__init__(32, 32, bias=False)
+        self.weight.requires_grad = trains_base
+        self.down, self.up = (nn.Parameter(torch.randn(2, 32) / 4) for _ in range(2))
+
+    def train(self, mode=True):
+        self.weight.data += (self.training - mode) * self.up.data.T @ self.down.data
+        return super().train(mode)
+
+    def forward(self, x):
+        return x @ (self.weight + self.training * self.up.T @ self.down).T
+
+
+@pytest.mark.parametrize("trains_base", [False, True])
+@pytest.mark.parametrize("eval_first", [False, True])
+def test_a_model_that_merges_weights_is_evaluated_and_continues(start, trains_base, eval_first):
+    run, unobserved = (start(DILOCO, last=partial(LowRank, trains_base)) for _ in range(2))
+    layer = run.model[2]
+    for step in range(6):
+        run.model.train()
+        run.train([step])
+        weight, down, up = (of_all_ranks(param).mean(0) for param in layer.parameters())
+        run.model.train(not eval_first)
+        with run.method.averaged_model():
+            run.model.eval()
+            torch.testing.assert_close(layer.weight.data, weight + up.T @ down)
+        assert not layer.training
+    unobserved.train(range(6))
+    for each in run, unobserved:
+        each.method.synchronize()
+        each.model.train()
+    torch.testing.assert_close(run.weights(), unobserved.weights())
+
+
+@pytest.mark.many_ranks
+@pytest.mark.parametrize("kind", ["optimizer", "ddp", "hook"])
+def test_one_weight_that_differs_is_noticed_and_named(comm, gloo, kind):
+    run = Run(kind, gloo, compressor="int8")
+    with closing(run.method):
+        with warnings_with("different models", 0):
+            run.train(range(20))
+        assert getattr(run.method, "in_sync", True)
+        run.model[2].weight.data[17, 5] += 0.1 * (comm.rank == comm.size - 1)
+        with warnings_with(f"'2.weight' differs between rank 0 and rank {comm.size - 1}", 1):
+            run.train(range(45))
+        assert not getattr(run.method, "in_sync", False)
+
+
+def test_rounds_with_different_results_are_noticed(comm, start):
+    run = start(mt.DiLoCo(every=2))
+    run.train(range(2))
+    run.method.synchronize()
+    state = copy.deepcopy(run.method.state_dict())
+    for leaf in tree_leaves(state):  # the outer momentum among them
+        if torch.is_tensor(leaf) and leaf.dim():
+            leaf.mul_(1 + comm.rank)
+    run.method.load_state_dict(state)
+    with warnings_with("different models", 1):
+        run.train(range(8))
+
+
+def inner_module(run, step):
+    run.forward = run.model
+    run.backward(step)
+
+
+def last_pass_unreduced(run, step):
+    run.backward(step)
+    with run.forward.no_sync():
+        run.backward(step)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "hook"])
+@pytest.mark.parametrize("backward", [inner_module, last_pass_unreduced])
+def test_steps_with_unreduced_gradients_are_noticed(gloo, kind, backward):
+    run = Run(kind, gloo, compressor="int8")
+    with warnings_with("'0.weight'", 1), closing(run.method):
+        for step in range(8):
+            run.optimizer.zero_grad()
+            backward(run, step)
+            run.optimizer.step()
+    assert not run.method.in_sync
+
+
+@pytest.mark.parametrize("bias", [False, True])  # without one, no gradient is sent dense
+def test_a_parameter_that_ddp_does_not_reduce_is_noticed(comm, bias):
+    model = nn.Sequential(nn.Linear(32, 32).requires_grad_(False), nn.Linear(32, 32, bias=bias))
+    ddp, optimizer = DDP(model.bfloat16()), torch.optim.SGD(model.parameters(), 0.1)
+    state = mt.register_compression(ddp, "int8", optimizer=optimizer)
+    model.requires_grad_()
+    with warnings_with("'0.weight' differs", 1), closing(state):
+        for _ in range(3):
+            ddp(torch.eye(32).bfloat16()[comm.rank]).sum().backward()
+            optimizer.step()
+
+
+@pytest.mark.parametrize("kind", ["ddp", "hook"])
+def test_weights_that_differ_by_design_cause_no_message(comm, gloo, kind, monkeypatch):
+    def prepare(model):
+        DDP._set_params_and_buffers_to_ignore_for_model(model, ["0.weight"])
+        model[0].bias.requires_grad = False
+
+    run = Run(kind, gloo, compressor="int8", prepare=prepare)
+    run.model[0].bias.add_(comm.rank)
+    monkeypatch.setattr(DriftCheck, "_report", lambda *_: pytest.fail("the checksums differ"))
+    for step in range(6):
+        clean = run.model[2].weight.data.clone()
+        run.model[2].weight.data += comm.rank / 10  # as SAM perturbs the weights for a backward
+        run.backward(step)
+        run.model[2].weight.data.copy_(clean)
+        run.optimizer.step()
+    assert run.method.in_sync and not equal_on_all_ranks(run.model[0].weight)
+    run.method.close()

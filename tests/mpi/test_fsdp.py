@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import gc
 import math
+import random
 import shutil
 import weakref
 from pathlib import Path
@@ -288,8 +289,53 @@ def test_a_replica_that_has_not_used_a_parameter_adds_zeros(mesh, monkeypatch):
     mt.register_compression(shard(model, mesh), None)
     monkeypatch.setattr(torch, "empty", lambda *args, **keys: empty(*args, **keys).fill_(100))
     once(model, batch(0))
-    if is_first:
-        assert_close(whole(model.unused.bias.grad), torch.full((16,), 1 / mesh.size(0)))
+    assert_close(whole(model.unused.bias.grad), torch.full((16,), 1 / mesh.size(0)))
+
+
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = nn.Linear(24, 24)
+        self.experts = nn.ModuleList(nn.Linear(24, 24) for _ in range(4))
+
+    def forward(self, x, seed):
+        """Use none to two of the first three experts, in any order."""
+        y, draw = self.first(x), random.Random(seed)
+        for index in draw.sample(range(3), draw.randrange(3)):
+            y = self.experts[index](y.tanh())
+        return (y - x).square().mean()
+
+
+@BOTH_BACKENDS
+@pytest.mark.parametrize("passes", [1, 2])
+def test_replicas_may_use_different_units_in_different_orders(mesh, passes):
+    model, alone = Experts(), Experts()
+    for module in *model.experts, model:
+        fully_shard(module, mesh=mesh)
+    state = mt.register_compression(model, mt.TopK(1.0))
+    optimizers = [torch.optim.SGD(x.parameters(), LR, weight_decay=0.1) for x in (model, alone)]
+    for step in range(8):
+        model(batch(step), 10 * step + mesh.get_local_rank(0)).backward()
+        for replica, ranks in enumerate(mesh.mesh.tolist()):
+            x = torch.cat([batch(step, rank) for rank in ranks])
+            (alone(x, 10 * step + replica) / mesh.size(0)).backward()
+        for optimizer in optimizers if (step + 1) % passes == 0 else ():
+            optimizer.step()
+            optimizer.zero_grad()
+    assert_close(weights(model), weights(alone))
+    assert state.in_sync
+
+
+@pytest.mark.parametrize("synchronizer", [None, "bsp"])
+def test_replicas_that_drift_are_noticed(mesh, synchronizer, recwarn):
+    model, optimizer, state = build(mesh, "int8", synchronizer)
+    if mesh.get_local_rank(0) == 1:
+        model.first.weight.data.mul_(1.1)
+    train(model, optimizer)
+    assert not state.in_sync
+    told = [x for x in recwarn if "'first.weight' differs" in str(x.message)]
+    assert len(told) == (mesh.get_local_rank(0) < 2)
 
 
 def test_training_continues_after_a_backward_that_raised(mesh):

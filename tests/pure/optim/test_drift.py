@@ -62,7 +62,7 @@ def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, 
     def program(comm):
         net = nets[comm.rank]
         opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.01), net, comm)
-        for step in range(160):
+        for step in range(64):
             opt.zero_grad()
             net(torch.tensor([comm.rank, 3 + step % 3])).backward()
             change(net, comm.rank, step)
@@ -71,3 +71,24 @@ def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, 
     run(SIZE, program)
     assert len(said) == 2 * parts  # on rank 0 and on the first other
     assert all("the ranks have different models: a weight of '" in text for text in said)
+
+
+@pytest.mark.long
+def test_each_block_of_a_large_parameter_is_compared_also_with_a_deferred_update(monkeypatch):
+    said = []
+    monkeypatch.setattr(consistency, "warn", said.append)
+    monkeypatch.setattr(consistency, "SAMPLE_ELEMENTS", 2048)
+
+    def program(comm):
+        net = torch.nn.Linear(64, 64)
+        sgd = torch.optim.SGD(net.parameters(), 0.0)
+        opt = DistributedOptimizer(sgd, net, comm, schedule="priority")
+        net.weight.data[40, 7] += comm.rank
+        for _ in range(34):
+            opt.zero_grad()
+            net(torch.full((64,), 1.0 + comm.rank)).sum().backward()
+            opt.step()
+        opt.close()
+
+    run(2, program)
+    assert len(said) == 2
