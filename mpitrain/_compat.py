@@ -79,6 +79,7 @@ MOVED = {
     "tuning": "cli.tuning",
     # comm
     "alone": "comm.alone",
+    "checkpoint.ranks": "comm.ranks",
     "announcing": "comm.announcing",
     "chooser": "comm.algorithm_selector",
     "cli.common.ranks": "cli.launcher.ranks",
@@ -253,7 +254,8 @@ RENAMED = {
     "backend.way": "Way=Context",
     "backend.works": "Act=AsyncWork Done=CompletedWork Failed=FailedTensor "
     "Follower=CallbackThread follow=schedule together=combine_works",
-    # checkpoint
+    # comm
+    "alone": "communicator_or_alone=comm.ranks:find",
     # cli
     "advise.apart": "Round=Period averaged=averaging_seconds mixed=gossip_seconds",
     "advise.choice": "PLAIN=BASELINE USUAL=REFERENCE_SPEEDS arguments=as_arguments "

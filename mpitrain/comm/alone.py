@@ -19,7 +19,7 @@ class Alone:
     local_size = 1
 
     def __init__(self):
-        self.control = SimpleNamespace(stop=False, save=False)
+        self.control = SimpleNamespace(stop=False, save=False, ending=None)
 
     def broadcast_object(self, o, root=0):
         """Return `o`."""
@@ -38,24 +38,3 @@ class Alone:
     def announce(self, what):
         """Return a context that tells nobody."""
         return contextlib.nullcontext()
-
-
-def communicator_or_alone(comm):
-    """Return `comm`; if it is None, what `mpitrain.init` made, or the only rank of a plain process.
-
-    Raises UsageError in a process that a launcher started as one of several ranks and that has not
-    called mpitrain.init: it would otherwise take itself for the only one.
-    """
-    if comm is not None:
-        return comm
-    from mpitrain.comm import world
-    from mpitrain.errors import UsageError
-    from mpitrain.runtime import launch
-
-    if world.is_initialized():
-        return world.current()
-    identity = launch.identity()
-    if identity.size > 1:
-        raise UsageError(f"this is rank {identity.rank} of {identity.size} and there is no "
-                         "Communicator yet: call mpitrain.init() first")
-    return Alone()

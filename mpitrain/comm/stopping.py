@@ -34,9 +34,8 @@ from weakref import WeakKeyDictionary
 import numpy
 
 from mpitrain import config
-from mpitrain.comm import world
-from mpitrain.comm.alone import communicator_or_alone
-from mpitrain.errors import UsageError
+from mpitrain._compat import renamed_arguments
+from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
@@ -48,7 +47,8 @@ SLOW_SECONDS = 10.0
 _monitors: WeakKeyDictionary[Any, StopMonitor] = WeakKeyDictionary()  # of `should_stop`, by group
 
 
-def should_stop(group: Any = None) -> bool:
+@renamed_arguments(group="comm")
+def should_stop(comm: Any = None) -> bool:
     """Return whether the program should save a checkpoint and exit. Collective.
 
     It turns True on all ranks in the same call, and stays True, once any rank has got SIGTERM,
@@ -63,11 +63,11 @@ def should_stop(group: Any = None) -> bool:
     process, only one call returns True.
 
     Args:
-        group: A torch process group of any backend, or a Communicator. Default: the ranks of
-            `mpitrain.init`, else the default process group, else this process alone.
+        comm: A Communicator, a torch process group of any backend, or "self". Default: the ranks
+            of `mpitrain.init`, else the default process group, else this process alone.
 
     Raises:
-        UsageError: If `group` is neither, or one of several ranks has initialized none.
+        UsageError: If `comm` is none of these, or one of several ranks has initialized no group.
 
     Example:
         for step in range(first, steps):
@@ -76,10 +76,9 @@ def should_stop(group: Any = None) -> bool:
                 save(step + 1)
                 break
     """
-    group = _resolve(group)
-    key = StopMonitor if group is None else group  # None cannot be referenced weakly
+    key = ranks.resolve(comm, together=True) or StopMonitor  # None cannot be referenced weakly
     if key not in _monitors:
-        _monitors[key] = StopMonitor(group)
+        _monitors[key] = StopMonitor(comm)
     stop = _monitors[key].should_stop()
     # A notebook trains again after a stop, and resets the handler of SIGINT for each cell.
     if hasattr(sys, "ps1") and _monitors[key].comm.size == 1:
@@ -95,7 +94,7 @@ class StopMonitor:
     Creating it is collective and installs the signal handlers, if this is the main thread.
 
     Args:
-        group: As for `should_stop`.
+        group: As `comm` of `should_stop`.
         time_limit: Seconds from now. Default: the batch job's limit.
     """
 
@@ -105,7 +104,8 @@ class StopMonitor:
         time_limit: float | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self.comm = comm = _comm_of(_resolve(group))
+        alone = "should_stop may stop each rank at another step"
+        self.comm = comm = ranks.find(group, together=True, if_alone=alone)
         self.outcome: outcome.Outcome | None = None  # set once `should_stop` has returned True
         self._clock = clock
         run_dir = config.environment().run_dir if comm.rank == 0 else ""
@@ -213,29 +213,3 @@ class StopMonitor:
         has_failed = hasattr(sys, "last_value") or (left and left.verdict == outcome.FAILED)
         if not has_failed and (self.outcome or not left):
             outcome.write(self._run_dir, self.outcome or outcome.Outcome(outcome.DONE))
-
-
-def _resolve(group: Any) -> Any:
-    """Return the Comm or process group that `group` stands for; None for a single process."""
-    if group is not None:
-        return group
-    if world.is_initialized():
-        return world.current()
-    dist = sys.modules.get("torch.distributed")
-    return dist.group.WORLD if dist and dist.is_available() and dist.is_initialized() else None
-
-
-def _comm_of(group: Any) -> Any:
-    if group is None:
-        return communicator_or_alone(None)
-    if hasattr(group, "control"):
-        return group
-    dist = sys.modules.get("torch.distributed")
-    if dist is None or not isinstance(group, dist.ProcessGroup):
-        raise UsageError(
-            f"group={group!r}: give a torch process group that contains this rank, a "
-            "Communicator, or None for all ranks"
-        )
-    from mpitrain.comm.process_group import comm_of
-
-    return comm_of(group)

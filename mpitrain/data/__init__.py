@@ -47,36 +47,18 @@ from itertools import islice
 import numpy
 import torch
 
-from mpitrain.comm import world
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm import ranks
 from mpitrain.data import checks, worker_signals
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.data.weights import Weights, check_digest
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.runtime import launch
 from mpitrain.utils.user_code import warn
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
 EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "
             "sampler.batches(loader):`")
-
-
-def _rank_and_size(comm):
-    """Return this process's rank among those that the argument `comm` stands for, and how many."""
-    dist = torch.distributed
-    if dist.is_available() and isinstance(comm, dist.ProcessGroup):
-        return dist.get_rank(comm), dist.get_world_size(comm)
-    several = launch.by_torchrun() and launch.torch_variables().get("WORLD_SIZE") != "1"
-    if comm is None and several and not world.is_initialized():
-        text = ("under torchrun every rank would read the same samples; give Sampler "
-                "comm=torch.distributed.group.WORLD after init_process_group")
-        if launch.identity().size > 1:  # srun torchrun
-            raise UsageError(text)
-        warn(text)  # not an error: each rank may have a dataset of its own
-    comm = communicator_or_alone(comm)
-    return comm.rank, comm.size
 
 
 class Sampler(torch.utils.data.Sampler):
@@ -89,8 +71,8 @@ class Sampler(torch.utils.data.Sampler):
         batch_size: Samples per rank and step.
         shuffle: If False, keep the dataset's order.
         seed: Seed of the permutations, the same on all ranks.
-        comm: A Communicator or a torch process group. Default: the Communicator of
-            `mpitrain.init`, or a single process.
+        comm: A Communicator, a torch process group or "self". Default: all ranks, but under
+            torchrun this process alone.
         weights: One non-negative number per sample (list, array or tensor), the same on all ranks.
             An epoch is then `length` draws with replacement, in proportion to the weights.
         chunks: The `chunks` of an `HDF5Dataset`, or the number of samples in a chunk. The shuffle
@@ -128,7 +110,8 @@ class Sampler(torch.utils.data.Sampler):
                                      ("seed", seed, 0)):
             if type(value) is not int or not least <= value < 1 << 63:
                 raise UsageError(f"{option}={value!r}: give an integer, at least {least}")
-        self.rank, self.size = _rank_and_size(comm)
+        self.rank, self.size = ranks.rank_and_size(
+            comm, if_alone="Sampler gives every rank the same samples")
         self.length, self.batch_size = length, batch_size
         self.shuffle, self.seed = bool(shuffle), seed
         self.global_batch = batch_size * self.size

@@ -30,7 +30,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm import ranks
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
@@ -39,7 +39,7 @@ _latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of the latest d
 dividing_samplers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by id
 
 
-def check_data(loader: Any, comm: Group | None = None) -> None:
+def check_data(loader: Any, comm: Any = None) -> None:
     """Warn if the ranks read different datasets, or the same batches.
 
     All ranks must call it, right before the training loop. It reads no batch, and compares only
@@ -47,9 +47,9 @@ def check_data(loader: Any, comm: Group | None = None) -> None:
 
     Args:
         loader: A torch DataLoader, with DistributedSampler, WeightedRandomSampler or no sampler.
-        comm: The Communicator; by default that of `mpitrain.init`, or a single process.
+        comm: The ranks, as for `Sampler`.
     """
-    group: Group = communicator_or_alone(comm)
+    group: Group = ranks.find(comm, if_alone="check_data compares nothing")
     data = digest(getattr(loader, "dataset", None))
     sampler = getattr(loader, "batch_sampler", None)
     sampler = getattr(loader if sampler is None else sampler, "sampler", sampler)

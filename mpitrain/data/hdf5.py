@@ -15,7 +15,7 @@ from zlib import crc32
 import numpy
 import torch
 
-from mpitrain.comm.process_group import comm_of
+from mpitrain.comm import ranks
 from mpitrain.data import staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding, compare_encodings
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
@@ -45,7 +45,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         keys: The name of an array in every file, or a list of names. With a list, a sample is a
             tuple. The arrays of one file must have the same length.
         transform: A function that takes a sample and returns the sample to use.
-        comm: A Communicator or a torch process group, whose ranks divide the checking of the files
+        comm: Ranks, given as for `Sampler`, that divide the checking and staging of the files
             among themselves. All must then call this with the same files. By default each rank
             checks every file.
         stage: A directory on each node's own disk. The files are copied there, once per node, and
@@ -79,7 +79,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         keys: str | Sequence[str],
         transform: Callable[[Any], Any] | None = None,
         *,
-        comm: Group | None = None,
+        comm: Any = None,
         stage: Path | None = None,
         decode: bool | None = None,
     ) -> None:
@@ -97,8 +97,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self.keys, self.transform = tuple(names), transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
-        if torch.distributed.is_available() and isinstance(comm, torch.distributed.ProcessGroup):
-            comm = comm_of(comm)
+        comm = None if comm is None else ranks.find(comm)
         self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
         self._layouts = [layout for layout, _ in checked]
         self._decoded_dtypes = _check_encodings(self.paths, self.keys, self._layouts, decode)
@@ -288,8 +287,6 @@ def _scan(
     if comm is None:
         paths = _expand(names)
         return paths, check(paths)
-    if not hasattr(comm, "all_gather_object"):
-        raise UsageError(f"comm={comm!r:.80}: give the Communicator that mpitrain.init() returns")
     digests = _gather(comm, lambda: crc32(ascii((names, keys, staged)).encode()))
     if len(set(digests)) > 1:
         other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])

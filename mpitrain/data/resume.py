@@ -19,9 +19,8 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm import ranks
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.protocols import Group
 
 LOG = logging.getLogger("mpitrain.data")
 Batch = TypeVar("Batch")
@@ -183,20 +182,20 @@ class Loop:
 
     Args:
         data: An iterable of batches whose `state_dict()` is the position after the last batch.
-        comm: The Communicator; by default that of `mpitrain.init`, or a single process.
+        comm: The ranks, as for `Sampler`.
 
     Raises:
         UsageError: `data` lacks `state_dict` or `load_state_dict`.
     """
 
-    def __init__(self, data: Any, comm: Group | None = None) -> None:
+    def __init__(self, data: Any, comm: Any = None) -> None:
         if not (hasattr(data, "state_dict") and hasattr(data, "load_state_dict")):
             raise UsageError(
                 f"data={type(data).__name__}: it has no state_dict and "
                 "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler"
             )
-        group: Group = communicator_or_alone(comm)
-        self._data, self._size, self._position = data, group.size, Position(group.rank)
+        rank, size = ranks.rank_and_size(comm, if_alone="Loop cannot check the number of ranks")
+        self._data, self._size, self._position = data, size, Position(rank)
         self._loaded: Any = None  # applied when training starts: a peek would consume it
 
     def epochs(self, count: int | None = None) -> Iterator[int]:

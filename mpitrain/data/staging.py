@@ -18,15 +18,13 @@ import fcntl
 import hashlib
 import os
 import re
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from mpitrain.comm import world
+from mpitrain.comm import ranks, world
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
 from mpitrain.runtime.staging_progress import Progress
 from mpitrain.utils import filesystem, local_disk, node_state
 from mpitrain.utils.local_disk import STALL_SECONDS, Version
@@ -98,7 +96,7 @@ def stage(
     `unfit` gives the reason for each source that must not be copied. With `comm`, collective: only
     its rank 0 warns, and the first rank that lacks a copy shows the progress.
     """
-    rank = _job_rank() if comm is None else comm.rank
+    rank = ranks.in_job()[0] if comm is None else comm.rank
     root = directory / f"mpitrain-staged-{os.geteuid()}-{os.uname().nodename}"
     copies = {source: _place(source, root) for source in sources if source not in unfit}
     missing = {source: copy for source, copy in copies.items() if not copy.is_complete()}
@@ -116,15 +114,6 @@ def stage(
     if (found := list(filter(None, problems))) and (comm is None or rank == 0):
         warn(found[0] + f" ({len(found)} of {len(problems)} ranks)" * (comm is not None))
     return [None if source in failed else copies[source] for source in sources]
-
-
-def _job_rank() -> int:
-    """Return this process's rank under any launcher; torch's comes first, for srun torchrun."""
-    dist = sys.modules.get("torch.distributed")
-    if dist and dist.is_available() and dist.is_initialized():  # Lightning does not set RANK
-        return int(dist.get_rank())
-    rank = launch.torch_variables().get("RANK", "")
-    return int(rank) if rank.isdecimal() else launch.identity().rank
 
 
 def _copy_files(copies: Mapping[Source, Copy], root: Path, show: bool) -> dict[Source, str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mpitrain.comm.alone import communicator_or_alone
+from mpitrain.comm.alone import Alone
 from mpitrain.errors import UsageError
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "jobs"))
@@ -229,4 +229,4 @@ def test_the_example_resumes_with_the_text_of_release_897b5fa(tmp_path, index):
     old, checkpoints = "café\n".encode() * 40 + b"\n" + index, mt.Checkpoints(tmp_path / "run")
     checkpoints.save(1, extra={"text": digest(old)})
     args = Namespace(data=str(data), encoding="cp1252", out="run", fresh=False, context=4, batch=1)
-    assert text_of(checkpoints, None, args, communicator_or_alone(None))[0] == old
+    assert text_of(checkpoints, None, args, Alone())[0] == old
