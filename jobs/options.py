@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 
+from mpitrain.cli.common import method_spec
 from mpitrain.config import check_names
 from mpitrain.errors import UsageError
 
@@ -77,6 +78,11 @@ def options(argv=None, quiet=False):
     known = [name for action in all_options._actions for name in action.option_strings]
     check_names([word.partition("=")[0] for word in unknown], known)
     return args
+
+
+def method_options(method):
+    """Return the compressor and synchronizer that --method names, as `mpitrain compare` does."""
+    return method_spec.options(method)
 
 
 def command_line(args, size, out):

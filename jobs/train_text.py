@@ -28,17 +28,13 @@ import mpitrain as mt
 from corpus import read_bytes, read_text, read_unparsed
 from model import GPT
 from mpitrain import trace
-from mpitrain.cli.common import method_spec as methods
-from mpitrain.runtime import launch
-from mpitrain.runtime.preemption.ending import Ending
-from mpitrain.runtime.progress import Progress, duration, metric
-from options import command_line, options
+from options import command_line, method_options, options
 from text import bigram_bits, digest, evaluated, language_reference, split
 
 
 def main():
     """Train, evaluate and save, in the order in which it happens; return the exit code."""
-    args = options(quiet=launch.identity().rank > 0)
+    args = options(quiet=os.environ.get("RANK", "0") != "0")
     comm = mt.init(trace=args.trace or None)
     resumes = os.path.isdir(os.path.join(args.out or "", "checkpoints"))
     new = None if resumes else usable_text(args, comm)  # bad --data leaves no directory behind
@@ -52,20 +48,20 @@ def main():
     state = {"model": model, "optimizer": opt, "scheduler": scheduler, "data": sampler}
     first = checkpoints.load(**state)
     state["extra"] = {"text": digest(text)}
-    ending = Ending(comm, first, args.time_limit, save_every=not args.save_every)
+    ending = mt.Ending(comm, first, args.time_limit, save_every=not args.save_every)
+    in_rounds = "synchronizer" in method_options(args.method)  # a stop waits for a round's end
 
     batches = endless(train, sampler, args.workers)
     losses, logged = torch.zeros(1, dtype=torch.float64, device=comm.device), first
-    with Progress(args.steps, os.path.join(out, "metrics.jsonl"), rank=comm.rank, first=first,
-                  live=launch.on_terminal()) as progress:
+    with mt.Progress(args.steps, os.path.join(out, "metrics.jsonl"), rank=comm.rank,
+                     first=first) as progress:
         introduce(progress, args, comm, model, text, told, out, first)
         for step in range(first + 1, args.steps + 1):
-            ending.look()
             with trace.span("data"):
                 read, told = next(batches)
             losses += train_step(step, model, opt, scheduler, read, told)
             last = step == args.steps
-            stopping = opt.stop_requested and not last
+            stopping = not last and (opt.stop_requested if in_rounds else mt.should_stop())
             if step % args.log_every == 0 or last or stopping:
                 loss = comm.all_reduce(losses, "mean").item() / (step - logged)
                 progress.line(step, loss, (step - first) * tokens(args, comm), opt.waited,
@@ -102,7 +98,7 @@ def learner(args, device):
     model = GPT(args.layers, args.width, args.heads, args.context).to(device)
     adamw = torch.optim.AdamW(model.parameters(), lr=args.lr, betas=(0.9, 0.95), weight_decay=0.1)
     opt = mt.DistributedOptimizer(adamw, model, schedule=args.schedule,
-                                  bucket_bytes=args.bucket_bytes, **methods.options(args.method))
+                                  bucket_bytes=args.bucket_bytes, **method_options(args.method))
     return model, opt, LambdaLR(opt, lambda step: warm_up_and_cosine(step, args.steps))
 
 
@@ -220,9 +216,9 @@ def introduce(progress, args, comm, model, text, told, out, first):
                     text_bytes=len(text), tokens_per_step=tokens(args, comm), options=vars(args),
                     command=command_line(args, comm.size, out))
     where = f"resuming from step {first} in {out}" if first else f"writing to {out}"
-    progress.say(f"{metric(parameters)} parameters, {metric(len(text))} bytes of text, "
+    progress.say(f"{parameters:,} parameters, {len(text):,} bytes of text, "
                  f"{comm.size} ranks on {comm.node_count} nodes, "
-                 f"{metric(tokens(args, comm))} tokens a step; {where}")
+                 f"{tokens(args, comm):,} tokens a step; {where}")
 
 
 def summarise(progress, args, comm, opt, out, first, bits, bigram, text):
@@ -237,8 +233,8 @@ def summarise(progress, args, comm, opt, out, first, bits, bigram, text):
     if args.method != "dense":
         progress.say(f"{args.method}: {opt.traffic}")
     progress.say(f"the model writes:\n{text.strip()}\n")
-    progress.say(f"{steps} steps in {duration(seconds)}, "
-                 f"{metric(steps * tokens(args, comm) / seconds)} tokens/s, communication exposed "
+    progress.say(f"{steps} steps in {seconds:.0f} s, "
+                 f"{steps * tokens(args, comm) / seconds:,.0f} tokens/s, communication exposed "
                  f"{opt.waited:.1f} s; checkpoints and metrics.jsonl in {out}" if steps else
                  f"all {args.steps} steps were done before; to train on, raise --steps")
     progress.say(f"bits per byte {bits:.2f} on held-out text; a bigram model has {bigram:.2f}")

@@ -160,7 +160,7 @@ def _abandoned(sock, process, owner, unread, pending):
     if any(unread) and not hasattr(sys, "last_value"):
         if run_dir := environment().run_dir:
             why = f"a checkpoint was not saved: {unread[-1]}"
-            outcome.write(run_dir, outcome.Outcome(outcome.FAILED, why))
+            outcome.record(run_dir, outcome.Outcome(outcome.FAILED, why))
         exit_hooks.fail_at_exit()
 
 

@@ -337,9 +337,9 @@ class Checkpoints:
             self._choose_writers()
         elif rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
-            LOG.warning("rank %d of %d works alone, so Checkpoints in %s holds the random generators "
-                        "and state of one rank only; %s", rank, size, self._directory.path,
-                        ranks.REMEDY)
+            LOG.warning("rank %d of %d works alone, so a checkpoint in %s holds the state and "
+                        "random generators of one rank only; %s", rank, size,
+                        self._directory.path, ranks.REMEDY)
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""

@@ -252,7 +252,7 @@ class Snapshots:
                 paths = shlex.join([self._directory.file(self._newest), self._shared.path])
                 text += f", or there `mpitrain ckpt convert {paths}`"
             if run_dir := environment().run_dir:
-                outcome.write(run_dir, outcome.Outcome(outcome.FAILED, text))
+                outcome.record(run_dir, outcome.Outcome(outcome.FAILED, text))
             raise SaveFailed(text) from error
 
     def _close(self, comm: Any) -> None:

@@ -20,10 +20,8 @@ of local steps.
 
 from __future__ import annotations
 
-import atexit
 import math
 import os
-import signal
 import sys
 import threading
 import time
@@ -37,9 +35,8 @@ from mpitrain import config
 from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY
-from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
-from mpitrain.runtime.preemption.ending import Ending
+from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
 # Calls that are further apart wait for their own all-reduce. Answering a call later would use up
 # the 30 s that follow a SIGTERM.
@@ -79,12 +76,10 @@ def should_stop(comm: Any = None) -> bool:
     key = ranks.resolve(comm, together=True) or StopMonitor  # None cannot be referenced weakly
     if key not in _monitors:
         _monitors[key] = StopMonitor(comm)
-    stop = _monitors[key].should_stop()
-    # A notebook trains again after a stop, and resets the handler of SIGINT for each cell.
-    if hasattr(sys, "ps1") and _monitors[key].comm.size == 1:
-        is_reset = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if stop or is_reset:
-            _monitors.pop(key).close()
+    monitor = _monitors[key]
+    stop = monitor.should_stop()
+    if monitor.comm.size == 1 and monitor._ending._is_cell_over(stop):
+        _monitors.pop(key).close()
     return stop
 
 
@@ -110,8 +105,13 @@ class StopMonitor:
         self._clock = clock
         run_dir = config.environment().run_dir if comm.rank == 0 else ""
         self._run_dir = run_dir and os.path.abspath(run_dir)
-        in_main = threading.current_thread() is threading.main_thread()
-        self._ending = Ending(comm, None, time_limit, clock=clock, signals=in_main)
+        before = comm.control.ending
+        if time_limit is not None or clock is not time.time:
+            Ending(comm, None, time_limit, clock=clock, signals=False)
+        self._ending = Ending._of(comm)
+        self._owns_ending = self._ending is not before
+        if threading.current_thread() is threading.main_thread():
+            self._ending.catch(SIGNALS)
         self._flags = numpy.zeros(2, numpy.int64)  # stop, and whether calls are far apart
         torch = sys.modules.get("torch")  # a Communicator works without it
         self._operand = torch.from_numpy(self._flags) if torch else self._flags
@@ -121,8 +121,6 @@ class StopMonitor:
         self._channel = comm.lane("stop") if comm.size > 1 else None
         if self._channel is not None:
             comm.control.apart(self._channel.lane)  # ranks in local steps differ in their calls
-        if self._run_dir and not launch.launched():
-            atexit.register(self._record_at_exit)
 
     @property
     def exit_code(self) -> int:
@@ -133,7 +131,7 @@ class StopMonitor:
         """Return whether to save and stop; see `mpitrain.should_stop`. Collective."""
         if self.outcome is None and self._agree():
             self.outcome = self._ending.decide()
-            self._record(self.outcome)
+            self._ending._heed(self.outcome)
         return self.outcome is not None
 
     def resumed(self, step: int) -> None:
@@ -154,8 +152,8 @@ class StopMonitor:
 
         The outcome is then `done` if the program exits with 0.
         """
-        if self.outcome is not None and self._run_dir:
-            outcome.remove(self._run_dir, outcome.HEEDED)
+        if self.outcome is not None:
+            self._ending._heed(None)
         self.outcome = None
         self.close()
 
@@ -166,8 +164,12 @@ class StopMonitor:
         if self._channel is not None:
             self.comm.retire(self._channel, lambda: None)
             self._channel = None
-        self._ending.close()
-        self.comm.control.stop, self.comm.control.reason = False, 0
+        self.release()
+
+    def release(self) -> None:
+        """Restore the signal handlers, unless the program had an `Ending` before. Local."""
+        if self._owns_ending or self._ending._is_cell_over(self.outcome is not None):
+            self._ending._reset()
 
     def _agree(self) -> bool:
         """Return whether any rank has asked for a stop. Collective."""
@@ -198,18 +200,3 @@ class StopMonitor:
             if outcome.asked(self._run_dir) is not None:
                 self.comm.control.stop = True
         return bool(self.comm.control.stop)
-
-    def _record(self, result: outcome.Outcome) -> None:
-        if not (self._run_dir and launch.launched()):
-            return
-        # Not as the outcome: the launcher must still report a save that fails.
-        outcome.ask(self._run_dir, *result)
-        outcome.remove(self._run_dir, outcome.HEEDED)
-        outcome.note(self._run_dir, outcome.HEEDED, outcome.POLLED)
-
-    def _record_at_exit(self) -> None:
-        """Stand in for the launcher, unless an exception such as a failed save ends the program."""
-        left = outcome.read(self._run_dir)
-        has_failed = hasattr(sys, "last_value") or (left and left.verdict == outcome.FAILED)
-        if not has_failed and (self.outcome or not left):
-            outcome.write(self._run_dir, self.outcome or outcome.Outcome(outcome.DONE))

@@ -54,7 +54,6 @@ from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.data.weights import Weights, check_digest
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.user_code import warn
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
 EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "

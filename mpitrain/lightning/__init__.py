@@ -208,7 +208,9 @@ class MPITrainStrategy(DDPStrategy):
                 self._monitor.resumed(self._step)
 
     def on_exception(self, exception: BaseException) -> None:
-        self._monitor = None  # closing it is collective, and the other ranks may be elsewhere
+        if self._monitor is not None:
+            self._monitor.release()  # closing it is collective, and other ranks may be elsewhere
+            self._monitor = None
         if self._averaging is not None:
             self._averaging.close(exception)
         super().on_exception(exception)

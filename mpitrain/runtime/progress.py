@@ -59,7 +59,9 @@ class Progress:
         self.unit = unit
         self.interval = interval
         self._stream = sys.stdout if stream is None else stream
-        self._live = self._stream.isatty() if live is None else live
+        if live is None:
+            live = launch.on_terminal() if stream is None else stream.isatty()
+        self._live = live
         self._silent = rank != 0
         self._clock = clock
         self._began = self._shown = clock()

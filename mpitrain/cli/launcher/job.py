@@ -270,7 +270,7 @@ class Job:
             text = ("ended just before the time limit: the program did not stop when warned; the "
                     "next start has to resume from the program's own checkpoints")
             if outcome.read(self.run_dir) is None:
-                outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
+                outcome.record(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
                 self.deadline = (now, outcome.CODES[outcome.REQUEUE], text)
 
     def _has_failed(self):
@@ -336,7 +336,7 @@ class Job:
         if ranks and (last := why.last_activity(self.run_dir, ranks[0])):
             text += f"; last seen: {last}"
         self.lost_nodes[host] = text
-        outcome.write(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
+        outcome.record(self.run_dir, outcome.Outcome(outcome.REQUEUE, text))
         self.say(text)
 
     def _print_held(self):

@@ -75,7 +75,7 @@ class Launch:
         self.command = self._placement.command(self._program, self._wrapped)
         if self._has_timed_out():
             say(text := f"not started: --timeout {timeout:g} s have passed")
-            outcome.write(run_dir, Outcome(outcome.STOP, text))
+            outcome.record(run_dir, Outcome(outcome.STOP, text))
             return TIMED_OUT
         if obstacle := "staging was interrupted" if interrupted() else self._placement.obstacle:
             self._note_interruption(run_dir)
@@ -177,7 +177,7 @@ class Launch:
             return False  # the ranks have saved and were about to stop
         if repeated := self._exceptions.add(verdict.first_failure(job)):
             say(f"not restarted: {repeated}")
-            outcome.write(
+            outcome.record(
                 job.run_dir, Outcome(FAILED, f"{verdict.describe(job, code)}; {repeated}")
             )
             return False
@@ -222,17 +222,17 @@ class Launch:
         timed_out = self._has_timed_out()
         self._note_interruption(job.run_dir)
         text = f"{verdict.describe(job, code)}; not restarted: {obstacle}"
-        outcome.write(job.run_dir, Outcome(outcome.STOP if timed_out else REQUEUE, text))
+        outcome.record(job.run_dir, Outcome(outcome.STOP if timed_out else REQUEUE, text))
         return verdict.settle(job, TIMED_OUT if timed_out else code, restarted=True)
 
 
 def _not_started(run_dir: Path, obstacle: str) -> int:
     """Leave the outcome of a launch whose next attempt cannot start; return its exit code."""
     starts, step = outcome.counted_starts(run_dir), outcome.read_saved(run_dir)[0]
-    first = outcome.overruled(Outcome(REQUEUE, f"not started: {obstacle}"), outcome.asked(run_dir))
+    first = outcome.following(run_dir, Outcome(REQUEUE, f"not started: {obstacle}"))
     result = outcome.worth_another(first, starts, step)
     say(result.why)
-    outcome.write(run_dir, result)
+    outcome.record(run_dir, result)
     return result.code
 
 

@@ -1,6 +1,6 @@
 """Decide what became of a launch: what its ranks left, and what the launcher saw.
 
-The ranks know best whether all steps are done. Where they left nothing, a rank or node that was
+The ranks know best whether all steps are done, unless they fail afterwards. A rank or node that was
 lost is a reason to run the job again, an exception of the program is not.
 """
 
@@ -53,7 +53,7 @@ def settle(job, code, restarted=False):
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own
         outcome.note_requeued(job.run_dir)
     result = outcome.worth_another(first, outcome.counted_starts(job.run_dir), step)
-    outcome.write(job.run_dir, result)
+    result = outcome.record(job.run_dir, result)
     if relay.unwritten(job.run_dir):
         say(f"no space is left in {str(job.run_dir)!r}, so its logs and records are incomplete; "
             f"the outcome is {result.verdict}")
@@ -86,7 +86,7 @@ def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False
     that out. signalled: the request went to the program's handlers, which stop the ranks in
     different places: failures that follow are taken for a consequence.
     """
-    if left is not None:
+    if left is not None and (left.verdict != DONE or code == 0 or ended_by_us or signalled):
         return left
     if ended_by_us:
         return Outcome(STOP, ended_by_us)

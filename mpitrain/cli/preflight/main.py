@@ -71,5 +71,5 @@ def leave(bad):
     run_dir = config.environment().run_dir
     if run_dir:
         names = ", ".join(entry.host for entry in bad)
-        outcome.write(run_dir, outcome.Outcome(outcome.FAILED, f"bad nodes: {names}") if bad
-                      else outcome.Outcome(outcome.DONE, "no bad node"))
+        outcome.record(run_dir, outcome.Outcome(outcome.FAILED, f"bad nodes: {names}") if bad
+                       else outcome.Outcome(outcome.DONE, "no bad node"))

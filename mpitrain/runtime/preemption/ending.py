@@ -2,7 +2,6 @@
 
     ending = Ending(comm, first=step)          # catches SIGINT, SIGTERM, SIGUSR1, SIGUSR2
     for step in ...:
-        ending.look()                          # the clock: may ask for a stop, or for a save
         ... backward, opt.step() ...
         if opt.save_requested or opt.stop_requested:
             with ending.saving(step):
@@ -19,11 +18,12 @@ import contextlib
 import math
 import os
 import signal
+import sys
 import time
 
 from mpitrain import config
 from mpitrain.runtime import launch, steps
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import exit_record, outcome
 from mpitrain.runtime.preemption.outcome import REQUEUE, STOP, Outcome
 from mpitrain.runtime.preemption.signals import polling
 
@@ -78,7 +78,9 @@ def save_interval(save_seconds, nodes):
 
 
 class Ending:
-    """Set `optimizer.stop_requested` on a signal, on request, or shortly before the time limit.
+    """Watch signals, requests and the clock, for `should_stop` and `optimizer.stop_requested`.
+
+    These create one themselves. Create it before them to change the defaults.
 
     Args:
         comm: The Communicator. Every rank must create an `Ending`, in its main thread.
@@ -106,10 +108,20 @@ class Ending:
         if first:  # 0 may only be the default
             steps.note_step(first)
         polling.active = True
-        self._restore = lambda: None
+        self._handlers = []  # that `catch` has installed
+        self._is_implicit = False
+        if self._run_dir and not launch.launched():
+            exit_record.begin(self._run_dir, comm.rank)
         comm.control.ending = self
         if signals:
             self.catch(SIGNALS)
+
+    @classmethod
+    def _of(cls, comm):
+        """Return the Ending of `comm`. A new one catches no signals yet."""
+        if comm.control.ending is None:
+            cls(comm, None, signals=False)._is_implicit = True
+        return comm.control.ending
 
     @property
     def reasons(self):
@@ -118,12 +130,13 @@ class Ending:
 
     def close(self):
         """Restore the signal handlers. Local."""
-        self._restore()
+        while self._handlers:
+            self._handlers.pop().restore()
         if self.comm.control.ending is self:
             self.comm.control.ending = None
 
     def look(self):
-        """Check the clock; call it before each step. Local: only rank 0's clock counts."""
+        """Check rank 0's clock, as `should_stop` and `stop_requested` do. Local."""
         now = self._clock()
         if self._looked is not None:
             self._step_seconds = max(now - self._looked, 0.9 * self._step_seconds)
@@ -163,13 +176,9 @@ class Ending:
 
     def decide(self):
         """Return the Outcome for the strongest reason to stop that any rank has. Collective."""
-        reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
-        asked, said = self._file() if self.comm.rank == 0 else (None, "")
-        asked, said = self.comm.broadcast_object((asked, said))
-        reasons |= {asked} if asked else set()
-        why = next((name for name in REASONS if name in reasons), "asked")
-        told = REASONS[why]
-        return Outcome(told.verdict, said if why == asked and said else told.why)
+        own = max(map(BY_STRENGTH.index, self._reasons), default=0)
+        strongest = max(self.comm.all_gather_object(own))
+        return self.comm.broadcast_object(self._outcome_of(strongest))
 
     def done(self):
         """Record that the run has finished, and return exit code 0. Local."""
@@ -177,15 +186,43 @@ class Ending:
 
     def _leave(self, result):
         if self.comm.rank == 0 and self._run_dir:
-            outcome.write(self._run_dir, result)
+            outcome.record(self._run_dir, result)
         return result.code
 
-    def _file(self):
-        """Return (why, in which words) the file `stop` asks; (None, "") if there is none."""
-        asked = outcome.asked(self._run_dir) if self._run_dir else None
-        if asked is None:
-            return None, ""
-        return "limit" if asked.verdict == REQUEUE else "asked", asked.why
+    def _outcome_of(self, strength):
+        """Return the Outcome for this `Control.reason`, or for a stronger request on rank 0."""
+        request = outcome.asked(self._run_dir) if self._run_dir and not self.comm.rank else None
+        if request is None or (request.verdict == REQUEUE and BY_STRENGTH[strength] == "asked"):
+            return REASONS[BY_STRENGTH[strength] or "asked"]
+        default = REASONS["limit" if request.verdict == REQUEUE else "asked"]
+        return request if request.why else default
+
+    def _heed(self, result):
+        """Note that the program is about to stop with this Outcome, or with None that it is not.
+
+        It becomes the outcome only when the program has exited, because its save may still fail.
+        """
+        if self.comm.rank or not self._run_dir:
+            return
+        if not launch.launched():
+            exit_record.stops[self._run_dir] = result
+            return
+        outcome.remove(self._run_dir, outcome.HEEDED)
+        if result is not None:
+            outcome.ask(self._run_dir, *result)
+            outcome.note(self._run_dir, outcome.HEEDED, outcome.POLLED)
+
+    def _is_cell_over(self, stops):
+        """A notebook trains again after a stop, and resets the handler of SIGINT for each cell."""
+        if not (hasattr(sys, "ps1") and self._is_implicit):
+            return False
+        is_reset = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        return stops if self.comm.control.stop else is_reset
+
+    def _reset(self):
+        """Close, and forget this rank's request to stop."""
+        self.close()
+        self.comm.control.stop, self.comm.control.reason = False, 0
 
     def _ask(self, reason):
         self._reasons.add(reason)
@@ -199,6 +236,8 @@ class Ending:
             numbers: The signals, of SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
             chain: If True, the first one also calls a handler that the program has installed.
         """
+        numbers = [number for number in numbers if signal.getsignal(number) not in self._handlers]
+
         def ask(number, frame):
             is_termination = outcome.is_termination(number, launch.batch_job()[0])
             self._ask("terminated" if is_termination else OF_SIGNAL[number])
@@ -222,4 +261,4 @@ class Ending:
         ask.restore = restore
         before = {number: signal.signal(number, ask) for number in numbers}
         os.register_at_fork(after_in_child=restore_in_child)
-        self._restore = restore
+        self._handlers.append(ask)

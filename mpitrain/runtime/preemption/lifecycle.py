@@ -49,11 +49,19 @@ TRANSITIONS: dict[str, dict[str, str]] = {
         EXCEPTION: FAILED,
         RESTART: STOP,
     },
-    REQUEUE: {STOP_REQUEST: STOP, NO_PROGRESS: STOP, RESTART: RUNNING, SUBMISSION: RUNNING},
-    STOP: {RESTART: STOP, SUBMISSION: RUNNING},
+    REQUEUE: {
+        STOP_REQUEST: STOP,
+        EXCEPTION: FAILED,
+        NO_PROGRESS: STOP,
+        RESTART: RUNNING,
+        SUBMISSION: RUNNING,
+    },
+    STOP: {EXCEPTION: FAILED, RESTART: STOP, SUBMISSION: RUNNING},
     FAILED: {RESTART: FAILED, SUBMISSION: RUNNING},
-    DONE: {RESTART: DONE, SUBMISSION: RUNNING},
+    DONE: {LOSS: REQUEUE, EXCEPTION: FAILED, RESTART: DONE, SUBMISSION: RUNNING},
 }
+# What has happened if a rank or the launcher reports an outcome. An early exit acts like a loss.
+EVENTS = {DONE: [FINISH], FAILED: [EXCEPTION], REQUEUE: [LOSS], STOP: [LOSS, STOP_REQUEST]}
 
 
 def next_state(state: str, event: str) -> str:

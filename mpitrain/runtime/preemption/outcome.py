@@ -24,6 +24,7 @@ run stops is decided in `ending`, and what may follow in `lifecycle`. Standard l
 
 import os
 import signal
+from functools import reduce
 from typing import NamedTuple
 
 from mpitrain.runtime import attempts, relay
@@ -54,10 +55,29 @@ class Outcome(NamedTuple):
         """The exit code that goes with it."""
         return CODES[self.verdict]
 
+    @property
+    def text(self):
+        """What the file `outcome` holds."""
+        return f"{self.verdict}\n{' '.join(self.why.split())}\n"
+
+
+def record(run_dir, reported):
+    """Write the Outcome that follows from a `reported` one, and return it."""
+    result = following(run_dir, reported)
+    write(run_dir, result)
+    return result
+
+
+def following(run_dir, reported):
+    """Return `reported`, unless by `lifecycle` an earlier outcome or a request to stop prevails."""
+    reported, left = overruled(reported, asked(run_dir)), read(run_dir)
+    verdict = reduce(lifecycle.next_state, lifecycle.EVENTS[reported.verdict], state(run_dir))
+    return reported if verdict == reported.verdict else Outcome(verdict, (left or reported).why)
+
 
 def write(run_dir, outcome):
-    """Leave the outcome in `run_dir`. A disk that refuses is no reason to fail: the codes stand."""
-    _write(run_dir, OUTCOME, f"{outcome.verdict}\n{' '.join(outcome.why.split())}\n")
+    """Replace the file; use `record`. A disk that refuses is no reason to fail: the codes stand."""
+    _write(run_dir, OUTCOME, outcome.text)
 
 
 def read(run_dir):
