@@ -39,7 +39,7 @@ from mpitrain.runtime import (
     supervisor,
 )
 from mpitrain.runtime.preemption import outcome, signals
-from mpitrain.utils import filesystem, rdma, resources, user_code
+from mpitrain.utils import filesystem, rdma, resources, run_clock, user_code
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
 LINGER_SECONDS = 30  # how long a rank that cannot finalize MPI waits for the others to finish
@@ -155,9 +155,9 @@ def _linger(run_dir, me, error):
     kind = type(error).__name__
     _announce_end(run_dir, me)
     seconds = SAVE_SECONDS if outcome.asked(run_dir) else LINGER_SECONDS
-    deadline = time.monotonic() + seconds
+    deadline = run_clock.now() + seconds
     while records.count_ended(run_dir) < me.size:
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             _fail(run_dir, me, kind, f"{error}; the program has ended, and other ranks still run "
                   f"{seconds} s later", "", 1)
         time.sleep(signals.period(me.size))

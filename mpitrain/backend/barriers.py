@@ -9,6 +9,7 @@ from torch.distributed import DistBackendError
 
 from mpitrain.backend.context import Context
 from mpitrain.backend.work import DONE, AsyncWork
+from mpitrain.utils import run_clock
 
 POLL_SECONDS = 0.0005
 TAG = 30001  # of monitored barriers, on the internal channel
@@ -30,7 +31,7 @@ def monitored_barrier(ctx: Context, timeout: Any, wait_all_ranks: bool) -> None:
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     seconds = ctx.seconds or ctx.caller.engine.timeout if seconds is None else float(seconds)
     ctx.barriers.sequence += 1
-    deadline = time.monotonic() + seconds
+    deadline = run_clock.now() + seconds
     if ctx.rank == 0:
         return _check_attendance(ctx, deadline, seconds, wait_all_ranks)
     ctx.internal.send(numpy.array([ctx.barriers.sequence]), 0, TAG)
@@ -66,7 +67,7 @@ def _receive(ctx: Context, rank: int, deadline: float) -> numpy.ndarray | None:
             message = numpy.zeros(2 if rank == 0 else 1, numpy.int64)
             pending[rank] = message, ctx.internal.recv(message, rank, TAG)
         while not pending[rank][1].done():
-            if time.monotonic() >= deadline:
+            if run_clock.now() >= deadline:
                 return None
             time.sleep(POLL_SECONDS)
         message, work = pending.pop(rank)

@@ -1,6 +1,5 @@
 """Launches the operations of one process group on the engine, with the group's timeout."""
 
-import time
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any
@@ -14,6 +13,7 @@ from mpitrain.errors import Error
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.runners.library import Call
 from mpitrain.executors.runners.spans import span_of
+from mpitrain.utils import run_clock
 from mpitrain.utils.torch_compat import called_from_checkpoint
 
 
@@ -69,7 +69,7 @@ class Context:
         if opts.asyncOp or not work.ended:
             seconds = self.timeout_of(opts)
             if seconds is not None:  # it may exceed the engine's
-                work.awaited_until = time.monotonic() + seconds
+                work.awaited_until = run_clock.now() + seconds
             return AsyncWork([work], tensors, finish, seconds)
         try:
             work.wait()

@@ -18,6 +18,7 @@ from mpitrain.errors import Error, Timeout, UsageError
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.runners.library import Call
 from mpitrain.executors.runners.spans import check_one, span_of
+from mpitrain.utils import run_clock
 
 CHUNK_BYTES = 1 << 30  # longer messages are split, because some MPIs count in a C int
 DRAIN_SECONDS = 2.0  # for sends that are still in flight when the program ends
@@ -31,10 +32,10 @@ class P2PChannel(Lane):
 
     def drain(self) -> None:
         """Wait briefly for pending sends, and not at all for pending receives."""
-        deadline = time.monotonic() + DRAIN_SECONDS
+        deadline = run_clock.now() + DRAIN_SECONDS
         with contextlib.suppress(Error):
             while any(operation.keep[1] for operation in (*self.active, *self.queue)):
-                if time.monotonic() > deadline:
+                if run_clock.now() > deadline:
                     return
                 self.engine.poll()
                 time.sleep(POLL_SECONDS[0])
@@ -129,9 +130,9 @@ class AnySourceWork(AsyncWork):
     def wait(self, timeout: timedelta | None = None) -> bool:
         default = self._seconds or self._messages.engine.timeout
         seconds = timeout.total_seconds() if timeout else default
-        deadline, pause = time.monotonic() + seconds, POLL_SECONDS[0]
+        deadline, pause = run_clock.now() + seconds, POLL_SECONDS[0]
         while not self._probe():
-            if time.monotonic() > deadline:
+            if run_clock.now() > deadline:
                 raise Timeout(f"recv from any rank: nobody has sent anything for {seconds:g} s")
             time.sleep(pause)
             pause = min(2 * pause, POLL_SECONDS[1])

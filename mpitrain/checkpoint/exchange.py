@@ -16,7 +16,7 @@ import time
 
 from mpitrain.checkpoint import fence, files
 from mpitrain.errors import SaveFailed
-from mpitrain.utils import filesystem
+from mpitrain.utils import filesystem, run_clock
 
 PATIENCE = 1800.0  # seconds without news after which the others are taken for dead
 
@@ -40,7 +40,7 @@ def tell(job, what, value):
 def ask(job, what):
     """Wait for `what`; raises SaveFailed if the save failed meanwhile."""
     deadline, pause, lookups = (
-        time.monotonic() + PATIENCE,
+        run_clock.now() + PATIENCE,
         0.001,
         filesystem.LookupCache(job.directory),
     )
@@ -54,7 +54,7 @@ def ask(job, what):
             fence.check(f"save {job.name}")
         if not os.path.isdir(job.directory):
             raise SaveFailed(f"the directory is gone: {job.directory!r}")
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             raise SaveFailed(f"timed out after {PATIENCE:g} s waiting for {what} from another "
                              "writer")
         time.sleep(pause)

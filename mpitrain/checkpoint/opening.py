@@ -29,6 +29,7 @@ from mpitrain.checkpoint.read_errors import error_number, reading, unreadable
 from mpitrain.checkpoint.sharded import shard_name
 from mpitrain.config import child_environment
 from mpitrain.errors import Damaged
+from mpitrain.utils import run_clock
 
 SECONDS = 120            # of CPU time until a listing is given up
 WALL_SECONDS = 600       # the same, waiting for the file system included
@@ -199,7 +200,7 @@ class Lister:
             self._start(path)
         process, self._process = self._process, None
         try:
-            out, err = process.communicate(timeout=WALL_SECONDS)
+            out, err = _communicate(process)
         except subprocess.TimeoutExpired as error:
             process.kill()
             process.communicate()
@@ -226,6 +227,15 @@ class Lister:
             command(code, path), env=child_environment(**one), stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         weakref.finalize(self, _ended, self._process)
+
+
+def _communicate(process):
+    """Return the output of `process`, or raise TimeoutExpired after WALL_SECONDS."""
+    deadline = run_clock.now() + WALL_SECONDS
+    while run_clock.now() < deadline:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=1)
+    raise subprocess.TimeoutExpired(process.args, WALL_SECONDS)
 
 
 def _failure(name, code, stderr):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,7 @@ from mpitrain.errors import Error, PeerFailed, UsageError
 from mpitrain.executors.devices.launch_order import LaunchOrder, NcclCall, NcclOperation
 from mpitrain.executors.engine.lane import failure
 from mpitrain.runtime import exit_hooks
-from mpitrain.utils import gpu_threads, torch_compat
+from mpitrain.utils import gpu_threads, run_clock, torch_compat
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -72,7 +71,7 @@ class Nccl:
         try:
             while self._in_flight and self._in_flight[0][1].arrived():
                 self._in_flight.popleft()
-            self._in_flight.append((time.monotonic(), operation))
+            self._in_flight.append((run_clock.now(), operation))
             operation.enqueue(self._group_of(operation.label.lane.ranks))
         except RuntimeError as error:
             raise PeerFailed(
@@ -101,7 +100,7 @@ class Nccl:
                 self.abort(self._engine.broken, fatal=unfinished)
                 return
             seconds = self._engine.timeout
-            overdue = [op for at, op in self._in_flight.copy() if time.monotonic() - at > seconds]
+            overdue = [op for at, op in self._in_flight.copy() if run_clock.now() - at > seconds]
             # They complete in order. Query rarely, because that breaks a CUDA graph capture.
             if overdue and (operation := overdue[-1]) is not completed:
                 if operation.completed():

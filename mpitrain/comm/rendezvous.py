@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import mpi_lifecycle
+from mpitrain.utils import run_clock
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -150,10 +151,10 @@ class LazyStore(dist.Store):
         if self._closed.is_set():
             raise UsageError("the store is first used after MPI.Finalize(); call that last")
         seconds = self.timeout.total_seconds()
-        deadline = time.monotonic() + seconds
+        deadline = run_clock.now() + seconds
         request = self._mpi.isend(None, 0)
         while not (reply := self._mpi.improbe(0)):
-            if time.monotonic() > deadline:
+            if run_clock.now() > deadline:
                 raise dist.DistStoreError(f"rank 0 has not started the store in {seconds:g} s")
             time.sleep(0.001)
         request.wait()

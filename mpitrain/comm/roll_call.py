@@ -10,6 +10,7 @@ import math
 import time
 
 from mpitrain.errors import Timeout
+from mpitrain.utils import run_clock
 
 QUESTION, ANSWER, RESULT = 31415, 31416, 31417  # tags, below the 32767 that every MPI allows
 PATIENCE = 2.0  # seconds for an answer: a waiting rank looks for questions 10 times a second
@@ -22,13 +23,13 @@ def await_all(MPI, parent, timeout):
     """Return once every rank of `parent` has called this; raise Timeout after `timeout` seconds."""
     arrived = parent.Ibarrier()
     others = _Others(MPI, parent)
-    deadline = time.monotonic() + timeout
+    deadline = run_clock.now() + timeout
     turn = deadline + STAGGER * math.log2(parent.Get_rank() + 1)
     while not arrived.Test():
         others.answer()
-        if others.begun is None and time.monotonic() > turn:
+        if others.begun is None and run_clock.now() > turn:
             others.ask()
-        if time.monotonic() > deadline and (absent := others.absent()):
+        if run_clock.now() > deadline and (absent := others.absent()):
             raise Timeout(f"mpitrain.init: {absent} did not call it within {timeout:g} s")
         time.sleep(PAUSE)
     others.close()
@@ -48,12 +49,12 @@ class _Others:
 
     def answer(self):
         """Answer whoever asked since the last look, at most every LAPSE seconds."""
-        if time.monotonic() < self._next:
+        if run_clock.now() < self._next:
             return
-        self._next = time.monotonic() + LAPSE
+        self._next = run_clock.now() + LAPSE
         while self._parent.Iprobe(self._anyone, QUESTION, self._status):
             self._reply(self._status.Get_source())
-            self.begun = self.begun or time.monotonic()
+            self.begun = self.begun or run_clock.now()
         if self._parent.Iprobe(self._anyone, RESULT, self._status):
             text = bytearray(self._status.Get_count())
             self._parent.Recv(text, self._status.Get_source(), RESULT)
@@ -66,14 +67,14 @@ class _Others:
 
     def ask(self):
         """Ask all others."""
-        self.asked, self.begun = True, time.monotonic()
+        self.asked, self.begun = True, run_clock.now()
         for rank in set(range(self._parent.Get_size())) - {self._parent.Get_rank()}:
             self._replies[rank] = self._parent.Irecv(bytearray(0), rank, ANSWER)
             self._sent.append(self._parent.Isend(b"", rank, QUESTION))
 
     def absent(self):
         """Name the ranks that have not come; '' while that is being found out."""
-        waited = 0.0 if self.begun is None else time.monotonic() - self.begun
+        waited = 0.0 if self.begun is None else run_clock.now() - self.begun
         if self._result or waited < (PATIENCE if self.asked else 2 * PATIENCE):
             return self._result
         if not self.asked:  # the rank that asked is gone
@@ -83,8 +84,8 @@ class _Others:
         result = self._name(sorted(silent))
         sends = [self._parent.Isend(result.encode(), rank, RESULT)
                  for rank in self._replies.keys() - silent]
-        deadline = time.monotonic() + PATIENCE
-        while not all(send.Test() for send in sends) and time.monotonic() < deadline:
+        deadline = run_clock.now() + PATIENCE
+        while not all(send.Test() for send in sends) and run_clock.now() < deadline:
             time.sleep(PAUSE)
         return result
 

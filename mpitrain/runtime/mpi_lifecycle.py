@@ -22,11 +22,11 @@ from typing import Any
 from mpitrain import config
 from mpitrain.errors import PeerFailed, Timeout
 from mpitrain.runtime import exit_hooks
-from mpitrain.utils import rdma
+from mpitrain.utils import rdma, run_clock
 
 MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
 DRAIN_SECONDS = 5.0
-Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, monotonic time, action
+Deadline = tuple[threading.Event, float, Callable[[], None]]  # done, run_clock time, action
 aborting = threading.Event()  # set when mpi4py will call MPI_Abort at exit
 _failed = array("i")  # the buffer of `_await_all`: it must outlive an unfinished request
 thread_stoppers: list[Callable[[], None]] = []  # of threads that use MPI until its very end
@@ -97,9 +97,9 @@ def _await_all(MPI: ModuleType, failed: bool) -> int | None:
         return None
     _failed.append(MPI.COMM_WORLD.rank if failed else -1)
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, _failed, MPI.MAX)
-    seconds, start = config.environment().timeout, time.monotonic()
+    seconds, start = config.environment().timeout, run_clock.now()
     while not request.Test():
-        if time.monotonic() - start > seconds:  # a rank initialized by mpi4py never calls this
+        if run_clock.now() - start > seconds:  # a rank initialized by mpi4py never calls this
             late = f"another rank still runs {seconds:g} s after this one has finished"
             warn(MPI.COMM_WORLD.rank, f"{late}; waiting for it in MPI_Finalize, without a deadline")
             return None
@@ -128,12 +128,12 @@ def abort_on_uncaught_exception() -> None:
 
 def drain_output() -> None:
     """Wait until mpiexec has read this process's output: at an abort it drops what is unread."""
-    deadline, zero = time.monotonic() + DRAIN_SECONDS, bytes(4)
+    deadline, zero = run_clock.now() + DRAIN_SECONDS, bytes(4)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # no open file
             stream.flush()
             while not stream.seekable() and fcntl.ioctl(stream, termios.FIONREAD, zero) != zero:
-                if time.monotonic() >= deadline:
+                if run_clock.now() >= deadline:
                     break
                 time.sleep(0.005)
 
@@ -156,7 +156,7 @@ def _call(MPI: ModuleType, name: str, *arguments: object) -> None:
 def _after(seconds: float, action: Callable[[], None]) -> Iterator[None]:
     """Call `action` in a thread if the block takes longer than `seconds`."""
     done = threading.Event()
-    _deadlines().put((done, time.monotonic() + seconds, action))
+    _deadlines().put((done, run_clock.now() + seconds, action))
     try:
         yield
     finally:
@@ -174,8 +174,10 @@ def _deadlines() -> SimpleQueue[Deadline]:
     def watch() -> None:
         while True:
             done, when, action = queue.get()
-            if not done.wait(min(when - time.monotonic(), threading.TIMEOUT_MAX)):
-                action()
+            while not done.wait(min(when - run_clock.now(), 1.0)):
+                if run_clock.now() >= when:
+                    action()
+                    break
 
     threading.Thread(target=watch, name="mpitrain deadlines", daemon=True).start()
     return queue

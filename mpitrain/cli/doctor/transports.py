@@ -17,6 +17,7 @@ from mpitrain.cli.doctor.finding import Finding
 from mpitrain.cli.launcher import command, job, layout
 from mpitrain.errors import Timeout, UsageError
 from mpitrain.runtime import exit_hooks, launch
+from mpitrain.utils import run_clock
 
 TUNE_FLAGS = {"stream waits": "--gates", "cuda-aware mpi": "--aware {}", "cuda ipc": "--mapped"}
 TRANSPORTS = ("nccl", "host staging", *TUNE_FLAGS)  # in order of preference at equal speed
@@ -60,9 +61,9 @@ def gather(ranks: list[Facts], seconds: int) -> list[Result]:
         os.sched_setaffinity(0, {core for rank in local for core in rank.mask})
         results = run_trials(ranks, launch.rank_environment({}, env), seconds)
     limit = (MAX_PLACEMENTS + len(TRANSPORTS)) * (seconds + 2 * job.GONE_SECONDS)
-    barrier, deadline = world.Ibarrier(), time.monotonic() + limit
+    barrier, deadline = world.Ibarrier(), run_clock.now() + limit
     while not barrier.Test():  # a blocking call would spin on the cores that the trials use
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             cause = f"a rank is missing after {limit:g} s of GPU trials; try --transport-timeout 0"
             exit_hooks.fail(Timeout(cause), world.rank)
         time.sleep(0.05)

@@ -1,15 +1,13 @@
 """Finds hangs that the ranks cannot report themselves: a stopped process, or no output at all."""
 
 import os
-import time
 
 from mpitrain.cli.launcher import tree
 from mpitrain.runtime.cause import Cause
 from mpitrain.runtime.records import Process
+from mpitrain.utils import run_clock
 
 INTERVAL = 0.5  # seconds between two checks
-# A longer gap counts as this much: `scontrol suspend` and Ctrl-Z stop the launcher too.
-MAX_GAP = 2.0
 
 
 class Health:
@@ -21,20 +19,18 @@ class Health:
 
     def __init__(self, stopped_timeout: float | None, output_timeout: float | None) -> None:
         self._stopped_timeout, self._output_timeout = stopped_timeout, output_timeout
-        self._checked = time.monotonic()
+        self._checked = self._last_output = run_clock.now()
         self._stopped: dict[Process, float] = {}  # for how many seconds
-        self._silence = 0.0
 
     def note_output(self) -> None:
-        self._silence = -min(time.monotonic() - self._checked, MAX_GAP)  # `check` adds it again
+        self._last_output = run_clock.now()
 
     def check(self, processes: dict[int, Process]) -> Cause | None:
         """Return the cause of a hang, or None. Call it often."""
-        now = time.monotonic()
+        now = run_clock.now()
         if now - self._checked < INTERVAL:
             return None
-        elapsed, self._checked = min(now - self._checked, MAX_GAP), now
-        self._silence += elapsed
+        elapsed, self._checked = now - self._checked, now
         if self._stopped_timeout:
             host = os.uname().nodename
             self._stopped = {
@@ -44,7 +40,7 @@ class Health:
             }
             if max(self._stopped.values(), default=0) > self._stopped_timeout:
                 return self.stopped_rank()
-        if self._output_timeout and self._silence > self._output_timeout:
+        if self._output_timeout and now - self._last_output > self._output_timeout:
             text = f"no rank has printed anything for {self._output_timeout:g} s (--output-timeout)"
             return self.stopped_rank() or Cause(None, "", text, "", 0)
         return None

@@ -24,7 +24,7 @@ from mpitrain.cli.launcher.terminal import Terminal
 from mpitrain.runtime import cause, cleanup, launch, records, relay
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import WARNINGS
-from mpitrain.utils import filesystem
+from mpitrain.utils import filesystem, run_clock
 
 LIMIT_SECONDS = 15.0  # that a batch script needs before the time limit, to requeue its job
 STOP_SECONDS = 30.0   # between a SIGTERM's request and the end
@@ -86,7 +86,7 @@ class Job:
         self.records = records.Reader(run_dir)
         self.looked = self.ticked = 0.0   # when the records, and the clock, were last looked at
         if timeout:
-            self.deadline = (time.monotonic() + timeout, TIMED_OUT,
+            self.deadline = (run_clock.now() + timeout, TIMED_OUT,
                              f"ended: --timeout {timeout:g} s have passed")
 
     @property
@@ -174,8 +174,8 @@ class Job:
             if meanwhile and not (self.fault or self.ending or self.signals):
                 meanwhile()
             if self.process.poll() is not None:
-                left = left or time.monotonic() + 1.0  # a stray process may hold the pipes
-                if time.monotonic() > left:
+                left = left or run_clock.now() + 1.0  # a stray process may hold the pipes
+                if run_clock.now() > left:
                     break
         self.process.wait()
         self._look()
@@ -231,7 +231,7 @@ class Job:
 
     def _look(self):
         """Look for failures, once a tick; end the job where it does not end by itself."""
-        now = time.monotonic()
+        now = run_clock.now()
         if now - self.ticked < TICK:
             return
         self.ticked = now
@@ -262,7 +262,7 @@ class Job:
         if (self.signals & {signal.SIGTERM, signal.SIGHUP} and self.deadline
                 and outcome.noted(self.run_dir, outcome.HEEDED) == outcome.UNHANDLED):
             self.deadline = (now, *self.deadline[1:])
-        if self.limit is None or now < self.limit:
+        if self.limit is None or time.monotonic() < self.limit:  # on the scheduler's clock
             return
         self.limit, request = None, outcome.asked(self.run_dir)
         if (request is not None and request.verdict == outcome.REQUEUE
@@ -274,7 +274,7 @@ class Job:
                 self.deadline = (now, outcome.CODES[outcome.REQUEUE], text)
 
     def _has_failed(self):
-        now = time.monotonic()
+        now = run_clock.now()
         if now - self.looked >= pace(self.size):
             self.looked = now
             self.records.look()
@@ -323,7 +323,7 @@ class Job:
                 self.aborted = rank
         else:
             if self.printed == len(self.own_lines):
-                self.held_since = time.monotonic()
+                self.held_since = run_clock.now()
             self.own_lines.append(line)
             self._note_loss(cause.lost_node(line))
 
@@ -353,7 +353,7 @@ class Job:
         name, how = signal.Signals(number).name, "Ctrl-C again ends it at once"
         if number in (signal.SIGTERM, signal.SIGHUP):
             how = f"it is ended in {STOP_SECONDS:g} s"
-            end = (time.monotonic() + STOP_SECONDS, 128 + number, f"ended by {name}")
+            end = (run_clock.now() + STOP_SECONDS, 128 + number, f"ended by {name}")
             self.deadline = min(self.deadline or end, end)
         request, scheduler = self.run_dir / records.STOP, launch.batch_job()[0]
         reason = outcome.TERMINATED if outcome.is_termination(number, scheduler) else ""

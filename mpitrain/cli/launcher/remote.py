@@ -15,18 +15,17 @@ import re
 import selectors
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from mpitrain.cli.launcher import tree
+from mpitrain.utils import run_clock
 
 RETRY_SECONDS = 2.0  # of silence until nodes are tried separately
 EXIT_SECONDS = 1.0  # that an srun or mpiexec gets to exit
 MAX_ROUNDS = 4
 MAX_GROUPS = 32  # commands in one round
 TICK = 0.05
-MAX_GAP = 1.0  # a longer wait counts as this much: the launcher itself was stopped or starved
 _ANSWER = re.compile(r"mpitrain-node (\S+) (?:started|exit (\d+))")
 _ERROR = re.compile(r"error\b|signal \d", re.IGNORECASE)  # mpiexec's last line is general advice
 
@@ -151,9 +150,9 @@ class _Steps:
 
     def read(self) -> None:
         """Wait for output, at most one tick."""
-        began = time.monotonic()
+        began = run_clock.now()
         events = self._selector.select(TICK)
-        self.quiet += min(time.monotonic() - began, MAX_GAP)
+        self.quiet += run_clock.now() - began
         for key, _ in events:
             data = os.read(key.fd, 1 << 16)
             if not data:
@@ -200,7 +199,7 @@ class _Steps:
 
 
 def _wait(processes: Iterable[subprocess.Popen[bytes]]) -> None:
-    deadline = time.monotonic() + EXIT_SECONDS
+    deadline = run_clock.now() + EXIT_SECONDS
     for process in processes:
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(max(0.0, deadline - time.monotonic()))
+            process.wait(max(0.0, deadline - run_clock.now()))

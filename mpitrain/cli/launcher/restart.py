@@ -7,7 +7,6 @@ on an unreachable node can no longer commit a checkpoint. The outcome is that of
 import argparse
 import contextlib
 import signal
-import time
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from mpitrain.cli.launcher.placement import Placement
 from mpitrain.runtime import attempts, launch, records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, Outcome
+from mpitrain.utils import run_clock
 
 
 class Launch:
@@ -70,7 +70,7 @@ class Launch:
             return bool(self._signals or self._has_timed_out() or outcome.asked(run_dir))
 
         if timeout := self._options.timeout:
-            self._deadline = time.monotonic() + timeout
+            self._deadline = run_clock.now() + timeout
         self._placement.stage_environment(interrupted)
         self.command = self._placement.command(self._program, self._wrapped)
         if self._has_timed_out():
@@ -208,7 +208,7 @@ class Launch:
         return bool(self._signals or job.signals) or outcome.asked(job.run_dir) is not None
 
     def _has_timed_out(self) -> bool:
-        return 0 < self._deadline < time.monotonic()
+        return 0 < self._deadline < run_clock.now()
 
     def _note_interruption(self, run_dir: Path) -> None:
         """Turn a signal that came while no ranks ran into a request to stop."""

@@ -14,6 +14,7 @@ from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.job import Job
 from mpitrain.errors import UsageError
 from mpitrain.runtime.standby import READY, RELEASE
+from mpitrain.utils import run_clock
 
 DELAY = 2.0  # seconds after an attempt's start, so that its ranks load their files first
 PATIENCE = 60.0  # seconds that a restart waits for standby ranks that are still importing
@@ -39,14 +40,14 @@ class Standby:
 
     def __init__(self, make_job: Callable[[], Job], say: Callable[[str], None]) -> None:
         self._make_job, self._say = make_job, say
-        self._due: float | None = time.monotonic() + DELAY
+        self._due: float | None = run_clock.now() + DELAY
         self._job: Job | None = None
         self._ready = 0
         self._partial_line = self._errors = b""
 
     def poll(self) -> None:
         """Start the ranks when it is time, and note how they fare. Does not block."""
-        if self._due is not None and time.monotonic() > self._due:
+        if self._due is not None and run_clock.now() > self._due:
             self._due = None
             try:
                 job = self._make_job()
@@ -75,13 +76,13 @@ class Standby:
 
     def take(self, command: Command, interrupted: Callable[[], bool]) -> Job | None:
         """Return the Job once its ranks are ready; None if they fail, or `command` is another."""
-        self._due, deadline = None, time.monotonic() + PATIENCE
+        self._due, deadline = None, run_clock.now() + PATIENCE
         self.poll()
         while self._job is not None and self._job.command == command:
             if self._ready == self._job.size:
                 job, self._job = self._job, None
                 return job
-            if interrupted() or time.monotonic() > deadline:
+            if interrupted() or run_clock.now() > deadline:
                 break
             time.sleep(0.02)
             self.poll()

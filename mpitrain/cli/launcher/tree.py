@@ -13,6 +13,8 @@ import sys
 import time
 from pathlib import Path
 
+from mpitrain.utils import run_clock
+
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
@@ -43,9 +45,9 @@ def orphans(launch_id, leaders):
 
 def gone(launch_id, seconds):
     """Say whether no process of launch `launch_id` is left; wait so long for the last to end."""
-    deadline = time.monotonic() + seconds
+    deadline = run_clock.now() + seconds
     while members(launch_id):
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             return False
         time.sleep(0.01)
     return True
@@ -78,9 +80,9 @@ def kill(pids):
 
 def kill_all(launch_id, seconds):
     """Kill the processes of a launch, also those forked meanwhile; say whether all are gone."""
-    deadline = time.monotonic() + seconds
+    deadline = run_clock.now() + seconds
     while pids := members(launch_id):
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             return False
         kill(pids)
         time.sleep(0.01)

@@ -18,6 +18,7 @@ from collections import deque
 from math import nan
 
 from mpitrain.errors import Broken, Timeout
+from mpitrain.utils import run_clock
 
 POLL = 50e-6  # seconds between two questions whether a copy has ended
 
@@ -34,7 +35,7 @@ class Delivered:
     def __init__(self, work, device):
         self.work = work    # until it has ended
         self._name = work.lane.name, work.what
-        self.begun = None
+        self.begun = self.timed_from = None
         self.queued = None
         self.keep = None    # what else must outlive the transfer
         self.run = None     # what is under way
@@ -58,9 +59,9 @@ class Delivered:
 
     def block(self, seconds):
         """Return when the result is in device memory; raise Timeout after `seconds`."""
-        deadline = time.monotonic() + seconds
+        deadline = run_clock.now() + seconds
         while not self.arrived():
-            if time.monotonic() >= deadline:
+            if run_clock.now() >= deadline:
                 raise Timeout(f"{self._name[1]}: transferred, but the copy to the device has not "
                               "ended; earlier work on its stream is stuck")
             time.sleep(POLL)

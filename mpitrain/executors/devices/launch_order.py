@@ -30,6 +30,7 @@ from mpitrain.errors import Broken, Disagreement
 from mpitrain.executors.devices.crossing import POLL, Delivered
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.spans import Span, span_of
+from mpitrain.utils import run_clock
 
 if TYPE_CHECKING:
     from mpitrain.executors.engine.call import Call
@@ -135,9 +136,9 @@ class NcclOperation(Delivered):
         super().order()
 
     def block(self, seconds: float) -> None:
-        deadline = time.monotonic() + seconds
+        deadline = run_clock.now() + seconds
         while self._engine.broken is None and not self.arrived():
-            if time.monotonic() >= deadline:
+            if run_clock.now() >= deadline:
                 self._nccl.time_out(self, seconds)
             time.sleep(POLL)
         self._raise_if_aborted()

@@ -32,6 +32,7 @@ from mpitrain.executors.runners import plan
 from mpitrain.executors.runners.node import CHUNK
 from mpitrain.executors.runners.prepared import AT_ONCE, BRIEFLY
 from mpitrain.executors.runners.stages import Staged
+from mpitrain.utils import run_clock
 
 PUT_OFF = 30.0  # seconds: how long a wait for a rank that announced to be busy goes on
 
@@ -133,16 +134,16 @@ class Engine:
         """
         with self._lock:
             self._raise_if_broken()
-            deadline = monotonic() + self.timeout
+            deadline = run_clock.now() + self.timeout
             while self.seat.driver is not None:
-                if monotonic() >= deadline:
+                if run_clock.now() >= deadline:
                     raise Timeout(f"{what}: another thread has waited in the engine for "
                                   f"{self.timeout:g} s")
                 self.seat.claim(urgent=True)
             self._raise_if_broken()
             try:
                 self.seat.take()
-                self.unlaned = what, monotonic()
+                self.unlaned = what, run_clock.now()
                 return function()
             finally:
                 self.unlaned = None
@@ -158,12 +159,12 @@ class Engine:
             if work.ended:
                 work.lane.waited += monotonic() - begun
                 return
-        deadline = begun + (self.timeout if timeout is None else timeout)
+        deadline = run_clock.now() + (self.timeout if timeout is None else timeout)
         if timeout is not None:
             work.awaited_until = deadline
         with self._lock, self.seat.waiting(work):
             while not work.ended:
-                if monotonic() >= deadline:
+                if run_clock.now() >= deadline:
                     deadline += self._give_up(work, timeout)
                 elif self.seat.driver is None and not self.seat.urgent:
                     self._drive_until(work, deadline)
@@ -191,10 +192,10 @@ class Engine:
         """Drive until `work` ended, the deadline passed, or another thread must have the seat."""
         try:
             self.seat.take()
-            left = deadline - monotonic()
+            left = deadline - run_clock.now()
             while not work.ended and left > 0 and not self.seat.urgent:
                 self._advance(min(left, SLICE), self.spin)
-                left = deadline - monotonic()
+                left = deadline - run_clock.now()
         finally:
             self.seat.leave()
 
@@ -236,7 +237,7 @@ class Engine:
                 self._break(self.verdict)
             late = None if ended else self._underway.overdue(self.timeout)
             if late is not None:
-                late.begun += self._give_up(late.work, None)
+                late.timed_from += self._give_up(late.work, None)
         except Exception as error:  # in any thread: who waits must learn of it
             self._break(error if isinstance(error, Error) else failure(error))
 

@@ -94,6 +94,7 @@ class Operation:
     alone = False  # whether nothing else of its lane may be under way beside it
     held = False   # whether it waits for a device
     begun = None
+    timed_from = None  # when its timeout starts, on `run_clock`; the fast path needs none
     queued = None  # when it was submitted, if the trace is on
     run = None     # what is under way; of several stages, the first
     _finish = _progress = None

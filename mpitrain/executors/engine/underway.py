@@ -5,6 +5,8 @@ One thread at a time uses it, the driver; MPI is called by what it starts.
 
 import time
 
+from mpitrain.utils import run_clock
+
 
 class Underway:
     """Operations of all lanes, from their start to the end of their last run."""
@@ -31,6 +33,7 @@ class Underway:
                 operation = lane.queue.popleft()
                 lane.active.append(operation)
                 operation.begun = time.monotonic()
+                operation.timed_from = run_clock.now()
                 self._start(operation)
 
     def _start(self, operation):
@@ -41,6 +44,7 @@ class Underway:
     def add(self, run, operation):
         """Note that `run`, started elsewhere, carries out `operation`."""
         self._operations[run] = operation
+        operation.timed_from = run_clock.now()
 
     def operation_of(self, run):
         """Return the Operation of a run that has failed; it is under way no longer."""
@@ -61,9 +65,9 @@ class Underway:
 
         One whose wait was given a timeout of its own may take longer.
         """
-        now = time.monotonic()
+        now = run_clock.now()
         return next((operation for operation in (*self._operations.values(), *self.held)
-                     if now - operation.begun > seconds and now > operation.work.awaited_until),
+                     if now > max(operation.timed_from + seconds, operation.work.awaited_until)),
                     None)
 
     def abandon(self):

@@ -17,6 +17,7 @@ from mpitrain.executors.watchdog import blame
 from mpitrain.executors.watchdog.copies import Copy
 from mpitrain.executors.watchdog.deadlock import DeadlockDetector, Pages
 from mpitrain.executors.watchdog.status import fate, is_overdue
+from mpitrain.utils import run_clock
 
 Finding = dict[str, Any]
 Report = dict[str, Any]
@@ -111,7 +112,7 @@ class Analyser:
         return findings
 
     def _is_alive(self, page: Mapping[str, Any]) -> bool:
-        now = time.monotonic()
+        now = run_clock.now()
         written, since = self._changed.get(page["rank"], (None, now))
         if written != page["time"]:  # another node's clock: only that it moves counts
             since = now

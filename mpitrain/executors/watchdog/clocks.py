@@ -11,6 +11,7 @@ import time
 from typing import NamedTuple
 
 from mpitrain import trace
+from mpitrain.utils import run_clock
 
 ASKING, TELLING = 3, 4  # tags
 PINGS = 200             # at most, for each rank
@@ -35,7 +36,7 @@ def offset(comm, patience=60.0):
     for each rank in turn.
     """
     rank, size = comm.Get_rank(), comm.Get_size()
-    deadline = time.monotonic() + patience
+    deadline = run_clock.now() + patience
     if rank > 0:
         return _ask(comm, deadline)
     for peer in range(1, size):
@@ -78,7 +79,7 @@ def _received(comm, buffer, peer, tag, deadline):
 
 def _ended(request, status, deadline):
     while not request.Test(status):
-        if time.monotonic() > deadline:
+        if run_clock.now() > deadline:
             _abandoned.append(request)
             return False
         time.sleep(0)

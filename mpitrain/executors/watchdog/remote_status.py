@@ -5,6 +5,8 @@ import time
 import zlib
 from typing import TYPE_CHECKING
 
+from mpitrain.utils import run_clock
+
 if TYPE_CHECKING:
     from mpi4py import MPI
 
@@ -62,8 +64,8 @@ class RemoteStatus:
     def settle(self, seconds: float) -> None:
         """Complete all ranks' transfers, as MPI_Finalize needs, or give up. Collective."""
         self._queued.clear()
-        barrier, deadline = None, time.monotonic() + seconds
-        while time.monotonic() < deadline:
+        barrier, deadline = None, run_clock.now() + seconds
+        while run_clock.now() < deadline:
             self.poll()
             if barrier is None and not self._sends:  # being synchronous, they have been matched
                 barrier = self._comm.Ibarrier()

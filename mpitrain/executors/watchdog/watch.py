@@ -30,7 +30,7 @@ from mpitrain.executors.watchdog.monitor import MAX_BACKOFF, TAKEOVER, Monitor
 from mpitrain.executors.watchdog.place import Place
 from mpitrain.executors.watchdog.remote_status import RemoteStatus
 from mpitrain.executors.watchdog.status import Page, fate, page_path, process_space, read_pages
-from mpitrain.utils import gpu_threads
+from mpitrain.utils import gpu_threads, run_clock
 
 PERIOD = 1.0         # seconds between two looks
 STUCK_AFTER = 4.0    # unused; a released name
@@ -78,12 +78,13 @@ class Watch:
         self._page = Page(page_path(directory, rank))
         self._writing = threading.Lock()
         self._place = Place()
-        self._progress, self._progressed = None, time.monotonic()  # what changed last, and when
+        self._progress, self._progressed = None, run_clock.now()  # what changed last, and when
         self._usual_pause = 0.0  # the longest recent time without progress
         self._stalled = False
         self._awaited = self._blocked_in = None  # the wait at the last look; at the last two
-        self._asked = {}       # Work: when a report on it was asked for
+        self._asked = {}       # Work: when a report on it was asked for, by both clocks
         self._deadlocked = math.inf  # since when this rank is known to be
+        self._began = {}       # (lane, place) of an active call: when it began, on `run_clock`
         self._looked = {}      # (lane, place) of a long wait: when to look at it again
         self._wanted = threading.Event()
         self._wakes = False    # see `wake_nodes`
@@ -100,7 +101,7 @@ class Watch:
 
     def announce(self, what):
         """Say that this rank is busy with `what`; return what `retract` takes. From any thread."""
-        busy = what, time.monotonic()
+        busy = what, run_clock.now()
         self._announced.append(busy)
         return busy
 
@@ -110,7 +111,7 @@ class Watch:
 
     def be_patient(self):
         """Excuse every rank that lives, for as long as an announcement counts: at the end."""
-        self.patient_until = time.monotonic() + EXCUSED
+        self.patient_until = run_clock.now() + EXCUSED
 
     @property
     def can_wake(self):
@@ -171,11 +172,11 @@ class Watch:
         if self._reads_pages or (finding and now - report["time"] > REPORT_VALID):
             finding = None
         if not self._reads_pages and not (finding and self._excused(finding)):
-            asked = self._asked.get(work) or self._ask(work)
+            asked, since = self._asked.get(work) or self._ask(work)
             # After a pause of this length, a node that has sent no copy will send none.
             settled = self._idle() > self._longest_pause() + 2 * TAKEOVER
             current = finding and report["time"] >= asked and (report["complete"] or settled)
-            if not current and now - asked < PATIENCE:
+            if not current and run_clock.now() - since < PATIENCE:
                 return None
         self._asked.pop(work, None)
         return finding or self._analyser.explain(read_pages(self._directory, self._run), work,
@@ -183,14 +184,14 @@ class Watch:
 
     def _ask(self, work):
         """Ask for a new report through the page; return when."""
-        asked = self._asked[work] = time.time()
+        asked = self._asked[work] = time.time(), run_clock.now()
         self._write_page()
         self._wanted.set()
         return asked
 
     def _excused(self, finding):
         """Say whether a rank that has not arrived is busy, as it announced or may be, and lives."""
-        return finding["busy"] or (finding["alive"] and time.monotonic() < self.patient_until)
+        return finding["busy"] or (finding["alive"] and run_clock.now() < self.patient_until)
 
     # -- the thread ------------------------------------------------------------------------------
 
@@ -235,10 +236,10 @@ class Watch:
             self._stalled = announced or self._idle() >= usual
             return
         self._usual_pause = max(min(self._idle(), MAX_BACKOFF), 0.95 * self._usual_pause)
-        self._progress, self._progressed, self._stalled = progress, time.monotonic(), False
+        self._progress, self._progressed, self._stalled = progress, run_clock.now(), False
 
     def _idle(self):
-        return time.monotonic() - self._progressed
+        return run_clock.now() - self._progressed
 
     def _longest_pause(self):
         """Return the seconds after which a pause is a stall, however usual: few on few nodes."""
@@ -258,7 +259,7 @@ class Watch:
         """Return this rank's page. It takes no lock, so it is right even where the engine hangs."""
         engine = self.engine
         busy, since = next(iter(self._announced[-1:]), ("", 0.0))
-        if time.monotonic() - since > EXCUSED:
+        if run_clock.now() - since > EXCUSED:
             busy = ""
         awaited, (at, call) = engine.seat.awaited, self._place()
         return {"run": self._run, "rank": self.rank, "host": self._host, "pid": os.getpid(),
@@ -268,7 +269,7 @@ class Watch:
                 "awaits": awaited and [awaited.lane.name, awaited.place],
                 "doing": f"in {call}" if call else busy or "in no call", "call": call, "at": at,
                 "idle": self._idle(), "stalled": self._stalled_calls(),
-                "asked": max(list(self._asked.values()), default=0.0),
+                "asked": max((at for at, _ in list(self._asked.values())), default=0.0),
                 "lanes": [{"name": lane.name, "calls": lane.place,
                            "last": {str(place): call for place, call in lane.books.last().items()}}
                           for lane in list(engine.lanes)]}
@@ -284,7 +285,7 @@ class Watch:
         if not (deadlock and work and [work.lane.name, work.place] in deadlock["waits"]):
             self._deadlocked = math.inf
             return
-        now, culprit = time.monotonic(), deadlock["culprit"]
+        now, culprit = run_clock.now(), deadlock["culprit"]
         self._deadlocked = min(self._deadlocked, now)
         if culprit == self.rank or now - self._deadlocked > GRACE:
             owner = f"rank {culprit} of {self.size}: " * (culprit != self.rank)
@@ -292,14 +293,16 @@ class Watch:
 
     def _warn(self):
         """Say once on stderr, of a wait that has grown long, what its deadline would say."""
-        now = time.monotonic()
+        now = run_clock.now()
+        began, self._began = self._began, {}
         for work in [work for work in list(self._asked) if work.ended]:
             self._asked.pop(work, None)
         for lane in list(self.engine.lanes):
             for operation in list(lane.active):
                 work, wait = operation.work, (lane.name, operation.work.place)
-                if operation.begun and now - operation.begun > self._warn_after \
-                        and now >= self._looked.get(wait, 0.0):
+                age = time.monotonic() - operation.begun if operation.begun else 0.0
+                since = self._began[wait] = began.get(wait, now - min(age, PERIOD))
+                if now - since > self._warn_after and now >= self._looked.get(wait, 0.0):
                     finding = self._poll_finding(work)
                     if finding is None:
                         continue
@@ -307,8 +310,7 @@ class Watch:
                     if self._excused(finding):
                         continue
                     self._looked[wait] = math.inf
-                    cause = blame.timeout(finding, self._here(work),
-                                          round(now - operation.begun, 1))
+                    cause = blame.timeout(finding, self._here(work), round(now - since, 1))
                     if self.size <= FEW or finding["rank"] == self.rank:
                         self._say(f"{cause} (a warning: the call times out after "
                                   f"{self.engine.timeout:g} s)")
@@ -316,7 +318,7 @@ class Watch:
     def _end_if_outside_for_ever(self):
         """End the process if it is in a call of MPI that cannot be left, beyond the deadline."""
         outside = self.engine.unlaned
-        if outside and time.monotonic() - outside[1] > self.engine.timeout:
+        if outside and run_clock.now() - outside[1] > self.engine.timeout:
             self._say(f"{outside[0]}: the MPI library has not ended it after "
                       f"{self.engine.timeout:g} s; exiting, as the call cannot be cancelled")
             os._exit(1)

@@ -3,7 +3,6 @@
 import errno
 import os
 import signal
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +13,7 @@ from mpitrain.cli.launcher.placement import Placement
 from mpitrain.errors import UsageError
 from mpitrain.runtime import attempts, cause, launch, records, steps
 from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import run_clock
 
 
 def failure(step=None, kind="ValueError", message="bad", line=7, rank=0, last=""):
@@ -86,7 +86,7 @@ def test_a_signal_between_attempts_stops_the_launch(launch_failing, tmp_path, mo
 
 
 def test_the_timeout_between_attempts_ends_as_within_one(launch_failing, tmp_path, monkeypatch):
-    monkeypatch.setattr(restart, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 1000))
+    monkeypatch.setattr(restart, "run_clock", SimpleNamespace(now=lambda: run_clock.now() + 1000))
     assert launch_failing("--timeout", "999") == 124
     assert outcome.read(tmp_path).verdict == outcome.STOP
 
@@ -164,7 +164,8 @@ def test_optimizer_steps_count_on_from_the_noted_step(monkeypatch):
 
 def test_time_in_which_the_launcher_was_suspended_is_not_a_hang(monkeypatch):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(health, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(run_clock, "_state", (0.0, 0.0))
+    monkeypatch.setattr(run_clock, "monotonic", lambda: clock.now)
     monkeypatch.setattr(tree, "is_stopped", lambda pid: False)
     watched = health.Health(stopped_timeout=10, output_timeout=10)
     found = []

@@ -64,6 +64,7 @@ class Job:
         self.states, self.pages, self.monitors, self.analysers = {}, [], [], set()
         patch.setattr(time, "time", lambda: self.now)
         patch.setattr(time, "monotonic", lambda: self.now)
+        patch.setattr(analysis.run_clock, "now", lambda: self.now)
         for owner, name in [(os, "open"), (os, "lstat"), (os, "listdir"), (os, "replace")]:
             self._count(patch, owner, name, lambda path, *_: f"run-{nodes}" in str(path), "file")
         self._count(patch, analysis.Analyser, "analyse", self._note_analyser, "analysis")
@@ -183,7 +184,7 @@ def test_a_node_is_alive_until_its_next_copy_is_overdue(monkeypatch):
     analyser, alive = analysis.Analyser(2, 512), []
     progressing = copies.Copy(RUN, 0, time.time(), 1280.0, False, [page(0, 2)])
     for now in (0, 1300, 1500):
-        monkeypatch.setattr(time, "monotonic", lambda now=now: now)
+        monkeypatch.setattr(analysis.run_clock, "now", lambda now=now: now)
         waiting = copies.Copy(RUN, 1, time.time(), 0.0, True, [page(1, 2, "buckets")])
         report = analyser.analyse([progressing, waiting])
         alive.append(analysis.find_wait(report, "buckets", 8)["alive"])

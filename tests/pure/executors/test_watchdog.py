@@ -93,8 +93,8 @@ def test_one_that_was_killed_or_stopped_while_busy_is_not(waiting, peer, number,
 
 
 def test_nor_is_one_whose_page_stands_still(waiting, peer, monkeypatch):
-    now = [time.monotonic()]
-    monkeypatch.setattr(watch.time, "monotonic", lambda: now[0])
+    now = [watch.run_clock.now()]
+    monkeypatch.setattr(watch.run_clock, "now", lambda: now[0])
     still = page(1, peer.pid, busy="saving", processes="another host")
     assert waiting(still, page(2, os.getpid(), calls=1)) is None
     now[0] += analysis.MUTE + 1
@@ -352,6 +352,6 @@ def test_at_the_end_a_living_rank_is_waited_for_but_not_for_ever(waiting, peer, 
     assert isinstance(waiting(*pages), Timeout)
     waiting.watch.be_patient()
     assert waiting(*pages) is None
-    now = time.monotonic()
-    monkeypatch.setattr(watch.time, "monotonic", lambda: now + watch.EXCUSED + 1)
+    now = watch.run_clock.now()
+    monkeypatch.setattr(watch.run_clock, "now", lambda: now + watch.EXCUSED + 1)
     assert isinstance(waiting(*pages), Timeout)
