@@ -454,6 +454,14 @@ def batch_job(variables=os.environ):
     return "", ""
 
 
+def unattended_scheduler(variables=os.environ):
+    """Return 'pbs' or 'lsf' in such a job, unless it is interactive; else ''."""
+    if variables.get("PBS_ENVIRONMENT") == "PBS_INTERACTIVE" or variables.get("LSB_INTERACTIVE"):
+        return ""
+    scheduler, _ = batch_job(variables)
+    return "" if scheduler == "slurm" else scheduler
+
+
 def rank_environment(settings, variables=os.environ):
     """Return the environment of the ranks: this one, with `settings` where it sets nothing.
 

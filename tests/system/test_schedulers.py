@@ -1,6 +1,7 @@
 """Launches that get the signals which PBS and LSF document. Neither scheduler is installed."""
 
 import os
+import re
 import signal
 import time
 
@@ -44,3 +45,29 @@ def test_a_job_goes_on_after_a_suspension_longer_than_its_timeouts(start_launch,
     until(lambda: launched.process.poll() is not None or has_waited_on())
     ended = release(launched)
     assert ended.code == 0 and not ended.errors, ended
+
+
+def rank_pids(launched):
+    wait_for_ranks(launched, "holding")
+    return list(map(int, re.findall(r"holding (\d+)", launched.read(launched.output))))
+
+
+@pytest.mark.each_mpi
+@pytest.mark.parametrize("name, code", [("SIGUSR1", 75), ("SIGUSR2", 75), ("SIGINT", 76)])
+def test_a_save_survives_lsf_signalling_every_process(start_launch, environ, name, code):
+    environ["LSB_JOBID"] = "7"
+    launched = start_launch(2, "scheduled.py", "save")
+    wait_for_ranks(launched, "training")
+    send([launched.process.pid, *launched.processes()], signal.Signals[name])
+    send(rank_pids(launched), signal.Signals[name])  # mpiexec's copy may have merged with the first
+    ended = release(launched)
+    assert ended.code == code and "[1] finished" in ended.output, ended
+
+
+def test_a_second_ctrl_c_ends_a_save_in_an_interactive_job(start_launch, environ):
+    environ |= {"LSB_JOBID": "7", "LSB_INTERACTIVE": "Y"}
+    launched = start_launch(2, "scheduled.py", "save")
+    for stage in ("training", "holding"):
+        wait_for_ranks(launched, stage)
+        launched.process.send_signal(signal.SIGINT)
+    assert launched.finish().code == 130 and not launched.processes()

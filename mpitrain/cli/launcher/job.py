@@ -96,10 +96,11 @@ class Job:
 
     def spawn(self):
         """Start the command. `__enter__` does that, unless it has been done ahead."""
+        scheduler = launch.unattended_scheduler(self.environ)
         self.process = subprocess.Popen(
             self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
-            preexec_fn=tree.end_with_parent(self.end_signal))
+            preexec_fn=tree.end_with_parent(self.end_signal, scheduler))
         for pipe in (self.process.stdout, self.process.stderr):
             os.set_blocking(pipe.fileno(), False)
 

@@ -89,10 +89,11 @@ def kill_all(launch_id, seconds):
     return True
 
 
-def end_with_parent(number=signal.SIGTERM):
+def end_with_parent(number=signal.SIGTERM, scheduler=""):
     """Return what mpiexec's process does first: ask for that signal when this process dies.
 
     With any other than SIGTERM, it also blocks SIGINT and SIGTERM.
+    scheduler: see `launch.unattended_scheduler`.
     """
     if sys.platform != "linux":
         return None
@@ -100,6 +101,8 @@ def end_with_parent(number=signal.SIGTERM):
 
     def prepare():
         prctl(PR_SET_PDEATHSIG, number)
+        if scheduler == "lsf":  # its signal at the time limit would kill MPICH's mpiexec
+            signal.signal(signal.SIGUSR2, signal.SIG_IGN)
         if number != signal.SIGTERM:
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGTERM])
 

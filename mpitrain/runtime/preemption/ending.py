@@ -77,6 +77,14 @@ def save_interval(save_seconds, nodes):
     return max(LEAST, save_seconds / SHARE, min(best, MOST))
 
 
+def _may_repeat(number):
+    """Return whether one request may arrive twice, as from a scheduler and through mpiexec."""
+    if not launch.batch_job()[0]:
+        return number == signal.SIGTERM and launch.by_torchrun()
+    # A second Ctrl-C must end the run. Our launcher sees to that itself.
+    return number != signal.SIGINT or launch.launched() or launch.unattended_scheduler() == "lsf"
+
+
 class Ending:
     """Watch signals, requests and the clock, for `should_stop` and `optimizer.stop_requested`.
 
@@ -232,6 +240,8 @@ class Ending:
     def catch(self, numbers, chain=False):
         """Let the first signal ask for a stop; a second of its kind does what it did before.
 
+        In a batch job, where signals arrive twice, only a second Ctrl-C does.
+
         Args:
             numbers: The signals, of SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
             chain: If True, the first one also calls a handler that the program has installed.
@@ -241,9 +251,7 @@ class Ending:
         def ask(number, frame):
             is_termination = outcome.is_termination(number, launch.batch_job()[0])
             self._ask("terminated" if is_termination else OF_SIGNAL[number])
-            # Slurm and torchrun repeat their SIGTERM, which must not end a save. SIGKILL follows.
-            repeats = launch.by_torchrun() or launch.allocation().job
-            if not (number == signal.SIGTERM and repeats):
+            if not _may_repeat(number):
                 signal.signal(number, before[number])
             is_own = callable(before[number]) and before[number] is not signal.default_int_handler
             if hasattr(before[number], "restore") or (chain and is_own):  # the first: an Ending's

@@ -79,6 +79,27 @@ def test_a_second_signal_of_a_kind_does_what_it_did_before(run):
 
 
 @pytest.mark.parametrize(
+    "variables, passed_on",
+    [
+        ({"LSB_JOBID": "7"}, []),
+        ({"LSB_JOBID": "7", "LSB_INTERACTIVE": "Y"}, [signal.SIGINT]),
+        ({"PBS_JOBID": "7"}, [signal.SIGINT]),
+        ({"SLURM_JOB_ID": "7"}, [signal.SIGINT]),
+    ],
+)
+def test_in_a_job_only_a_second_ctrl_c_is_passed_on(run, monkeypatch, variables, passed_on):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    seen = []
+    for number in ending.SIGNALS:
+        signal.signal(number, lambda number, _: seen.append(number))
+    run()
+    for number in 2 * ending.SIGNALS:
+        signal.raise_signal(number)
+    assert seen == passed_on
+
+
+@pytest.mark.parametrize(
     "others, file, code",
     [
         (["warned"], None, 75),
