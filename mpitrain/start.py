@@ -37,6 +37,7 @@ from mpitrain.runtime import (
     relay,
     standby,
     supervisor,
+    suspension,
 )
 from mpitrain.runtime.preemption import outcome, signals
 from mpitrain.utils import filesystem, rdma, resources, run_clock, user_code
@@ -259,4 +260,6 @@ def _fail(run_dir, me, kind, message, trace, code):
 
 
 if __name__ == "__main__":
+    if launch.unattended_scheduler() == "pbs":
+        suspension.follow_ancestors()
     main(arguments.restore(sys.argv[1:]))

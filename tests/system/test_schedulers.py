@@ -8,7 +8,7 @@ import time
 import pytest
 from launched import until
 
-from mpitrain.cli.launcher import why
+from mpitrain.cli.launcher import tree, why
 
 pytestmark = [pytest.mark.exits, pytest.mark.long]
 
@@ -71,3 +71,20 @@ def test_a_second_ctrl_c_ends_a_save_in_an_interactive_job(start_launch, environ
         wait_for_ranks(launched, stage)
         launched.process.send_signal(signal.SIGINT)
     assert launched.finish().code == 130 and not launched.processes()
+
+
+@pytest.mark.each_mpi
+@pytest.mark.parametrize("name, code", [("SIGCONT", 0), ("SIGKILL", -9)])
+def test_the_ranks_follow_when_pbs_suspends_the_session(start_launch, environ, name, code):
+    environ["PBS_JOBID"] = "7"
+    launched = start_launch(2, "scheduled.py", "all_reduce")
+    ranks, launcher = rank_pids(launched), launched.process.pid
+    session = [pid for pid in launched.processes() if os.getsid(pid) == os.getsid(launcher)]
+    assert session, "mpiexec has left the session"
+    send([launcher, *session], signal.SIGSTOP)
+    try:
+        until(lambda: all(map(tree.is_stopped, ranks)))
+    finally:
+        send([*session, launcher], signal.Signals[name])
+    assert (release(launched) if code == 0 else launched.finish()).code == code
+    until(lambda: not launched.processes())

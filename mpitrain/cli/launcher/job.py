@@ -99,7 +99,7 @@ class Job:
         scheduler = launch.unattended_scheduler(self.environ)
         self.process = subprocess.Popen(
             self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=scheduler != "pbs",
             preexec_fn=tree.end_with_parent(self.end_signal, scheduler))
         for pipe in (self.process.stdout, self.process.stderr):
             os.set_blocking(pipe.fileno(), False)

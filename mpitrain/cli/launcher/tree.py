@@ -101,6 +101,8 @@ def end_with_parent(number=signal.SIGTERM, scheduler=""):
 
     def prepare():
         prctl(PR_SET_PDEATHSIG, number)
+        if scheduler == "pbs":  # in place of a session, by which PBS finds a job's processes
+            os.setpgid(0, 0)
         if scheduler == "lsf":  # its signal at the time limit would kill MPICH's mpiexec
             signal.signal(signal.SIGUSR2, signal.SIG_IGN)
         if number != signal.SIGTERM:
