@@ -26,6 +26,7 @@ def scripts():
     for kind in plan.KINDS:
         if kind != "train":
             found[f"rendered/{kind}-generic-infiniband.sbatch"] = text("generic-infiniband", kind)
+    found["rendered/chain-generic-pbs.pbs"] = text("generic-pbs", "chain")
     found["rendered/explained-generic-infiniband.sbatch"] = text("generic-infiniband", explain=True)
     return found
 

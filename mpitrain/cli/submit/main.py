@@ -38,8 +38,8 @@ def main(argv):
         options.time = plan.slurm_time(run.time or "60")
     if options.kind != "apptainer":  # an image has its own
         run = here(run)
-    if options.chain > 1 and site.scheduler != "slurm":
-        raise UsageError(f"--chain={options.chain}: only under Slurm; the script for "
+    if options.chain > 1 and site.scheduler not in ("slurm", "pbs"):
+        raise UsageError(f"--chain={options.chain}: only under Slurm or PBS; the script for "
                          f"{site.scheduler} resubmits itself until the run is done")
     kind = "chain" if options.chain > 1 else options.kind
     run = restarts.with_flags(run, site, kind, vars(options), released="spares" in table)
@@ -126,7 +126,7 @@ def submit(command, script, scheduler, chain):
             raise UsageError(f"{' '.join(words)}: {(told.stderr or '').strip()}")
         job = (told.stdout or "").strip().partition(";")[0]
         print(f"submitted {job}: {script}" if job else f"ended: {script}")
-        after = [AFTER.format(job)]
+        after = ["-W", f"depend=afterany:{job}"] if scheduler == "pbs" else [AFTER.format(job)]
     return 0
 
 

@@ -24,6 +24,7 @@ KINDS = {
     "bench": "slurm/bench.sbatch.j2", "scaling": "slurm/scaling.sbatch.j2",
     "apptainer": "container/apptainer.sbatch.j2",
 }
+PBS_KINDS = {"chain": "pbs/chain.pbs.j2"}
 # what a word of the program may hold: the shell's word for it
 PLACES = {"{run_dir}": '"$run_dir"', "{task}": '"$SLURM_ARRAY_TASK_ID"'}
 VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~(?=/|\Z)"
@@ -110,8 +111,10 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     """Return the values of a template, and its name. Pure; raises UsageError."""
     config.check_choice("scheduler", site.scheduler, TEMPLATES)
     config.check_choice("--kind", kind, KINDS)
-    if kind != "train" and site.scheduler != "slurm":
-        raise UsageError(f"--kind={kind}: only under Slurm, and {site_name} has {site.scheduler}")
+    kinds = {"slurm": KINDS, "pbs": PBS_KINDS}.get(site.scheduler, {})
+    if kind != "train" and kind not in kinds:
+        where = "Slurm or PBS" if kind in PBS_KINDS else "Slurm"
+        raise UsageError(f"--kind={kind}: only under {where}, and {site_name} has {site.scheduler}")
     if nodes < 1:
         raise UsageError(f"--nodes={nodes}: give at least 1")
     if not re.fullmatch(r"[A-Za-z0-9][\w.-]*", run.name):
@@ -151,7 +154,7 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     found.update({old: found[new] for old, new in RENAMED.items()})  # for copies of old templates
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"],
                                    found["stage_option"])
-    return KINDS[kind] or TEMPLATES[site.scheduler][0], found
+    return kinds.get(kind) or TEMPLATES[site.scheduler][0], found
 
 
 def _check_text(run, site, site_name, directives):

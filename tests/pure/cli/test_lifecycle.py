@@ -24,6 +24,7 @@ TEMPLATES = {
     "chain": "--site generic-ethernet --kind chain",
     "apptainer": "--site generic-ethernet --kind apptainer",
     "pbs": "--site generic-pbs",
+    "pbs-chain": "--site generic-pbs --kind chain",
     "lsf": "--site generic-lsf",
     "local": "--site local",
 }
@@ -66,7 +67,7 @@ def applies(template, state, event):
         life.PREEMPTION: template in SLURM,
         life.WARNING: template in (*SLURM, "lsf"),
         life.RESTART: template != "local",  # whose loop the other rows cover
-        life.SUBMISSION: template != "chain",  # a link cannot tell that it is the first
+        life.SUBMISSION: "chain" not in template,  # a link cannot tell that it is the first
         life.STOP_REQUEST: template != "local" or state != life.REQUEUE,
     }.get(event, True)
 
@@ -105,7 +106,7 @@ def run_script(tmp_path, monkeypatch, capsys):
 
 def state_after(template, code):
     """Return the state in which a script has left the run, judged by what it did."""
-    if Path("requeued").exists() or (code == 75 and template in ("chain", "lsf")):
+    if Path("requeued").exists() or (code == 75 and template in ("chain", "pbs-chain", "lsf")):
         return life.REQUEUE
     state = {0: life.DONE, 76: life.STOP, 1: life.FAILED}[code]
     assert outcome.read("run").verdict == state
@@ -167,11 +168,25 @@ def test_a_requeued_job_yields_to_a_newer_one(run_script, template):
     assert not Path("launched").exists()
 
 
-@pytest.mark.parametrize("template", ["train", "pbs", "lsf"])
+@pytest.mark.parametrize("template", ["train", "pbs", "pbs-chain", "lsf"])
 def test_a_job_that_the_scheduler_restarts_after_its_sigterm_goes_on(run_script, template):
     before = "printf 'stop\\nended by SIGTERM\\n' | tee run/stop > run/outcome"
     assert run_script(template, "exit 0", before, restarted=True) == 0
     assert Path("launched").exists()
+
+
+@pytest.mark.parametrize("files", ["run/stop", "run/stop run/outcome"])
+def test_qdel_of_a_link_ends_a_pbs_chain(run_script, files):
+    assert run_script("pbs-chain", "", f"printf 'stop\\nended by SIGTERM\\n' | tee {files}") == 0
+    assert not Path("launched").exists() and outcome.state("run") == life.STOP
+
+
+def test_a_refused_successor_names_the_chain_which_resumes_without_qsub(run_script):
+    Path("qsub").write_text("#!/bin/bash\nexit 159\n")
+    assert run_script("pbs", EVENTS[life.EARLY_EXIT]) == 159
+    assert re.search('run_dir = "run".*submit --chain', Path("run/job.log").read_text())
+    assert run_script("pbs-chain", EVENTS[life.EARLY_EXIT], "rm launched") == 75
+    assert Path("run/batch-job").read_text() == "7\n"
 
 
 def apply(event, run_dir):

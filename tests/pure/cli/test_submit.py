@@ -37,6 +37,7 @@ def test_every_rendering_is_the_one_that_is_kept():
 
 def test_every_template_is_rendered():
     used = {template for template, _ in plan.TEMPLATES.values()} | set(plan.KINDS.values()) - {""}
+    used |= set(plan.PBS_KINDS.values())
     assert used == {
         str(path.relative_to(JOBS)) for path in JOBS.rglob("*.j2") if path.parent.name != "parts"
     }
@@ -272,6 +273,19 @@ def test_a_chain_is_submitted_each_link_after_the_one_before(fake_slurm, capsys)
     ]
     assert "--no-requeue" in script.read_text()
     assert capsys.readouterr().out.splitlines()[-1] == f"submitted 103: {script.name}"
+
+
+def test_a_pbs_chain_is_submitted_at_once_and_shares_a_run_directory(fake_slurm):
+    qsub = (fake_slurm / "bin" / "sbatch").rename(fake_slurm / "bin" / "qsub")
+    qsub.write_text(qsub.read_text().replace(";c", ".server"))
+    assert main([*ASK[1:], "--site", "generic-pbs", "--chain", "3", "--jobs", str(JOBS)]) == 0
+    (script,) = fake_slurm.glob("train_text-*.pbs")
+    assert (fake_slurm / "calls").read_text().splitlines() == [
+        script.name,
+        f"-W depend=afterany:101.server {script.name}",
+        f"-W depend=afterany:102.server {script.name}",
+    ]
+    assert "run_dir=runs/$PBS_JOBNAME" in script.read_text().splitlines()
 
 
 def test_a_dry_run_submits_and_writes_nothing(fake_slurm, capsys):
