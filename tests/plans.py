@@ -55,6 +55,7 @@ COMMANDS = {
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
     **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
+    "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
     "check": Command(1500, 0, "make --keep-going check docs"),
     "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
     "lowest": Command(2400, 4, "tests/lowest_versions.sh"),
@@ -176,6 +177,7 @@ PARTS = {  # of `make test-all`
             ),
             *(Suite("cluster", mpi=mpi) for mpi in ENVIRONMENTS),
             Suite("rdma"),
+            Suite("apptainer", mpi="mpich"),
             ranks=1,
         )
     ],

@@ -112,6 +112,27 @@ def test_srun_passes_them_into_a_container(environ, capsys):
     assert arguments.restore(given[given.index("mpitrain.start") + 1 :]) == words
 
 
+@pytest.mark.parametrize(
+    "device, offered, expected",
+    [("nvidiactl", "--sharens", ["--nv", "--sharens"]), ("kfd", "", ["--rocm"]), ("none", "", [])],
+)
+def test_a_container_gets_the_hosts_gpus_and_one_namespace(
+    environ, capsys, device, offered, expected
+):
+    Path("run.toml").write_text('name = "a"\nprogram = ["train.py"]\nrun_dir = "run"')
+    for name, code in {"srun": 'echo "$@" > given', "apptainer": f"echo {offered}"}.items():
+        Path(name).write_text(f"#!/bin/bash\n{code}\n")
+        Path(name).chmod(0o755)
+    Path(device).touch()
+    assert (
+        main(["submit", "run.toml", "--site=generic-ethernet", "--kind=apptainer", "--print"]) == 0
+    )
+    Path("script").write_text(capsys.readouterr().out.replace("-e /dev/", "-e "))
+    subprocess.run(["bash", "script"], env=environ, timeout=60, check=True)
+    given = Path("given").read_text().split()
+    assert given[given.index("--bind") + 2 : given.index("train.sif")] == expected
+
+
 def test_a_module_may_be_joined_to_its_option():
     assert launcher._options(["-n", "1", "-mmodule", "a", "-n"]).module == ["module", "a", "-n"]
 
