@@ -16,6 +16,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from mpitrain.errors import Error, Timeout, UsageError
+from mpitrain.executors.engine.seat import HelperThread
 from mpitrain.utils import gpu_threads, torch_compat
 
 Finish = Callable[[], object] | None  # puts the result in place when the operation has completed
@@ -229,7 +230,7 @@ class FailedTensor(torch.Tensor):
         raise RuntimeError(f"{type(error).__name__}: {error}") from error  # the class gloo raises
 
 
-class CallbackThread(threading.Thread):
+class CallbackThread(HelperThread):
     """Runs the queued `tasks` in order."""
 
     def __init__(self) -> None:
@@ -239,7 +240,17 @@ class CallbackThread(threading.Thread):
 
     def run(self) -> None:
         while True:
-            self.tasks.get()()
+            self._run(self.tasks.get())
+
+    def _run(self, task: Callable[[], None]) -> None:
+        self.idle = False
+        task()
+        self.idle = True
+
+    def note_awaited(self) -> None:
+        """Tell the watchdog that the program waits until the queued tasks are done."""
+        self.blocks_program = True
+        self.tasks.put(lambda: setattr(self, "blocks_program", False))
 
 
 _callback_thread: list[CallbackThread] = []  # started for the first future
@@ -256,6 +267,8 @@ def schedule(task: Callable[[], None], work: AsyncWork | None = None) -> None:
     if not _callback_thread:
         _callback_thread.append(CallbackThread())
     _callback_thread[0].tasks.put(gpu_threads.on_current_stream(task))
+    if torch_compat.current_graph_task_id() != -1:  # DDP waits at the end of backward, in C++
+        torch_compat.queue_callback(_callback_thread[0].note_awaited)
 
 
 torch_compat.skip_methods(AsyncWork, CompletedWork, Future)  # as for Group: DDP calls them

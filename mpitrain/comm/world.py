@@ -11,7 +11,7 @@ from mpitrain import trace as traces
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.collectives.placement import number_by_switch, number_in_order
 from mpitrain.comm import device_backend as device_backends
-from mpitrain.comm import roll_call, table
+from mpitrain.comm import gloo_exit, roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
 from mpitrain.runtime import exit_hooks, launch, mpi_lifecycle, steps
@@ -402,12 +402,14 @@ def _at_exit():
             for lane in _world._engine.lanes:
                 lane.give_up()
     if well:
+        gloo_exit.disconnect_later()
         try:
             shutdown()
         except Error as error:
             exit_hooks.fail(error, launch.identity().rank)
         launch.finalize_at_exit(int(hasattr(sys, "last_value")))
         return
+    gloo_exit.name_ended_rank()
     if _world is not None and _world._engine.nccl is not None:
         _world._engine.nccl.abort(Broken("the program has failed"))
     exit_hooks.before_unfinalized_exit(_world._engine.broken if _world is not None else None)

@@ -26,7 +26,7 @@ from typing import BinaryIO, NamedTuple
 from mpitrain.comm import ranks, world
 from mpitrain.errors import UsageError
 from mpitrain.runtime.staging_progress import Progress
-from mpitrain.utils import filesystem, local_disk, node_state
+from mpitrain.utils import filesystem, local_disk, node_state, run_clock
 from mpitrain.utils.local_disk import STALL_SECONDS, Version
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
@@ -184,14 +184,14 @@ def _lock(copy: Copy, report: Callable[[int], None]) -> Iterator[int]:
     """Lock a copy's directory and yield its descriptor; wait as long as the holder advances."""
     folder = os.open(copy.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        nbytes, grown = 0, time.monotonic()
+        nbytes, grown = 0, run_clock.now()
         while not local_disk.try_lock(folder):
             with contextlib.suppress(FileNotFoundError):
                 if (found := os.lstat(PARTIAL, dir_fd=folder).st_size) != nbytes:
-                    nbytes, grown = found, time.monotonic()
+                    nbytes, grown = found, run_clock.now()
             # The final fsync shows no progress, and may have to write the whole file.
             limit = STALL_SECONDS + (nbytes / SLOW_DISK_RATE if nbytes == copy.nbytes else 0)
-            if time.monotonic() - grown > limit:
+            if run_clock.now() - grown > limit:
                 text = f"another process's copy has not grown for {limit:.0f} s"
                 raise OSError(errno.ETIMEDOUT, text)
             report(nbytes)

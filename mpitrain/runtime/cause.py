@@ -40,6 +40,9 @@ _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 # `replicas.compare` and `executors.watchdog.blame`
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
 # a rank can see that a process of its node is dying before the launcher does
+ENDED_EARLY = ("rank {} had ended its program; every rank must make the same number of steps and "
+               "collective calls")
+GLOO_CLOSED = re.compile(r"gloo.*(by peer|Broken pipe)")
 _GONE = re.compile(r"\brank (\d+)'s process is gone")
 # whom a rank has waited for in vain: see `executors.watchdog.blame` and `comm.roll_call`
 _MISSING = (
@@ -163,6 +166,8 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None, 
         rank, message = owner(first.rank, first.message)
         host = first.host if rank == first.rank else _host(rank, processes)
         what = f"{first.kind}: {message}" if first.kind else message
+        if ended and GLOO_CLOSED.search(message):
+            what = f"{ENDED_EARLY.format(min(ended))}: {what}"
         return Cause(rank, host, f"failed: {what}", first.trace, first.code)
     if aborted is not None and aborted not in failures:  # MPICH lets it go on, to a regular end
         text = "called MPI_Abort, or MPI aborted it after an error such as a lost peer"

@@ -46,8 +46,8 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
 
     warn_after = min(environment.warn_after, seconds)
     required, provided = getattr(MPI, f"THREAD_{level.upper()}"), ctypes.c_int()
-    with _after(warn_after, lambda: warn(rank, explain(warn_after))):
-        with _after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
+    with after(warn_after, lambda: warn(rank, explain(warn_after))):
+        with after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
             _call(MPI, "MPI_Init_thread", None, None, required, ctypes.byref(provided))
     before_finalize(MPI, stop_threads)
     before_finalize(MPI, lambda: _await_all(MPI, False))
@@ -73,7 +73,7 @@ def create_group(parent: Any, ranks: list[int]) -> Any:
     """Return a communicator of these ranks of `parent`; end the process if one does not call it."""
     seconds, rank = config.environment().timeout, parent.rank
     late = Timeout(f"not all of the ranks {ranks} have called init with this list in {seconds:g} s")
-    with _after(seconds, lambda: exit_hooks.fail(late, rank)):
+    with after(seconds, lambda: exit_hooks.fail(late, rank)):
         return parent.Create_group(parent.Get_group().Incl(ranks))
 
 
@@ -87,7 +87,7 @@ def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, int], N
     if failed_rank is None:
         MPI.Finalize()
         return
-    with _after(seconds, lambda: on_timeout(seconds, failed_rank)):
+    with after(seconds, lambda: on_timeout(seconds, failed_rank)):
         _call(MPI, "MPI_Finalize")
 
 
@@ -153,7 +153,7 @@ def _call(MPI: ModuleType, name: str, *arguments: object) -> None:
 
 
 @contextlib.contextmanager
-def _after(seconds: float, action: Callable[[], None]) -> Iterator[None]:
+def after(seconds: float, action: Callable[[], None]) -> Iterator[None]:
     """Call `action` in a thread if the block takes longer than `seconds`."""
     done = threading.Event()
     _deadlines().put((done, run_clock.now() + seconds, action))

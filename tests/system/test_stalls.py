@@ -18,10 +18,10 @@ PROGRAM = Path(__file__).parent / "programs" / "stalls.py"
 RANKS = 5
 
 
-def mpiexec(ranks, *words, **variables):
+def mpiexec(ranks, *words, start=("-m", "mpitrain.start", PROGRAM), **variables):
     """Run the program without the launcher; return the exit code and the output."""
     library = command.find_mpi()
-    program = [sys.executable, "-m", "mpitrain.start", str(PROGRAM), *map(str, words)]
+    program = [sys.executable, *map(str, [*start, *words])]
     chosen = command.local(
         command.own_mpiexec(library),
         library,
@@ -102,3 +102,34 @@ def test_a_signal_reaches_the_ranks_of_all_nodes(start_launch, tmp_path):
     launched.process.send_signal(signal.SIGUSR1)
     ended = launched.finish()
     assert sum("got it" in line for line in ended.output) == RANKS and ended.code == 75, ended
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words, expected",
+    [
+        ("mpitrain exit thread", "rank 1: this rank has ended its program"),
+        ("gloo", "rank 1 had ended its program"),
+    ],
+)
+def test_a_rank_that_leaves_ddp_ends_the_job_under_mpiexec(words, expected):
+    code, output = mpiexec(2, *words.split(), start=[PROGRAM.with_name("ddp_uneven.py")])
+    assert code != 0 and expected in output, output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words, expected",
+    [
+        ("mpitrain init stop", "rank 1 of 2 .* rank 0 still trains, in loss.backward"),
+        ("gloo init int8", "rank 1 had ended its program"),
+    ],
+)
+def test_the_launcher_names_a_rank_with_a_batch_fewer_under_ddp(run_launch, words, expected):
+    ended = run_launch(2, "ddp_uneven.py", *words.split())
+    assert ended.code == 1 and re.search(expected, ended.errors[-1]), ended
+
+
+@pytest.mark.long
+def test_a_rank_may_work_on_after_the_others_have_left_gloo():
+    assert mpiexec(2, "gloo", "late", start=[PROGRAM.with_name("ddp_uneven.py")]) == (0, "")

@@ -16,12 +16,21 @@ asleep where only this rank would gain: see `rest`.
 import contextlib
 import threading
 from collections import deque
+from math import inf
 from threading import get_ident
 
-from mpitrain.utils import gpu_threads
+from mpitrain.utils import gpu_threads, run_clock
 
 SLICE = 0.1  # seconds: the longest stay in a poll, so that Python signal handlers run
 PAUSE_TIMEOUT = 10  # seconds: a finalizer in the background thread may need a lock of the caller
+SHORT_WAIT = 30  # seconds: a wait whose own deadline is nearer is left to raise its Timeout
+
+
+class HelperThread(threading.Thread):
+    """A thread of ours that waits in the engine for the program, and starts nothing by itself."""
+
+    idle = True
+    blocks_program = False  # whether the program waits for this thread, outside the engine
 
 
 class Seat:
@@ -86,17 +95,27 @@ class Seat:
 
     @property
     def awaited(self):
-        """The Work for which the program waits, with no deadline of its own, or None.
+        """The Work that blocks the whole program, or None."""
+        work, blocks = self.first_wait()
+        return work if blocks else None
 
-        None, too, where several threads of Python use the engine: one may go on while another
-        waits. Those in which autograd runs belong to who has called backward.
+    def first_wait(self):
+        """Return a Work for which any thread waits, or None, and whether it blocks the program.
+
+        If several threads of the program use the engine, one may go on while another waits. Those
+        in which autograd runs belong to the caller of backward.
         """
-        waits = dict(self._waits)
-        works = [work for work in waits.values()
-                 if work is not None and work.lane.alike and not work.awaited_until]
+        waits, soon = dict(self._waits), run_clock.now() + SHORT_WAIT
+        works = {ident: work for ident, work in waits.items() if work and work.lane.alike
+                 and (not work.awaited_until or soon < work.awaited_until < inf)}
         threads = [thread for thread in threading.enumerate() if thread.ident in waits
                    and not isinstance(thread, threading._DummyThread)]
-        return works[0] if works and len(threads) < 2 else None
+        helpers = {thread.ident: thread for thread in threads if isinstance(thread, HelperThread)}
+        blocking = [work for ident, work in works.items()
+                    if ident not in helpers or helpers[ident].blocks_program]
+        runs = len(threads) - len(helpers) > 1 or any(
+            not (helper.idle or ident in works) for ident, helper in helpers.items())
+        return next(iter(blocking or works.values()), None), bool(blocking) and not runs
 
     @property
     def wanted(self):

@@ -3,8 +3,12 @@
 A page names the call that its rank waits for, as (channel, sequence number), and the latest calls
 on each channel. A rank waits for the ranks that have not made that call, or made a different one.
 It is deadlocked if they all are. The error is raised on the rank that is out of step.
+
+A rank in which another thread "runs" may yet make any call. It is deadlocked only if it has "ended"
+its program, or waits for a rank that has.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -24,6 +28,7 @@ class _Channel:
     def __init__(self) -> None:
         self.logs: dict[int, Mapping[str, Any]] = {}  # of all its ranks
         self.waiting: dict[str, dict[str | None, list[int]]] = defaultdict(dict)  # by number, call
+        self.limit = math.inf  # the fewest calls of a rank that has ended
         self._numbers: list[int] = []  # of `waiting`, ascending
 
     def add(self, rank: int, number: int) -> None:
@@ -70,10 +75,16 @@ def find_deadlock(pages: Pages, size: int) -> set[int]:
     channels, stuck = {name: _Channel() for name in names}, set()
     for rank, page in pages.items():
         for log in page["lanes"]:
-            if log["name"] in channels:
-                channels[log["name"]].logs[rank] = log
-        if page.get("awaits") and rank in channels[page["awaits"][0]].logs:
-            channels[page["awaits"][0]].add(rank, page["awaits"][1])
+            if channel := channels.get(log["name"]):
+                channel.logs[rank] = log
+                if page.get("ended"):
+                    channel.limit = min(channel.limit, log["calls"])
+    for rank, page in pages.items():
+        name, number = page.get("awaits") or ("", 0)
+        if name not in channels or rank not in channels[name].logs:
+            continue
+        if not page.get("runs") or page.get("ended") or number >= channels[name].limit:
+            channels[name].add(rank, number)
             stuck.add(rank)
     channels = {name: channel for name, channel in channels.items() if channel.waiting}
     for channel in channels.values():

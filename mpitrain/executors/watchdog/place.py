@@ -25,7 +25,8 @@ CALLS = {"/mpitrain/comm/communicator.py": "comm.{}()",
          "/mpitrain/comm/replicas.py": "mpitrain.{}()", "/mpitrain/batch_norm.py": "SyncBatchNorm",
          "/mpitrain/checkpoint/checkpoints.py": "checkpoints.{}()",
          "/mpitrain/executors/engine/lane.py": "work.{}()", "/torch/_tensor.py": "loss.{}()",
-         "/torch/autograd/__init__.py": "autograd.{}()"}
+         "/torch/autograd/__init__.py": "autograd.{}()",
+         "/torch/distributed/distributed_c10d.py": "dist.{}()"}
 MADE = {"/mpitrain/optim/optimizer.py": "DistributedOptimizer()",
         "/mpitrain/checkpoint/checkpoints.py": "Checkpoints()"}
 

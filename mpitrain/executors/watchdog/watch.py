@@ -261,12 +261,13 @@ class Watch:
         busy, since = next(iter(self._announced[-1:]), ("", 0.0))
         if run_clock.now() - since > EXCUSED:
             busy = ""
-        awaited, (at, call) = engine.seat.awaited, self._place()
+        (awaited, blocks), (at, call) = engine.seat.first_wait(), self._place()
         return {"run": self._run, "rank": self.rank, "host": self._host, "pid": os.getpid(),
                 "processes": self._processes, "time": time.time(), "step": self.step,
                 "steps": self._sample_steps(),
                 "busy": busy, "waits": engine.seat.wanted,
                 "awaits": awaited and [awaited.lane.name, awaited.place],
+                "runs": not blocks, "ended": bool(self.patient_until),
                 "doing": f"in {call}" if call else busy or "in no call", "call": call, "at": at,
                 "idle": self._idle(), "stalled": self._stalled_calls(),
                 "asked": max((at for at, _ in list(self._asked.values())), default=0.0),
@@ -281,7 +282,8 @@ class Watch:
 
     def _judge(self):
         """Let the program's wait end if it never will by itself: see `deadlock`."""
-        deadlock, work = (self.monitor.report or {}).get("deadlock"), self.engine.seat.awaited
+        deadlock = (self.monitor.report or {}).get("deadlock")
+        work, _ = self.engine.seat.first_wait()
         if not (deadlock and work and [work.lane.name, work.place] in deadlock["waits"]):
             self._deadlocked = math.inf
             return

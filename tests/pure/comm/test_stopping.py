@@ -10,10 +10,13 @@ import threading
 import pytest
 
 import mpitrain as mt
+from mpitrain.cli.launcher.verdict import decide
 from mpitrain.comm import stopping, threaded
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.stopping import StopMonitor
+from mpitrain.runtime.cause import Cause
 from mpitrain.runtime.preemption import ending, outcome, signals
+from mpitrain.utils import native
 
 
 @pytest.fixture(autouse=True)
@@ -104,14 +107,49 @@ def test_a_wrong_group_is_named():
         mt.should_stop(group="world")
 
 
+WARNED = "mt.should_stop(); signal.raise_signal(signal.SIGUSR1); mt.should_stop()"
+
+
 @pytest.mark.parametrize(
-    "signalled, verdict", [(False, "done"), pytest.param(True, "requeue", marks=pytest.mark.long)]
+    "program, verdict",
+    [
+        ("mt.should_stop()", "done"),
+        ("mt.should_stop(); sys.exit(3)", "failed"),
+        ("mt.should_stop(); os._exit(3)", None),
+        ("mt.Ending(Alone()).done(); 1 / 0", "failed"),
+        (f"{WARNED}; sys.exit(75)", "requeue"),
+        (f"{WARNED}; sys.exit('the save has failed')", "failed"),
+    ],
 )
-def test_without_the_launcher_the_program_leaves_the_outcome(tmp_path, signalled, verdict):
-    program = (
-        "import os, signal, mpitrain as mt; mt.should_stop(); "
-        f"{signalled} and os.kill(os.getpid(), signal.SIGUSR1); mt.should_stop()"
-    )
+@pytest.mark.skipif(not native.BUILT.exists(), reason="only the native library gets the exit code")
+def test_without_the_launcher_the_program_leaves_the_outcome(tmp_path, program, verdict):
+    outcome.write(tmp_path, outcome.Outcome("done", "of an earlier start"))
+    imports = "import os, signal, sys, mpitrain as mt; from mpitrain.comm.alone import Alone"
     environ = {name: value for name, value in os.environ.items() if name != "MPITRAIN_LAUNCH"}
-    subprocess.run([sys.executable, "-c", program], env=environ, timeout=60, check=True)
-    assert outcome.read(tmp_path).verdict == verdict
+    command = [sys.executable, "-c", f"{imports}; {program}"]
+    subprocess.run(command, env=environ, timeout=60, check=False)
+    left = outcome.read(tmp_path)
+    assert (left and left.verdict) == verdict and "earlier" not in str(left)
+
+
+def test_it_follows_the_programs_own_ending():
+    comm = Alone()
+    own = mt.Ending(comm, time_limit=1)
+    handler = signal.getsignal(signal.SIGTERM)
+    assert [mt.should_stop(comm=comm) for _ in range(2)] == [False, True]
+    assert signal.getsignal(signal.SIGTERM) is handler and own.stopped(2) == 75
+
+
+@pytest.mark.parametrize(
+    "reported, expected",
+    [("done failed", "failed"), ("failed done", "failed"), ("stop requeue", "stop")],
+)
+def test_a_later_outcome_replaces_an_earlier_only_by_the_table(tmp_path, reported, expected):
+    for verdict in reported.split():
+        outcome.record(tmp_path, outcome.Outcome(verdict, f"why {verdict}"))
+    assert outcome.read(tmp_path) == (expected, f"why {expected}")
+
+
+def test_the_launcher_does_not_take_a_program_that_failed_for_done():
+    cause = Cause(1, "node", "failed: exit code 3", "", 3)
+    assert decide(outcome.Outcome("done"), 3, cause, {}, "").verdict == "failed"

@@ -227,7 +227,8 @@ def test_a_long_flush_of_a_large_copy_is_awaited(source, local, monkeypatch):
 
     monkeypatch.setattr(staging, "SLOW_DISK_RATE", partial.stat().st_size / 600)
     monkeypatch.setattr(local_disk, "try_lock", flushes_for_ten_minutes)
-    monkeypatch.setattr(staging, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=id))
+    monkeypatch.setattr(staging, "time", SimpleNamespace(sleep=id))
+    monkeypatch.setattr(staging, "run_clock", SimpleNamespace(now=lambda: clock.now))
     dataset = HDF5Dataset(source, "x", stage=local)
     source.unlink()
     assert ends(dataset) == [0, ROWS - 1]

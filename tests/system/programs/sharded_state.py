@@ -65,7 +65,7 @@ if "TORCHELASTIC_RUN_ID" in os.environ:
     if dist.get_rank() == 0:
         alone.save(1, model=torch.nn.Linear(2, 2))
     mt.Checkpoints(root / "group", comm=dist.group.WORLD).save(1, model=torch.nn.Linear(2, 2))
-    mt.Checkpoints(root / f"own{dist.get_rank()}").save(1, model=torch.nn.Linear(2, 2))
+    mt.Checkpoints(root / f"own{dist.get_rank()}", comm="self").save(1, model=torch.nn.Linear(2, 2))
 else:
     mt.Checkpoints(root / "group").save(1, model=torch.nn.Linear(2, 2))
 round_trip("one writer", coherent=False)
