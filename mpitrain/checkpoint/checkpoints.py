@@ -5,6 +5,8 @@ import importlib.util
 import os
 import time
 
+import torch.distributed as dist
+
 from mpitrain import trace
 from mpitrain.checkpoint import (
     collective,
@@ -14,6 +16,7 @@ from mpitrain.checkpoint import (
     files,
     names,
     per_rank,
+    ranks,
     streams,
 )
 from mpitrain.checkpoint.agree import on_all, on_root
@@ -30,12 +33,11 @@ from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
 from mpitrain.checkpoint.snapshots import Snapshots, is_failure
 from mpitrain.checkpoint.training_state import TrainingState
-from mpitrain.comm import ranks
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeout, UsageError
-from mpitrain.runtime import launch, steps
+from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
@@ -54,8 +56,9 @@ class Checkpoints:
         keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
-        comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
-            until it passes DTensors or collective state.
+        comm: A Communicator or a torch process group. Default: the Communicator of
+            `mpitrain.init`, or the default process group. Under torchrun each process works alone
+            by default, until it passes DTensors or collective state.
         keep_every: Also keep every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -83,10 +86,8 @@ class Checkpoints:
             raise UsageError("checkpoints are HDF5 files, and h5py is not installed: pip install "
                              "h5py")
         self.mode = check_choice("mode", mode, MODES)
-        if comm is None and local is not None and launch.by_torchrun() and ranks.in_job()[1] > 1:
-            comm = ranks.resolve(None) or comm_of()  # alone, each node could load another step
-        self._comm = ranks.find(comm)
-        self._may_join = comm is None and isinstance(self._comm, Alone)
+        self._comm = ranks.find(comm, together=local is not None)
+        self._may_join = comm is None and local is None and isinstance(self._comm, Alone)
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
@@ -151,6 +152,7 @@ class Checkpoints:
         steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
+        self._warn_if_alone()
         optimizer = names.unwrapped_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
@@ -325,21 +327,20 @@ class Checkpoints:
     def _prepare(self, model, state):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
         reshard(model)
-        rank, size = ranks.in_job()
-        self._claims.me["rank"] = rank
-        if not self._may_join or size == 1:
-            return
-        needs_all = dtensors.is_sharded(model) or any(
-            map(per_rank.is_collective, (state or {}).values()))
-        if needs_all and self._snapshots is None and ranks.default_group() is not None:
+        self._claims.me["rank"] = ranks.own_rank()
+        if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
             self._finish()
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
-        elif rank < 2 and not self._warned_of_alone:
+
+    def _warn_if_alone(self):
+        """Warn on rank 1 only: that it saves too is the sign that all ranks do."""
+        if (self._may_join and not self._warned_of_alone and ranks.torch_size() > 1
+                and dist.get_rank() == 1):
             self._warned_of_alone = True
-            LOG.warning("rank %d of %d works alone, so a checkpoint in %s holds the state and "
-                        "random generators of one rank only; %s", rank, size,
-                        self._directory.path, ranks.REMEDY)
+            LOG.warning("each rank that saves to %s writes a whole checkpoint by itself, with only "
+                        "its own random generators and state; to save together, give Checkpoints "
+                        "comm=torch.distributed.group.WORLD", self._directory.path)
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""
