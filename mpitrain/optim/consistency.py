@@ -5,6 +5,7 @@ is also sent under DDP, behind the dense gradients; under FSDP2, with the flags 
 and in their local steps, with the ranks' status. Only a mismatch causes messages, to describe it.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -139,12 +140,17 @@ class DriftCheck:
     be equal. It counts the messages, not the steps, since a faulty rank may skip a step.
     """
 
-    def __init__(self, params: Mapping[str, torch.Tensor], comm: Comm) -> None:
+    def __init__(self, params: Mapping[str, torch.Tensor], comm: Comm, noun: str) -> None:
         self.fired = self._due = False
+        self.in_doubt = False  # from a warning of unreduced gradients until the next comparison
+        self._noun = noun  # for a member of `comm`
         self._params, self._comm = params, comm  # which keeps the ids valid
-        self._names = {id(p): name for name, p in params.items() if has_mean(shard_of(p))}
+        self._names = {  # torch cannot sum float8
+            id(p): name for name, p in params.items() if has_mean(shard_of(p)) and p.itemsize > 1
+        }
         self._sketches: dict[str, torch.Tensor] = {}
-        self.messages = self._unreduced = 0
+        self._messages = 0
+        self._steps: Counter[int] = Counter()  # since the last message, by the optimizer's id
 
     def sample(self, optimizer: torch.optim.Optimizer) -> None:
         """Read the parameters of `optimizer` if that is due. Local."""
@@ -155,30 +161,31 @@ class DriftCheck:
             flat = shard_of(param).detach().reshape(-1)
             if flat.numel() > SAMPLE_ELEMENTS:
                 blocks = flat.split(SAMPLE_ELEMENTS)
-                flat = blocks[self.messages // DRIFT_INTERVAL % len(blocks)]
+                flat = blocks[self._messages // DRIFT_INTERVAL % len(blocks)]
             self._sketches[name] = sketch(flat)
 
     def take(self) -> Sample | None:
         """Return what this message is to carry; None on all ranks if nothing is due. Local."""
-        was_due, self._unreduced = self._due, 0
-        self.messages += 1
-        self._due = self.messages % DRIFT_INTERVAL == 0 or self.messages in EARLY_SAMPLES
+        was_due = self._due
+        self._steps.clear()
+        self._messages += 1
+        self._due = self._messages % DRIFT_INTERVAL == 0 or self._messages in EARLY_SAMPLES
         if not was_due:
             return None
         sketches = {name: x.cpu() for name, x in self._sketches.items() if x.numel()}
         self._sketches = {}
-        checksum = sum(crc32(x.view(torch.uint8).numpy().data) for x in sketches.values())
+        self.in_doubt &= not sketches
+        values = list(sketches.values())
+        checksum = crc32(torch.cat(values).view(torch.uint8).numpy().data) if values else 0
         return Sample(checksum, partial(self._report, sketches))
 
     def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
         """Warn if `optimizer` keeps stepping with gradients, yet nothing is sent. Local."""
-        if self.messages and not self._unreduced:  # the usual case
-            self._unreduced = 1
+        self._steps[id(optimizer)] += 1
+        if self.in_doubt or self._steps[id(optimizer)] < UNREDUCED_STEPS:
             return
-        names = [name for name, p in self._trained_by(optimizer).items() if p.grad is not None]
-        self._unreduced += bool(names)
-        if names and self._unreduced >= UNREDUCED_STEPS:
-            self.fired = True
+        if names := [name for name, p in self._trained_by(optimizer).items() if p.grad is not None]:
+            self.in_doubt = True
             warn(
                 f"the optimizer keeps stepping with unreduced gradients, first of {names[0]!r}, so "
                 "the ranks have different models unless the program averages them. Call the DDP "
@@ -204,10 +211,10 @@ class DriftCheck:
         if self._comm.rank in (0, rank):
             warn(
                 f"the ranks have different models: a weight of {names[rank]!r} differs between "
-                f"rank 0 and rank {rank}. Usual causes: a load, a skipped step or another learning "
-                "rate on some ranks; random changes to weights or gradients; an embedding with "
-                "max_norm; under DDP, a step's last forward inside no_sync(), or a parameter that "
-                "was unfrozen after the model was wrapped"
+                f"{self._noun} 0 and {self._noun} {rank}. Usual causes: a load, a skipped step or "
+                "another learning rate on some ranks; random changes to weights or gradients; an "
+                "embedding with max_norm; under DDP, a step's last forward inside no_sync(), or a "
+                "parameter that was unfrozen after the model was wrapped"
             )
 
 

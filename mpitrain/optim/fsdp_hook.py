@@ -23,6 +23,7 @@ from torch import Tensor
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot, cut, kinds_of
+from mpitrain.optim.discarded_gradients import all_cleared
 from mpitrain.optim.fsdp_internals import Unit
 from mpitrain.optim.strategy import Strategy
 from mpitrain.utils import torch_compat
@@ -192,7 +193,7 @@ class ShardReducer:
         rows: list[list[int]] = [
             [slot in self._used for slot in slots],
             [slot in self._late for slot in slots],
-            [self._params[slot.index].grad is not None for slot in slots],  # of an earlier pass
+            [not all_cleared([self._params[slot.index]]) for slot in slots],  # of an earlier pass
             [self._full.get(bucket, len(buckets)) for bucket in buckets],
             [sample.checksum % 2**31, -(sample.checksum % 2**31)] if sample else [0, 0],
         ]

@@ -50,7 +50,7 @@ class ModelAverage:
         self._tensors: Named = {}  # those that hold the mean
         self._replica: Named = {}  # their own values
         self._digests: dict[str, int] = {}  # of the mean
-        self._sketches: Named = {}  # the same, of weights that a change of mode rounds
+        self._sketches: Named = {}  # the same, of weights that a change of mode may round
 
     @property
     def active(self) -> bool:
@@ -75,11 +75,11 @@ class ModelAverage:
         with ExitStack() as at_exit:
             at_exit.callback(self._put_replica)
             if averages:
-                with self._mode(training=True):
+                with self._training_mode():
                     self._put_mean()
             yield
             if averages:
-                with self._mode(training=True):
+                with self._training_mode():
                     changed = (self._tensors.keys() - self._unchanged()) & self._trained.keys()
                     if any(self._comm.all_gather_object(bool(changed))):
                         self.synchronize()  # or the program's change would count as a local update
@@ -92,7 +92,7 @@ class ModelAverage:
 
     def synchronize(self) -> None:
         """End the round, and average the weights that the method has left apart. Collective."""
-        with self._mode(training=True):
+        with self._training_mode():
             mean = _copies(self._tensors)
             _write(self._tensors, self._replica)
             self._rounds.finish()
@@ -116,9 +116,11 @@ class ModelAverage:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
         if self._restore_generators is not None:  # keep what a load inside the block restores
             self._tensors, self._restore_generators = {}, lambda: None
-        for name, tensor in {**self._params, **self._named_buffers()}.items():
-            if name in state and digest(memory_of(tensor)) == state[name]["replaces"]:
-                memory_of(tensor.data).copy_(state[name]["values"])
+        tensors = {**self._params, **self._named_buffers()}
+        names = tensors.keys() & state.keys()
+        if names := {n for n in names if digest(memory_of(tensors[n])) == state[n]["replaces"]}:
+            with self._training_mode():
+                _write(tensors, {name: state[name]["values"] for name in names})
 
     def _put_mean(self) -> None:
         apart = self._apart()
@@ -128,14 +130,14 @@ class ModelAverage:
         average_tensors([param.data for param in apart.values()], self._comm)
         self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
-        self._tensors, self._sketches = tensors, {}
-        if self._mode_dependent():
-            with self._mode(training=False):
-                merged = (tensors.keys() - self._unchanged()) & self._params.keys()
-            self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in merged}
+        self._tensors = tensors
+        merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
+        frozen = apart.keys() - trainable.keys()
+        rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
+        self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
 
     def _put_replica(self) -> None:
-        with self._mode(training=True):
+        with self._training_mode():
             _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
         self.rewind_generators()
         self._tensors, self._replica, self._restore_generators = {}, {}, None
@@ -146,11 +148,11 @@ class ModelAverage:
         return [x for x in modules if any(param.requires_grad for param in x.parameters())]
 
     @contextmanager
-    def _mode(self, training: bool) -> Iterator[None]:
-        """Put the modules for which it matters into this mode, and afterwards back."""
+    def _training_mode(self) -> Iterator[None]:
+        """Undo the program's `eval()` for the block, in the modules where it may matter."""
         modules = self._mode_dependent() if self._rounds.local else []
         modes = [(module, module.training) for module in self._model.modules()] if modules else []
-        _set_modes([(module, training) for module in modules])
+        _set_modes([(module, True) for module in modules])
         try:
             yield
         finally:

@@ -207,8 +207,7 @@ class RegisteredMethod:
             self._discarded.before_step(optimizer)
         if self._release.alive:
             self._strategy.drift.sample(optimizer)
-            if not self._strategy.drift.messages:  # later, it may be one of many optimizers
-                self._strategy.drift.expect_message(optimizer)
+            self._strategy.drift.expect_message(optimizer)
 
     def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         given = kwargs.get("closure")  # Lightning's; a positional one may be something else
@@ -253,8 +252,9 @@ class RegisteredMethod:
 
     @property
     def in_sync(self) -> bool:
-        """False within a round of local steps, and for good after a warning that ranks differ."""
-        return self._strategy.level and not self._strategy.drift.fired
+        """False within a round of local steps, and after a warning that the replicas differ."""
+        drift = self._strategy.drift
+        return self._strategy.level and not (drift.fired or drift.in_doubt)
 
     def averaged_model(self) -> AbstractContextManager[None]:
         """Return a context for evaluation, which changes no bit of the training that follows.

@@ -119,7 +119,9 @@ class Strategy:
     def _add_checks(self, others: Named) -> None:
         comm, params = self._comm, self._params
         trained = dict(zip(self._names, self._dtensors or params, strict=True))
-        self.drift = DriftCheck({**others, **trained}, comm)
+        self.drift = DriftCheck(
+            {**others, **trained}, comm, "replica" if self._dtensors else "rank"
+        )
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
         self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
         self._cleanup.callback(self._idle.close)

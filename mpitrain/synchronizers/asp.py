@@ -77,6 +77,8 @@ class ASP:
 class AsyncUpdates(AsyncMethod):
     """The anchors hold the model: all exchanged updates, plus own unsent updates, weighted."""
 
+    writes_weights = True
+
     def __init__(self, tools: Tools, options: ASP) -> None:
         super().__init__(tools, part_bytes(tools.params))
         self._options = options
@@ -95,15 +97,14 @@ class AsyncUpdates(AsyncMethod):
     def update(self, step: Step, closure: Closure) -> Any:
         if self._queue.has_new_params(allowed=self.in_sync):
             self.snapshot()
-        with on_master_weights(self._tools, stand_in=False):
+        with on_master_weights(self._tools):
             self._apply_incoming(self._options.compensation if closure is None else 0.0)
         self._trained = True
         return step(closure)
 
     def finish(self, summary: Summary) -> None:
-        with on_master_weights(self._tools, stand_in=False):
-            self._apply_incoming(0.0)
-            self._queue.broadcast_model()
+        self._apply_incoming(0.0)
+        self._queue.broadcast_model()
         super().finish(summary)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -116,7 +117,8 @@ class AsyncUpdates(AsyncMethod):
             with self._lock:
                 if not (updates := part.apply_incoming()):
                     continue
-                for param, delta in zip(part.params, updates, strict=True) if compensation else ():
+                for i, delta in zip(part.indices, updates, strict=True) if compensation else ():
+                    param = self._queue.params[i]
                     if param.grad is not None and param.grad.layout is torch.strided:
                         compensate_delay(param.grad, delta, compensation)
                 synchronize_devices(self._queue.replica)
@@ -128,7 +130,7 @@ class AsyncUpdates(AsyncMethod):
         with self._lock:
             staleness, self._incoming_count = self._incoming_count, 0
             weight = update_weight(self._active_ranks, staleness)
-        with on_master_weights(self._tools, stand_in=False):
+        with on_master_weights(self._tools):
             for part in self._parts:
                 with self._lock:
                     part.add_update(weight)

@@ -85,6 +85,7 @@ class ReduceQueue:
     def __init__(self, tools: Tools, part_bytes: int = PART_BYTES) -> None:
         self._tools, self.channel = tools, tools.open_channel("who trains")
         self._part_bytes = part_bytes
+        self.params = list(tools.params)  # never master weights, which some ranks may lack
         self._indices: list[int] | None = None
         self._in_flight: deque[ReduceBuffer] = deque()
         self._free: list[ReduceBuffer] = []
@@ -119,9 +120,9 @@ class ReduceQueue:
 
     def broadcast_model(self) -> None:
         """Take rank 0's model, to remove the rounding differences between ranks. Collective."""
-        small = for_each_large(self._tools.params, self._tools.comm.broadcast)
+        small = for_each_large(self.params, self._tools.comm.broadcast)
         broadcast_parameters(dict(enumerate(small)), self._tools.comm)
-        self._tools.meter.send(sum(param.nbytes for param in self._tools.params), 1)
+        self._tools.meter.send(sum(param.nbytes for param in self.params), 1)
         self.replica.set_anchors()
 
     def acquire(self) -> ReduceBuffer:

@@ -18,11 +18,11 @@ from mpitrain.utils.dtensors import shard_of
 
 
 @contextmanager
-def on_master_weights(tools: Tools, stand_in: bool = True) -> Iterator[None]:
+def on_master_weights(tools: Tools) -> Iterator[None]:
     """Run a block that changes `tools.params`, and write its result to their copies too. Local.
 
-    With `stand_in`, copies with more bits replace the 16-bit parameters in that list meanwhile: the
-    average of rounded weights would lose small updates.
+    Copies with more bits stand in for the 16-bit parameters in that list meanwhile: the average of
+    rounded weights would lose small updates.
     """
     if not (copies := _find_copies(tools)):
         yield
@@ -31,7 +31,7 @@ def on_master_weights(tools: Tools, stand_in: bool = True) -> Iterator[None]:
     wider = {i: copy for i, copy in copies if copy.itemsize > params[i].itemsize}
     for i, param in enumerate(params):
         # Also without a copy: another rank may have one, and the anchors must stay equal.
-        if stand_in and wider and param.requires_grad and wide_dtype(param) != param.dtype:
+        if wider and param.requires_grad and wide_dtype(param) != param.dtype:
             values = wider.get(i, param).detach().to(param.device, wide_dtype(param))
             current[i] = values.view(param.shape).requires_grad_()
     try:
@@ -45,25 +45,22 @@ def on_master_weights(tools: Tools, stand_in: bool = True) -> Iterator[None]:
 
 
 def _find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
-    """Return the state tensors that round to their parameter, each with that parameter's index."""
+    """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
     params, copies = tools.params, []
     indices = {param.data_ptr(): i for i, param in enumerate(params)}  # they may be FSDP2's shards
     by_key: dict[object, list[tuple[int, Tensor]]] = defaultdict(list)
     for param, state in tools.optimizer.state.items():
         i = indices.get(shard_of(param).data_ptr()) if isinstance(param, Tensor) else None
-        if i is None or not isinstance(state, dict):
+        if i is None or not (param.requires_grad and isinstance(state, dict)):
             continue
         for key, value in state.items():
             if isinstance(value, Tensor) and value.numel() == param.numel():
                 by_key[key].append((i, shard_of(value)))
     for entries in by_key.values():
-        # The largest parameter decides, unless it is zero: so are moments without a gradient.
-        for i, value in sorted(entries, key=lambda entry: -entry[1].numel()):
-            if value.numel() < 2 or not _rounds_to(value, params[i]):  # a step count may be equal
-                break
-            if value.any():
-                copies += [(j, other) for j, other in entries if _rounds_to(other, params[j])]
-                break
+        # Moments may be zero like their weights, and a step count may equal a scalar.
+        are_equal = all(_rounds_to(value, params[i]) for i, value in entries)
+        if are_equal and any(value.numel() > 1 and value.any() for _, value in entries):
+            copies += entries
     return copies
 
 

@@ -44,14 +44,14 @@ class Replica:
         part_bytes: int = PART_BYTES,
     ) -> None:
         self.indices = list(order)
-        self._all_params = params
+        self.all_params = params
         self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
         self._allocate()
 
     @property
     def params(self) -> list[torch.Tensor]:
         """They are looked up anew, because master weights may stand in for them."""
-        return [self._all_params[i] for i in self.indices]
+        return [self.all_params[i] for i in self.indices]
 
     @property
     def _low_precision(self) -> bool:

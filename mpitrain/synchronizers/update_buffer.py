@@ -29,13 +29,19 @@ def part_bytes(params: Sequence[Tensor]) -> int:
 class BufferPart:
     """A `part` of `Replica.flats`, with its parameters and anchors. Callers hold a common lock."""
 
-    def __init__(self, part: Part, slots: list[Slot], anchors: dict[int, Tensor]) -> None:
+    def __init__(
+        self, part: Part, slots: list[Slot], anchors: dict[int, Tensor], params: Sequence[Tensor]
+    ) -> None:
         self.part, self._span, self._slots = part, part.span, slots
-        self.params = [slot.param for slot in self._slots]
-        self._anchors = [anchors[slot.index] for slot in self._slots]
+        self.indices, self._all_params = [slot.index for slot in slots], params
+        self._anchors = [anchors[index] for index in self.indices]
         self._outgoing: Tensor | None = None  # the sum of this rank's unsent updates
         self._incoming: Tensor | None = None  # the sum of the others' unapplied updates
         self._sending = False
+
+    @property
+    def params(self) -> list[Tensor]:
+        return [self._all_params[index] for index in self.indices]
 
     def add_update(self, weight: float) -> None:
         """Scale what the optimizer did to the parameters by `weight`, and queue it."""
@@ -92,7 +98,7 @@ def buffer_parts(replica: Replica) -> list[BufferPart]:
     }
     distinct, anchors = set(by_memory.values()), replica.anchors_by_index()
     return [
-        BufferPart(part, slots, anchors)
+        BufferPart(part, slots, anchors, replica.all_params)
         for part in replica.arena.parts
         if (slots := [slot for slot in part.bucket.slots if slot.index in distinct])
     ]

@@ -59,9 +59,9 @@ def test_master_weights_are_averaged_with_all_their_bits(method, dtype):
 
 
 def test_asynchronous_updates_reach_master_weights():
-    for weight, state in train(mt.ASP(), MasterSGD):
-        assert weight.equal(state["copy"])
-        assert 0 < 1 - weight[0] < 1.01e-4 * STEPS  # at most the mean gradient in each step
+    for weight, state in train(mt.ASP(), MasterSGD, torch.bfloat16):
+        assert weight.equal(state["copy"].bfloat16())
+        assert 0 < 1 - state["copy"][0] < 1.01e-4 * STEPS  # each step at most the mean gradient
 
 
 def test_moments_that_are_zero_like_the_weights_are_no_copies():

@@ -307,7 +307,9 @@ def run(folder, frameworks, seeds):
             draw, verdict = draw_program(framework, seed), "passed"
             try:
                 for test in (check_evaluation, check_resume, check_change, check_unequal_steps):
-                    test(start, draw, Path(folder, f"{framework}-{seed}"))
+                    with mock.patch("mpitrain.optim.consistency.warn") as alarm:
+                        test(start, draw, Path(folder, f"{framework}-{seed}"))
+                    check(f"no false alarm, but {alarm.call_args}", not alarm.called)
             except AssertionError as error:
                 failed.append(verdict := f"FAILED: {error}; {draw}")
             if dist.get_rank() == 0:
