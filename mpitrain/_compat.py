@@ -79,7 +79,6 @@ MOVED = {
     "tuning": "cli.tuning",
     # comm
     "alone": "comm.alone",
-    "checkpoint.ranks": "comm.ranks",
     "announcing": "comm.announcing",
     "chooser": "comm.algorithm_selector",
     "cli.common.ranks": "cli.launcher.ranks",
@@ -256,6 +255,7 @@ RENAMED = {
     "Follower=CallbackThread follow=schedule together=combine_works",
     # comm
     "alone": "communicator_or_alone=comm.ranks:find",
+    "comm.alone": "communicator_or_alone=comm.ranks:find",
     # cli
     "advise.apart": "Round=Period averaged=averaging_seconds mixed=gossip_seconds",
     "advise.choice": "PLAIN=BASELINE USUAL=REFERENCE_SPEEDS arguments=as_arguments "

@@ -65,6 +65,7 @@ def build(output=OUTPUT, sanitize=False):
             ("in_place.c", "in_place", []), ("regions.c", "regions", []), ("ops.c", "ops", []),
             ("bulk.c", "bulk", []), ("casts.c", "casts", []), ("blocks.c", "blocks", []),
             ("select.c", "select", []), ("sparse.c", "sparse", []), ("gate.c", "gate", []),
+            ("exit_status.c", "exit_status", []),
             ("choose.c", "choose", ["-DMT_X86"] if x86 else []),
             ("folds.c", "plain", ["-DMT_VARIANT=plain"])]
     if x86:

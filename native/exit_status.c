@@ -11,7 +11,7 @@ struct request {
     char *path;
     char *temporary; /* a unique path in the same directory */
     char *success;   /* the text for status 0; if empty, nothing is written */
-    char *failure;   /* the text for any status but 0, 75 and 76 */
+    char *failure;   /* the text for any other but 75, 76 and 128 + a signal */
 };
 
 /* Returns whether the file is new and has all of the text. */
@@ -30,7 +30,8 @@ static void record(int status, void *argument)
     const struct request *request = argument;
     if (status == 0 && *request->success)
         create(request->path, request->success);
-    if (status != 0 && status != 75 && status != 76 && create(request->temporary, request->failure))
+    int is_stop = status == 75 || status == 76 || (status > 128 && status < 160);
+    if (status != 0 && !is_stop && create(request->temporary, request->failure))
         rename(request->temporary, request->path);
 }
 

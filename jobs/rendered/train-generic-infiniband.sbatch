@@ -219,7 +219,10 @@ fi
 set +e
 # The file decides: an exit code may be one rank's of many. It is missing if the launcher is lost.
 read_outcome
-[[ $outcome != "done" ]] || ((code == 0 || code >= 124)) || outcome=""
+if [[ $outcome == "done" ]] && ((code != 0 && code != 124)); then  # the program failed afterwards
+    rm -f "$run_dir/outcome"
+    outcome=""
+fi
 if [[ -z $outcome ]]; then
     why="no outcome was left, exit code $code"
     case $code in

@@ -74,15 +74,13 @@ def _restore_defaults() -> None:
 
 
 def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
-    import torch.distributed as dist
-
     try:
         yield from _connect(original, url, **options)
     finally:  # when `init_process_group` returns
-        if launch.by_mpi() and dist.is_initialized() and "cpu:gloo" in dist.get_backend_config():
+        if launch.by_mpi():
             from mpitrain.comm import gloo_exit
 
-            gloo_exit.groups.add(dist.group.WORLD)
+            gloo_exit.note_groups()
 
 
 def _connect(original: Any, url: str, **options: Any) -> Iterator[Any]:

@@ -5,8 +5,6 @@ import importlib.util
 import os
 import time
 
-import torch.distributed as dist
-
 from mpitrain import trace
 from mpitrain.checkpoint import (
     collective,
@@ -35,6 +33,7 @@ from mpitrain.checkpoint.snapshots import Snapshots, is_failure
 from mpitrain.checkpoint.training_state import TrainingState
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
+from mpitrain.comm.ranks import REMEDY, in_job
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeout, UsageError
 from mpitrain.runtime import steps
@@ -56,9 +55,8 @@ class Checkpoints:
         keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
-        comm: A Communicator or a torch process group. Default: the Communicator of
-            `mpitrain.init`, or the default process group. Under torchrun each process works alone
-            by default, until it passes DTensors or collective state.
+        comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
+            until it passes DTensors or collective state.
         keep_every: Also keep every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -152,7 +150,6 @@ class Checkpoints:
         steps.note_step(step)
         per_rank.check_objects(state)
         self._prepare(model, state)
-        self._warn_if_alone()
         optimizer = names.unwrapped_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
@@ -332,15 +329,12 @@ class Checkpoints:
             self._finish()
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
-
-    def _warn_if_alone(self):
-        """Warn on rank 1 only: that it saves too is the sign that all ranks do."""
-        if (self._may_join and not self._warned_of_alone and ranks.torch_size() > 1
-                and dist.get_rank() == 1):
+        rank, size = in_job()
+        if self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
-            LOG.warning("each rank that saves to %s writes a whole checkpoint by itself, with only "
-                        "its own random generators and state; to save together, give Checkpoints "
-                        "comm=torch.distributed.group.WORLD", self._directory.path)
+            LOG.warning("rank %d of %d works alone, so a checkpoint in %s holds the state and "
+                        "random generators of one rank only; %s", rank, size,
+                        self._directory.path, REMEDY)
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""

@@ -19,8 +19,16 @@ groups: weakref.WeakSet[Any] = weakref.WeakSet()  # a DDP model keeps even a des
 _lock = threading.Lock()  # Python must not end while the thread is in torch
 
 
+def note_groups() -> None:
+    if "torch" in sys.modules:
+        from mpitrain.utils.torch_compat import gloo_groups
+
+        groups.update(gloo_groups())
+
+
 def disconnect_later() -> None:
     """Disconnect after SECONDS, unless all ranks have ended by then. Call it at exit."""
+    note_groups()
     if groups:
         timer = ExitStack()
         mpi_lifecycle.thread_stoppers.append(timer.close)
@@ -33,11 +41,13 @@ def name_ended_rank() -> None:
     """After a failure, print which rank has disconnected; gloo gives only an address."""
     if not cause.GLOO_CLOSED.search(repr(getattr(sys, "last_value", ""))):
         return
+    note_groups()
     for store in (group.get_group_store() for group in groups):
         with suppress(RuntimeError):
             if store.check([KEY]):
                 text = cause.ENDED_EARLY.format(store.get(KEY).decode())
                 mpi_lifecycle.warn(launch.identity().rank, text)
+                return
 
 
 def _forget() -> None:
@@ -51,6 +61,6 @@ def _disconnect() -> None:
             if launch.launched():
                 records.ended(launch.launched(), launch.identity().rank)
             with suppress(RuntimeError):  # gloo has no abort, but closes all sockets at a timeout
-                group.get_group_store().set(KEY, str(group.rank()))
+                group.get_group_store().set(KEY, str(launch.identity().rank))
                 tensor = sys.modules["torch"].zeros(1, device="cpu")
                 group.recv_anysource([tensor], TAG).wait(timedelta(milliseconds=1))

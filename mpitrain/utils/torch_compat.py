@@ -145,6 +145,13 @@ def had_process_group() -> bool:
     return dist.is_available() and getattr(dist.distributed_c10d, "_backend", None) is not None
 
 
+def gloo_groups() -> list[Any]:
+    """Return the process groups that send CPU tensors over gloo, and have not been destroyed."""
+    dist = torch.distributed
+    configs = dist.distributed_c10d._world.pg_backend_config if dist.is_available() else {}
+    return [group for group, config in configs.items() if "cpu:gloo" in config]
+
+
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
     """Open a range in the running profiler, which may record the shapes of `tensors`."""
     return torch.autograd._record_function_with_args_enter(name, *tensors)

@@ -147,6 +147,8 @@ def make_error(pages: Pages, me: int) -> Disagreement:
         hint = f"every rank must make the same number of steps: {UNEVEN_HINT}"
     elif trains != pages[me]["call"].startswith(TRAINING_CALLS):
         hint += f", none below `if comm.rank == 0:`; if some have fewer batches, {UNEVEN_HINT}"
+    if pages[other].get("step") is None:  # no DistributedOptimizer has counted any
+        hint = hint.replace("train within", "train within DDP's join() or")
     return Disagreement(f"{mine}, and rank {other} {doing} {describe_call(pages[other])}; {hint}")
 
 

@@ -119,7 +119,7 @@ class Ending:
         self._handlers = []  # that `catch` has installed
         self._is_implicit = False
         if self._run_dir and not launch.launched():
-            exit_record.begin(self._run_dir, comm.rank)
+            exit_record.begin(self._run_dir, comm.rank, comm.size == 1 or hasattr(comm, "mpi"))
         comm.control.ending = self
         if signals:
             self.catch(SIGNALS)
@@ -212,6 +212,8 @@ class Ending:
         """
         if self.comm.rank or not self._run_dir:
             return
+        if result is not None and outcome.state(self._run_dir) == outcome.DONE:
+            outcome.remove(self._run_dir, outcome.OUTCOME)  # of an earlier stage of the program
         if not launch.launched():
             exit_record.stops[self._run_dir] = result
             return

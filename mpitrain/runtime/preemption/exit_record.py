@@ -5,6 +5,7 @@ import os
 import sys
 import uuid
 from ctypes import c_char_p, c_int
+from functools import partial
 
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, Outcome
@@ -13,16 +14,19 @@ from mpitrain.utils.native import load_library
 stops: dict[str, Outcome | None] = {}  # by run directory: the stop that the program was told of
 
 
-def begin(run_dir: str, rank: int) -> None:
-    """Forget the outcome of an earlier start. Further calls do nothing. Local."""
+def begin(run_dir: str, rank: int, exits_last: bool) -> None:
+    """Forget the outcome of an earlier start. Further calls do nothing. Local.
+
+    exits_last: No rank's program outlasts this process, as MPI_Finalize ensures.
+    """
     if run_dir not in stops:
         stops[run_dir] = None
-        atexit.register(_record, run_dir, rank, os.getpid())
+        atexit.register(partial(_record, run_dir, rank, exits_last, os.getpid()))
         if rank == 0:
             outcome.remove(run_dir, outcome.OUTCOME)
 
 
-def _record(run_dir: str, rank: int, pid: int) -> None:
+def _record(run_dir: str, rank: int, exits_last: bool, pid: int) -> None:
     if pid != os.getpid():
         return
     if (error := getattr(sys, "last_value", None)) is not None:
@@ -34,7 +38,7 @@ def _record(run_dir: str, rank: int, pid: int) -> None:
     library, _ = load_library([("mt_write_at_exit", c_int, [c_char_p] * 4)])
     if library is not None:
         path = os.path.join(run_dir, outcome.OUTCOME)
-        success = outcome.following(run_dir, Outcome(DONE)).text if rank == 0 else ""
+        success = outcome.following(run_dir, Outcome(DONE)).text if exits_last and not rank else ""
         failure = outcome.following(run_dir, Outcome(FAILED, f"rank {rank} exited with an error"))
         arguments = path, f"{path}.{uuid.uuid4().hex}", success, failure.text
         library.mt_write_at_exit(*map(os.fsencode, arguments))

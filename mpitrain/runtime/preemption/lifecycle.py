@@ -17,6 +17,7 @@ FINISH = "finish"  # the program exits with 0 and has not acted on a request
 EARLY_EXIT = "early exit"  # it exits on request
 LOSS = "loss"  # of a rank, a node or the launcher
 EXCEPTION = "exception"
+EXIT_ERROR = "error at exit"  # that a rank reports, as of a background save
 NO_PROGRESS = "no progress"  # three starts have saved no new step
 RESTART = "automatic restart"  # a requeue, the next link of a chain, a successor
 SUBMISSION = "submission"  # a person starts the run
@@ -51,17 +52,22 @@ TRANSITIONS: dict[str, dict[str, str]] = {
     },
     REQUEUE: {
         STOP_REQUEST: STOP,
-        EXCEPTION: FAILED,
+        EXIT_ERROR: FAILED,
         NO_PROGRESS: STOP,
         RESTART: RUNNING,
         SUBMISSION: RUNNING,
     },
-    STOP: {EXCEPTION: FAILED, RESTART: STOP, SUBMISSION: RUNNING},
+    STOP: {EXIT_ERROR: FAILED, RESTART: STOP, SUBMISSION: RUNNING},
     FAILED: {RESTART: FAILED, SUBMISSION: RUNNING},
     DONE: {LOSS: REQUEUE, EXCEPTION: FAILED, RESTART: DONE, SUBMISSION: RUNNING},
 }
 # What has happened if a rank or the launcher reports an outcome. An early exit acts like a loss.
-EVENTS = {DONE: [FINISH], FAILED: [EXCEPTION], REQUEUE: [LOSS], STOP: [LOSS, STOP_REQUEST]}
+EVENTS = {
+    DONE: [FINISH],
+    FAILED: [EXCEPTION, EXIT_ERROR],
+    REQUEUE: [LOSS],
+    STOP: [LOSS, STOP_REQUEST],
+}
 
 
 def next_state(state: str, event: str) -> str:

@@ -65,6 +65,7 @@ def applies(template, state, event):
     """Return whether a template can meet this row at all."""
     return {
         life.PREEMPTION: template in SLURM,
+        life.EXIT_ERROR: False,  # a rank records it
         life.WARNING: template in (*SLURM, "lsf"),
         life.RESTART: template != "local",  # whose loop the other rows cover
         life.SUBMISSION: "chain" not in template,  # a link cannot tell that it is the first
@@ -202,6 +203,8 @@ def apply(event, run_dir):
     else:
         if event == life.EARLY_EXIT:
             outcome.write(run_dir, outcome.Outcome(life.REQUEUE, "as the ranks have seen it"))
+        if event == life.EXIT_ERROR:
+            outcome.record(run_dir, outcome.Outcome(life.FAILED))
         if event == life.NO_PROGRESS:
             (run_dir / outcome.STARTS).write_text("0\n0\n0\n")
         code = {life.LOSS: 137, life.NO_PROGRESS: 137, life.EXCEPTION: 1}.get(event, 0)

@@ -118,6 +118,7 @@ WARNED = "mt.should_stop(); signal.raise_signal(signal.SIGUSR1); mt.should_stop(
         ("mt.should_stop(); os._exit(3)", None),
         ("mt.Ending(Alone()).done(); 1 / 0", "failed"),
         (f"{WARNED}; sys.exit(75)", "requeue"),
+        (f"mt.Ending(Alone()).done(); {WARNED}; sys.exit(143)", "requeue"),
         (f"{WARNED}; sys.exit('the save has failed')", "failed"),
     ],
 )

@@ -135,3 +135,9 @@ def test_the_linear_search_agrees_with_the_wait_for_graph():
         assert find_deadlock(pages, len(pages)) == expected, pages
         partial += 0 < len(expected) < len(pages)
     assert partial > 50
+
+
+def test_a_rank_whose_other_thread_runs_is_stuck_only_if_it_waits_for_one_that_has_ended():
+    threaded = training() | {"runs": True}
+    assert not find_deadlock(ranks(threaded, in_barrier()), 2)
+    assert find_deadlock(ranks(threaded, ended() | {"runs": True, "ended": True}), 2) == {0, 1}

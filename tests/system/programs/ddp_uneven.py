@@ -1,4 +1,4 @@
-"""DDP whose rank 1 has a batch fewer: ddp_uneven.py BACKEND [WORD ...]. The code lists the words."""
+"""DDP whose rank 1 has a batch fewer: ddp_uneven.py BACKEND [OPTION ...]"""
 
 import sys
 import threading

@@ -1,0 +1,33 @@
+"""Decides when a checkpoint needs all ranks of torchrun, where `comm.ranks` finds only one."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from mpitrain.checkpoint import dtensors, per_rank
+from mpitrain.comm import ranks
+from mpitrain.comm.process_group import comm_of
+from mpitrain.runtime import launch
+
+
+def find(comm: Any, together: bool = False) -> Any:
+    """Return the ranks that the argument `comm` stands for. Collective over them.
+
+    together: All ranks of torchrun take part. Alone, each node could load another step.
+    """
+    if comm is None and together and launch.by_torchrun() and launch.torchrun_size() > 1:
+        comm = ranks.resolve(None) or comm_of()
+    return ranks.find(comm)
+
+
+def torch_size() -> int:
+    """Return the size of torch's default process group, 1 if there is none."""
+    return ranks.rank_and_size(ranks.default_group() or "self")[1]
+
+
+def own_rank() -> int:
+    return ranks.in_job()[0]
+
+
+def need_all(model: object, state: Mapping[str, object] | None) -> bool:
+    """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
+    return dtensors.is_sharded(model) or any(map(per_rank.is_collective, (state or {}).values()))
