@@ -119,7 +119,8 @@ class Ending:
         self._handlers = []  # that `catch` has installed
         self._is_implicit = False
         if self._run_dir and not launch.launched():
-            exit_record.begin(self._run_dir, comm.rank, comm.size == 1 or hasattr(comm, "mpi"))
+            is_single = launch.identity().size == launch.torchrun_size() == 1
+            exit_record.begin(self._run_dir, comm.rank, is_single or hasattr(comm, "mpi"))
         comm.control.ending = self
         if signals:
             self.catch(SIGNALS)
@@ -184,8 +185,8 @@ class Ending:
 
     def decide(self):
         """Return the Outcome for the strongest reason to stop that any rank has. Collective."""
-        own = max(map(BY_STRENGTH.index, self._reasons), default=0)
-        strongest = max(self.comm.all_gather_object(own))
+        reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
+        strongest = max(map(BY_STRENGTH.index, reasons), default=0)
         return self.comm.broadcast_object(self._outcome_of(strongest))
 
     def done(self):

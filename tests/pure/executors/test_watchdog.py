@@ -57,7 +57,10 @@ def page(rank, pid, call="all_reduce", calls=0, run=RUN, **rest):
 def waiting(tmp_path):
     """A function that returns what rank 0 of 3 is told, having waited for its first call."""
     engine = SimpleNamespace(
-        lanes=[], seat=SimpleNamespace(wanted=True, awaited=None), unlaned=None, timeout=5
+        lanes=[],
+        seat=SimpleNamespace(wanted=True, awaited=None, first_wait=lambda: (None, False)),
+        unlaned=None,
+        timeout=5,
     )
     lane = Lane(engine, None, "verbs", ranks=(0, 1, 2))
     engine.lanes.append(lane)
