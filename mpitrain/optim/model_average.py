@@ -184,8 +184,10 @@ class ModelAverage:
     def _holds_mean(self, name: str, tensor: Tensor) -> bool:
         if digest(memory_of(tensor)) == self._digests[name]:
             return True
-        known = self._sketches.get(name)
-        return known is not None and are_close(known, sketch(tensor.detach().flatten()))
+        if name not in self._sketches:
+            return False
+        tolerance = 4 * torch.finfo(tensor.dtype).eps
+        return are_close(self._sketches[name], sketch(tensor.detach().flatten()), tolerance)
 
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}

@@ -25,12 +25,13 @@ def sketch(flat: torch.Tensor) -> torch.Tensor:
     return torch.cat([flat.unfold(0, COLUMNS, COLUMNS).sum(0), flat[-COLUMNS:]])
 
 
-def are_close(first: torch.Tensor, second: torch.Tensor, tolerance: float = 0.0) -> bool:
+def are_close(first: torch.Tensor, second: torch.Tensor, tolerance: float) -> bool:
     """Return whether two sketches differ by no more than rounding, or `tolerance` of their mean."""
     if (first.shape, first.dtype) != (second.shape, second.dtype):
         return False
-    rounding, mean = 4 * torch.finfo(first.dtype).eps, first.abs().double().nan_to_num(0, 0).mean()
-    limit = max(rounding, tolerance) * float(mean.nan_to_num())
+    rounding = torch.finfo(first.dtype).eps
+    mean = first.abs().double().nan_to_num(posinf=0).mean().nan_to_num()  # 0 if it is empty
+    limit = max(rounding, tolerance) * float(mean)
     return torch.allclose(first, second, rtol=rounding, atol=limit, equal_nan=True)
 
 
