@@ -5,6 +5,7 @@ functions. The manual's page on torch.distributed says which program gets which 
 """
 
 import os
+import sys
 import warnings
 from collections.abc import Iterator
 from datetime import timedelta
@@ -77,7 +78,7 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
     try:
         yield from _connect(original, url, **options)
     finally:  # when `init_process_group` returns
-        if launch.by_mpi():
+        if launch.started_by_mpitrain() or "mpi4py.MPI" in sys.modules:
             from mpitrain.comm import gloo_exit
 
             gloo_exit.note_groups()

@@ -73,6 +73,9 @@ class Callback(TrainerCallback):
             return self._end_without_training(saved.record.get("metrics") if saved else None)
         finally:
             self._start, self._generators = Start({}), None
+            if self._monitor is not None:  # after an error; other ranks may be elsewhere
+                self._monitor.release()
+                self._monitor = None
         state = trainer.state
         # A callback that saves and stops, as at a time budget, expects the run to go on later.
         paused = self._saved_at == state.global_step < state.max_steps and not start.record["ended"]

@@ -81,7 +81,7 @@ def test_what_serves_again_is_awaited_without_the_deadline_of_the_last_wait():
     operation = Operation(Work(engine, engine.lanes[0], "test"), opened())
     advance, awaited = runner.advance, []
     runner.advance = lambda *args: awaited.append(engine.seat.awaited) or advance(*args)
-    for timeout in (PATIENCE, None):
+    for timeout in (seat.SHORT_WAIT, None):
         engine.submit(engine.lanes[0], operation).wait(timeout)
     assert awaited == [None, operation.work]
 

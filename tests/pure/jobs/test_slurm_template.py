@@ -108,7 +108,7 @@ def test_it_starts_as_many_ranks_as_slurm_gave(start, tmp_path):
     "outcome, code, expected",
     [
         ("done", 0, 0),
-        ("done", 1, 0),
+        ("done", 1, 1),  # unless the program has failed afterwards
         ("", 0, 0),  # on a full disk, or without the launcher
         ("stop", 76, 76),
         ("failed", 1, 1),
