@@ -653,6 +653,32 @@ def unusable_configurations_are_refused():
 
 
 @case
+def a_callback_that_changes_one_replica_is_noticed():
+    def change(_):
+        trainer.model.second.weight.data *= 1 + trainer.args.process_index
+
+    trainer = make("drift", At([1], change))
+    with mock.patch("mpitrain.optim.consistency.warn") as warn:
+        train(trainer, compressor="int8")
+    assert ("'second.weight' differs" in str(warn.call_args)) == (trainer.args.process_index < 2)
+
+
+class Merging(Model):
+    def train(self, mode=True):
+        self.first.weight.data += (self.training - mode) * self.second.weight.data.T.abs()
+        return super().train(mode)
+
+
+@case
+def weights_that_an_evaluation_merges_are_restored():
+    trainer = make("merging", eval_strategy="steps", eval_steps=2)
+    trainer.model.__class__ = Merging
+    trainer.model.first.requires_grad_(False)
+    train(trainer, **DILOCO)
+    torch.testing.assert_close(trainer.model.train().first.weight, Model().first.weight)
+
+
+@case
 def generated_programs_are_not_changed_by_evaluations_and_stops():
     assert not generated.run(FOLDER / "generated", ["trainer"], range(3))
 
