@@ -17,4 +17,4 @@ sed -nE 's/^ +([a-z0-9-]+)>=([0-9.]+)$/\1==\2/p' setup.cfg |
 "$python" -m mpitrain launch -n 4 --timeout 600 --no-tag-output -m pytest -q --with-mpi \
     tests/mpi/test_fsdp.py -m "not gloo_mesh"
 "$python" -m pytest -q -o faulthandler_timeout=600 -m "not rare" \
-    tests/system/test_{transformers,lightning_strategy}.py
+    tests/system/test_{transformers,lightning_strategy,stalls}.py

@@ -15,7 +15,8 @@ from mpitrain.runtime import cause, launch, mpi_lifecycle, records
 
 SECONDS = 3.0  # for collectives that are still in flight, and other exit handlers
 KEY, TAG = "mpitrain ended", 30002
-groups: weakref.WeakSet[Any] = weakref.WeakSet()  # a DDP model keeps even a destroyed one open
+# With their stores. A DDP model keeps even a destroyed group open.
+groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 _lock = threading.Lock()  # Python must not end while the thread is in torch
 
 
@@ -42,7 +43,7 @@ def name_ended_rank() -> None:
     if not cause.GLOO_CLOSED.search(repr(getattr(sys, "last_value", ""))):
         return
     note_groups()
-    for store in (group.get_group_store() for group in groups):
+    for store in groups.values():
         with suppress(RuntimeError):
             if store.check([KEY]):
                 text = cause.ENDED_EARLY.format(store.get(KEY).decode())
@@ -58,10 +59,10 @@ def _forget() -> None:
 
 def _disconnect() -> None:
     with _lock:
-        for group in groups:
+        for group, store in groups.items():
             if launch.launched():
                 records.ended(launch.launched(), launch.identity().rank)
             with suppress(RuntimeError):  # gloo has no abort, but closes all sockets at a timeout
-                group.get_group_store().set(KEY, str(launch.identity().rank))
+                store.set(KEY, str(launch.identity().rank))
                 tensor = sys.modules["torch"].zeros(1, device="cpu")
                 group.recv_anysource([tensor], TAG).wait(timedelta(milliseconds=1))

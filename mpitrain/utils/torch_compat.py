@@ -145,11 +145,13 @@ def had_process_group() -> bool:
     return dist.is_available() and getattr(dist.distributed_c10d, "_backend", None) is not None
 
 
-def gloo_groups() -> list[Any]:
-    """Return the process groups that send CPU tensors over gloo, and have not been destroyed."""
-    dist = torch.distributed
-    configs = dist.distributed_c10d._world.pg_backend_config if dist.is_available() else {}
-    return [group for group, config in configs.items() if "cpu:gloo" in config]
+def gloo_groups() -> dict[Any, Any]:
+    """Return the store of each process group that uses gloo and has not been destroyed."""
+    if not torch.distributed.is_available():
+        return {}
+    world = torch.distributed.distributed_c10d._world
+    configs = world.pg_backend_config.items()
+    return {group: world.pg_map[group][1] for group, config in configs if "cpu:gloo" in config}
 
 
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
