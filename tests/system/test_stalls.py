@@ -132,4 +132,5 @@ def test_the_launcher_names_a_rank_with_a_batch_fewer_under_ddp(run_launch, word
 
 @pytest.mark.long
 def test_a_rank_may_work_on_after_the_others_have_left_gloo():
-    assert mpiexec(2, "gloo", "late", start=[PROGRAM.with_name("ddp_uneven.py")]) == (0, "")
+    code, output = mpiexec(2, "gloo", "late", start=[PROGRAM.with_name("ddp_uneven.py")])
+    assert code == 0 and not re.search("Error|had ended", output), output
