@@ -236,6 +236,8 @@ class CallbackThread(HelperThread):
     def __init__(self) -> None:
         super().__init__(name="mpitrain futures", daemon=True)
         self.tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        # One entry for each wait: the next backward may wait before this thread has ended the last.
+        self._waits: list[None] = []
         self.start()
 
     def run(self) -> None:
@@ -247,10 +249,14 @@ class CallbackThread(HelperThread):
         task()
         self.idle = True
 
+    @property
+    def blocks_program(self) -> bool:
+        return bool(self._waits)
+
     def note_awaited(self) -> None:
         """Tell the watchdog that the program waits until the queued tasks are done."""
-        self.blocks_program = True
-        self.tasks.put(lambda: setattr(self, "blocks_program", False))
+        self._waits.append(None)
+        self.tasks.put(self._waits.pop)
 
 
 _callback_thread: list[CallbackThread] = []  # started for the first future

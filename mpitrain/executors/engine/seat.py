@@ -30,7 +30,11 @@ class HelperThread(threading.Thread):
     """A thread of ours that waits in the engine for the program, and starts nothing by itself."""
 
     idle = True
-    blocks_program = False  # whether the program waits for this thread, outside the engine
+
+    @property
+    def blocks_program(self):
+        """Whether the program waits for this thread, outside the engine."""
+        return False
 
 
 class Seat:

@@ -1,6 +1,7 @@
 """The backend for torch.distributed without ranks: when it offers itself, and its parts."""
 
 import pickle
+import queue
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -112,3 +113,18 @@ def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
 def test_adasum_of_parallel_gradients_is_their_mean_in_any_memory_format():
     gradient = torch.rand(2, 3, 4, 5).contiguous(memory_format=torch.channels_last)
     torch.testing.assert_close(negotiation._adasum([gradient, gradient]), gradient)
+
+
+def test_the_end_of_one_backward_does_not_hide_the_next_ones_wait():
+    thread, gate, seen = work.CallbackThread(), queue.SimpleQueue(), queue.SimpleQueue()
+
+    def report():
+        seen.put(thread.blocks_program)
+
+    thread.tasks.put(gate.get)  # the thread falls behind the program
+    for _ in range(2):
+        thread.tasks.put(report)
+        thread.note_awaited()
+    thread.tasks.put(report)
+    gate.put(None)
+    assert [seen.get(timeout=60) for _ in range(3)] == [True, True, False]
