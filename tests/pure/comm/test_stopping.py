@@ -124,13 +124,24 @@ WARNED = "mt.should_stop(); signal.raise_signal(signal.SIGUSR1); mt.should_stop(
 )
 @pytest.mark.skipif(not native.BUILT.exists(), reason="only the native library gets the exit code")
 def test_without_the_launcher_the_program_leaves_the_outcome(tmp_path, program, verdict):
+    assert outcome_without_launcher(tmp_path, program) == verdict
+
+
+@pytest.mark.parametrize("code, verdict", [("3", None), ("1 / 0", "failed")])
+def test_without_the_native_library_no_failure_counts_as_done(tmp_path, monkeypatch, code, verdict):
+    monkeypatch.setenv("MPITRAIN_NATIVE", str(tmp_path / "missing.so"))
+    assert outcome_without_launcher(tmp_path, f"mt.should_stop(); sys.exit({code})") == verdict
+
+
+def outcome_without_launcher(tmp_path, program):
     outcome.write(tmp_path, outcome.Outcome("done", "of an earlier start"))
     imports = "import os, signal, sys, mpitrain as mt; from mpitrain.comm.alone import Alone"
     environ = {name: value for name, value in os.environ.items() if name != "MPITRAIN_LAUNCH"}
     command = [sys.executable, "-c", f"{imports}; {program}"]
     subprocess.run(command, env=environ, timeout=60, check=False)
     left = outcome.read(tmp_path)
-    assert (left and left.verdict) == verdict and "earlier" not in str(left)
+    assert "earlier" not in str(left)
+    return left and left.verdict
 
 
 def test_it_follows_the_programs_own_ending():
