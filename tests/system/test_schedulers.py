@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import time
+from contextlib import suppress
 
 import pytest
 from launched import until
@@ -15,7 +16,8 @@ pytestmark = [pytest.mark.exits, pytest.mark.long]
 
 def send(pids, number):
     for pid in pids:
-        os.kill(pid, number)
+        with suppress(ProcessLookupError):  # it may have ended with one that was killed before
+            os.kill(pid, number)
 
 
 def wait_for_ranks(launched, text):
