@@ -39,10 +39,10 @@ _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 # and where they have compared something: named last is the one that differs from most; see
 # `replicas.compare` and `executors.watchdog.blame`
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
-# a rank can see that a process of its node is dying before the launcher does
 ENDED_EARLY = ("rank {} had ended its program; every rank must make the same number of steps and "
                "collective calls")
 GLOO_CLOSED = re.compile(r"gloo.*(by peer|Broken pipe)")
+# a rank can see that a process of its node is dying before the launcher does
 _GONE = re.compile(r"\brank (\d+)'s process is gone")
 # whom a rank has waited for in vain: see `executors.watchdog.blame` and `comm.roll_call`
 _MISSING = (
