@@ -165,6 +165,16 @@ class GroupLane:
         return start_swap(self._caller, self.lane, span_of(flat, "swap"), to,
                           to if source is None else source, flat[half:], what)
 
+    @property
+    def direct(self):
+        """See `utils.protocols.NcclChannel`."""
+        return self._caller.engine.nccl.channel(self.lane.ranks)
+
+    def enqueue(self, function, tensors, what):
+        """See `utils.protocols.NcclChannel`. The thread that drives the engine calls `function`."""
+        spans = [span_of(tensor, what) for tensor in tensors]
+        return self._caller.enqueue(self.lane, function, spans, what)
+
     def _start(self, collective, flat, op, algorithm, what, root=0, bounds=None):
         span = span_of(flat, collective)
         return self._caller.start(self.lane, collective, span, op, algorithm, root=root,

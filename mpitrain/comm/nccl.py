@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from mpitrain.comm import rendezvous
 from mpitrain.comm.nccl_collectives import DTYPES, NcclCollectives
+from mpitrain.comm.process_group import Channel
 from mpitrain.errors import Error, PeerFailed, UsageError
 from mpitrain.executors.devices.launch_order import LaunchOrder, NcclCall, NcclOperation
 from mpitrain.executors.engine.lane import failure
@@ -58,6 +59,11 @@ class Nccl:
         """Describe a call of a method of `NcclCollectives`."""
         digest = hash((arguments.get("root", 0), arguments.get("bounds", ()))) % (1 << 62)
         return NcclCall(partial(getattr(NcclCollectives, collective), **arguments), digest)
+
+    def channel(self, ranks: tuple[int, ...]) -> Channel:
+        """Return a channel that calls NCCL at once, for use inside an operation's launch."""
+        place = ranks.index(self._rank), len(ranks)
+        return Channel(*place, lambda x: self._group_of(ranks).group, "cuda", nccl=True)
 
     def check_device(self, x: torch.Tensor, what: str) -> None:
         if x.device != self._device:
@@ -129,8 +135,7 @@ class Nccl:
             deadline = threading.Timer(ABORT_SECONDS, exit_hooks.fail, (cause, self._rank))
             with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread at exit
                 deadline.start()
-            for collectives in list(self._groups.values()):
-                collectives.group.abort()
+            torch_compat.abort_nccl_groups([each.group for each in self._groups.copy().values()])
             if fatal:
                 exit_hooks.fail(cause, self._rank)
             with engine._lock:

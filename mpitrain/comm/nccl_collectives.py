@@ -17,8 +17,8 @@ from mpitrain.comm.process_group import Channel
 
 Bounds = tuple[int, ...]
 DTYPES = {"float64", "float32", "float16", "bfloat16", "int64", "int32", "int8", "uint8"}
-# AVG divides before it adds, so a 16-bit mean does not overflow.
-OPS = {"sum": "SUM", "mean": "AVG", "max": "MAX", "min": "MIN", "prod": "PRODUCT"}
+# A mean divides first, so that 16 bits do not overflow. AVG would rule out NVLink SHARP.
+OPS = {"sum": "SUM", "mean": "SUM", "max": "MAX", "min": "MIN", "prod": "PRODUCT"}
 MAX_PADDING = 1.5  # padded length / length; beyond it each chunk is a collective of its own
 
 
@@ -27,12 +27,14 @@ class NcclCollectives:
 
     def __init__(self, group: Any) -> None:
         self.group, self._rank, self._size = group, group.rank(), group.size()
-        self._channel = Channel(self._rank, self._size, lambda x: group)
+        self._channel = Channel(self._rank, self._size, lambda x: group, "cuda", nccl=True)
 
     def all_reduce(self, flat: Tensor, op: str) -> None:
-        dist.all_reduce(flat, _reduce_op(op), self.group)
+        dist.all_reduce(flat.div_(self._size) if op == "mean" else flat, _reduce_op(op), self.group)
 
     def reduce(self, flat: Tensor, op: str, root: int = 0) -> None:
+        if op == "mean":  # the other ranks keep their values
+            flat = flat.div_(self._size) if root == self._rank else flat / self._size
         dist.reduce(flat, None, _reduce_op(op), self.group, group_dst=root)
 
     def broadcast(self, flat: Tensor, root: int = 0) -> None:
@@ -54,7 +56,8 @@ class NcclCollectives:
         for chunks, copies in _blocks(flat, rows, bounds) if padded else ():
             copies.copy_(chunks)
         scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-        scatter(rows[self._rank], rows.view(-1), _reduce_op(op), self.group)
+        terms = rows / self._size if op == "mean" else rows
+        scatter(rows[self._rank], terms.view(-1), _reduce_op(op), self.group)
         if padded:
             own = flat[bounds[self._rank] : bounds[self._rank + 1]]
             own.copy_(rows[self._rank, : own.numel()])

@@ -8,11 +8,12 @@ decisions, and issues the same collectives, on all ranks whatever the timing.
 from __future__ import annotations
 
 import contextlib
+import secrets
 import socket
 import time
 import weakref
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -26,7 +27,9 @@ from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
+from mpitrain.runtime import launch
 from mpitrain.utils import torch_compat
+from mpitrain.utils.protocols import Bounds
 from mpitrain.utils.user_code import warn
 
 T = TypeVar("T")
@@ -60,11 +63,12 @@ class ProcessGroupComm:
 
     single_queue = True  # all channels share one order, and make progress only in waits
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: Any, try_gloo: bool = True) -> None:
         self._group = weakref.ref(group)  # destroy_process_group() must be able to free it
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         self.timeout = config.environment().timeout
-        hosts = self.all_gather_object(socket.gethostname())
+        # Containers on different nodes may have the same host name.
+        hosts = self.all_gather_object((socket.gethostname(), launch.torchrun_node()))
         numbers = {host: number for number, host in enumerate(dict.fromkeys(hosts))}
         self.nodes = tuple(numbers[host] for host in hosts)
         self.node, self.node_count = self.nodes[self.rank], len(numbers)
@@ -72,11 +76,13 @@ class ProcessGroupComm:
         self.local_rank = self.nodes[: self.rank].count(self.node)
         backends = dist.get_backend_config(group)  # such as "cpu:gloo,cuda:nccl"
         self._gloo: Any = None
-        if backends == "cuda:nccl" and self.size > 1:
+        if backends == "cuda:nccl" and self.size > 1 and try_gloo:
             self._connect_gloo()
         host = "cpu" if self._gloo or "cpu:" in backends else backends.partition(":")[0]
-        self._channel = Channel(self.rank, self.size, self._group_of, host)
+        self._channel = Channel(self.rank, self.size, self._group_of, host, "nccl" in backends)
         self.device_backend = "nccl" if "nccl" in backends else backends
+        # torch's MPI backend creates a group only if all ranks of the job ask for it.
+        self.can_split = dist.get_backend(group) != "mpi" or self.size == dist.get_world_size()
         place = self.rank, self.size
         self.control = Control(self._channel, [], config.environment().run_dir, place)
 
@@ -106,6 +112,10 @@ class ProcessGroupComm:
             raise UsageError("the process group has been destroyed")
         return group
 
+    @property
+    def reproducible(self) -> bool:
+        return world.is_initialized() and bool(world.current().reproducible)
+
     def all_reduce(self, x: T, op: str = "sum") -> T:
         self._channel.all_reduce(x, op).wait(block=True)
         return x
@@ -134,16 +144,18 @@ class ProcessGroupComm:
         self.all_reduce(torch.zeros(1, device="cpu"))
 
     def split(self, color: int | None, key: int = 0) -> Any:
-        """Return the ranks with the same `color`, in their order here. Collective."""
+        """Return the ranks with the same `color`, in their order here.
+
+        Collective in this group only. The ranks without a color get a group too, because torch
+        derives some names from the number of groups. The default group's end destroys them all.
+        """
+        if not self.can_split:
+            raise UsageError("between='nodes' cannot split a subgroup of 'mpi': use 'mpitrain'")
+        colors, tokens = zip(*self.all_gather_object((color, secrets.token_hex(8))), strict=True)
         ranks = dist.get_process_group_ranks(self.group)
-        if len(ranks) != dist.get_world_size():  # all ranks of the job must call new_group
-            raise UsageError("between='nodes' needs a process group that contains all ranks")
-        members: dict[int | None, list[int]] = {}
-        for rank, other in zip(ranks, self.all_gather_object(color), strict=True):
-            members.setdefault(other, []).append(rank)
-        backend = dist.get_backend(self.group)
-        groups = {other: dist.new_group(part, backend=backend) for other, part in members.items()}
-        return None if color is None else comm_of(groups[color])
+        members = [rank for rank, other in zip(ranks, colors, strict=True) if other == color]
+        group = torch_compat.subgroup(self.group, members, f"mpitrain-{tokens[0]}-{color}")
+        return None if color is None else ProcessGroupComm(group, try_gloo=self._gloo is not None)
 
     def lane(self, name: str, bulk: bool = False) -> Channel:
         return self._channel
@@ -160,16 +172,29 @@ class ProcessGroupComm:
 
 
 class Channel:
-    """The collectives of `utils.protocols.Channel`, without `bounds`: chunks are even.
+    """The collectives of `utils.protocols.Channel`.
 
     group_of(x) returns the process group for a tensor. CPU tensors are sent from the device `host`.
     """
 
     def __init__(
-        self, rank: int, size: int, group_of: Callable[[Tensor], Any], host: str = "cpu"
+        self, rank: int, size: int, group_of: Callable[[Tensor], Any], host: str, nccl: bool
     ) -> None:
-        self.lane, self.waited = self, 0.0
+        self.lane = self.direct = self
+        self.waited, self._nccl = 0.0, nccl
         self._rank, self._size, self._group_of, self._host = rank, size, group_of, host
+
+    def enqueue(self, function: Callable[[], None], tensors: Sequence[Tensor], what: str) -> Work:
+        """See `utils.protocols.NcclChannel`. It calls `function` at once."""
+        stream = _side_stream(tensors[0].device)
+        stream.wait_stream(torch.cuda.current_stream(stream.device))
+        for tensor in tensors:
+            tensor.record_stream(stream)
+        with torch.cuda.stream(stream):
+            function()
+        event = stream.record_event()
+        done = SimpleNamespace(wait=lambda: event.wait(torch.cuda.current_stream(stream.device)))
+        return Work(self, done, tensors[0], tensors[0])
 
     def bind(self, collective: str, flat: Tensor, *args: Any, **options: Any) -> SimpleNamespace:
         return SimpleNamespace(start=partial(getattr(self, collective), flat, *args, **options))
@@ -186,26 +211,36 @@ class Channel:
         work = dist.broadcast(_bytes(x), None, self._group_of(x), async_op=True, group_src=root)
         return Work(self, work, x, flat)
 
-    def reduce_scatter(self, flat: Tensor, op: str = "mean", what: str | None = None) -> Work:
-        """Blocking. It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
-        (own, sizes), size = self._chunks(flat), self._size
+    def reduce_scatter(
+        self, flat: Tensor, op: str = "mean", what: str | None = None, bounds: Bounds = None
+    ) -> Work:
+        """It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
+        (own, sizes), size = self._chunks(flat, bounds), self._size
         rows = flat.new_empty(size, own.numel())
         work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
-        work.wait()
-        {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
+        work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
         work.value = flat
         return work
 
-    def _chunks(self, flat: Tensor) -> tuple[Tensor, list[int]]:
+    def _chunks(self, flat: Tensor, bounds: Bounds) -> tuple[Tensor, list[int]]:
         """Return this rank's chunk, and the bytes of each rank's."""
-        bounds, rank = chunk_bounds(flat.numel(), self._size), self._rank
+        bounds, rank = bounds or chunk_bounds(flat.numel(), self._size), self._rank
         sizes = [(hi - lo) * flat.element_size() for lo, hi in pairwise(bounds)]
         return flat[bounds[rank] : bounds[rank + 1]], sizes
 
-    def all_gather(self, flat: Tensor, what: str | None = None) -> Work:
-        if flat.numel() % (size := self._size):  # torch gathers only chunks of one length
-            own, sizes = self._chunks(flat)
+    def all_gather(self, flat: Tensor, what: str | None = None, bounds: Bounds = None) -> Work:
+        if bounds is None and flat.numel() % self._size == 0:
+            return self._all_gather_even(flat)
+        (own, sizes), size = self._chunks(flat, bounds), self._size
+        if len(set(sizes)) == 1:
+            return self._all_gather_even(flat)
+        if not (self._nccl and flat.is_cuda):  # only NCCL gathers chunks of several lengths
             return self.all_to_all_into(flat, own.repeat(size), sizes, [own.nbytes] * size)
+        chunks = list(_bytes(flat).split(sizes))
+        work = dist.all_gather(chunks, chunks[self._rank], self._group_of(flat), async_op=True)
+        return Work(self, work, flat, flat)
+
+    def _all_gather_even(self, flat: Tensor) -> Work:
         x = self._stage(flat)
         own = _bytes(x).view(self._size, -1)[self._rank]
         gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -241,6 +276,12 @@ class Channel:
         return x.to(self._host) if x.is_cpu else x
 
 
+@cache
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return one stream for all channels, because the allocator keeps memory for each stream."""
+    return torch.cuda.Stream(device, priority=-1)  # the link waits for these short kernels
+
+
 def _bytes(x: Tensor) -> Tensor:
     """View `x` as bytes, because backends differ in the dtypes that they accept."""
     flat = x.as_strided((1,), (1,)) if x.numel() == 1 else x.view(-1)  # it may have any stride
@@ -254,6 +295,7 @@ class Work:
 
     def __init__(self, channel: Channel, work: Any, staged: Tensor, target: Tensor) -> None:
         self.value, self.ended = target, False
+        self.finish: Callable[[], object] = lambda: None  # the local part of the collective
         self._channel, self._work, self._staged, self._target = channel, work, staged, target
 
     def done(self) -> bool:
@@ -272,6 +314,7 @@ class Work:
         self._work.wait()
         if self._staged is not self._target:
             self._target.copy_(self._staged)
+        self.finish()
         self.ended, self._work = True, None
 
     def result(self) -> Tensor:

@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -60,12 +60,23 @@ class Hierarchy:
     local_rank: int
     local_size: int
     shards: int
-    scatter_channel: Channel
-    gather_channel: Channel
+    scatter_channel: Any
+    gather_channel: Any
     cross_channels: Sequence[Any]  # one per phase; each is None on a rank without a shard
-    # Whether an exchange waits for step 1 when it begins. In backward that could deadlock with a
-    # batch norm; between local steps it is needed, because nothing would start step 2 in time.
+    # Whether an exchange waits for step 1 when it begins, because nothing would start step 2 in
+    # time: between local steps, and on a torch process group. With channels that have no common
+    # order, such a wait in backward could deadlock with a batch norm.
     blocking: bool = False
+
+    @cached_property
+    def direct(self) -> "Hierarchy":
+        """The same on the channels for `run_whole`."""
+        return replace(
+            self,
+            scatter_channel=self.scatter_channel.direct,
+            gather_channel=self.gather_channel.direct,
+            cross_channels=[channel and channel.direct for channel in self.cross_channels],
+        )
 
     def exchange(
         self,
@@ -85,7 +96,8 @@ class Hierarchy:
                 flush_residual(values[begin:end], *outside, ctx.scale)
         shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
         scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
-        yield Phase(scatter, values.nbytes - shard.nbytes, within_node=True, blocking=self.blocking)
+        sent = values.nbytes - shard.nbytes
+        yield self._within_node(scatter, sent)._replace(blocking=self.blocking)
         steps = None
         if own_segments:
             own_spans = spans and _slice(spans, lo, hi)
@@ -93,7 +105,10 @@ class Hierarchy:
             steps = self._between_nodes(compressor, shard, own_spans, own_segments, ctx, feedback)
         yield from self._route(steps)
         gather = partial(self.gather_channel.all_gather, values, bounds=bounds)
-        yield Phase(gather, shard.nbytes * (self.local_size - 1), within_node=True)
+        yield self._within_node(gather, shard.nbytes * (self.local_size - 1))
+
+    def _within_node(self, start: Callable[..., Any], sent: int) -> Phase:
+        return Phase(start, sent, within_node=True) if self.local_size > 1 else IDLE
 
     def _between_nodes(
         self,
@@ -128,7 +143,7 @@ class Hierarchy:
                 request = steps.send(reply)  # type: ignore[arg-type]
             except StopIteration:
                 break
-            reply = yield phase_of(request, next(channels), self.node_count)
+            reply = yield phase_of(request, next(channels), self.node_count)._replace(route="nodes")
         for _ in channels:
             yield IDLE
 
@@ -158,6 +173,7 @@ def open_hierarchy(
         scatter_channel=open_channel("node reduce-scatter", node_comm, bulk=True),
         gather_channel=open_channel("node all-gather", node_comm, bulk=True),
         cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
+        blocking=getattr(comm, "single_queue", False),
     )
 
 

@@ -5,17 +5,23 @@ the same on all ranks, so collectives match without negotiation, and one bucket'
 overlaps the next bucket's first. The computation between phases runs on the training thread,
 whenever it launches another bucket, polls or waits.
 
+The host runs ahead of a GPU, and sees no phase complete there during backward. Over NCCL,
+`run_whole` therefore enqueues all phases at once, and only the stream waits between them.
+
 An exchange among subgroups of the ranks yields each `Phase` with a channel of its own.
 """
 
 import time
 from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
+import torch
+
 from mpitrain.compressors.protocol import Request
-from mpitrain.compressors.stats import Meter
+from mpitrain.compressors.stats import Meter, Route
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
 
@@ -26,6 +32,7 @@ class Phase(NamedTuple):
     sent: float = 0.0  # bytes that this rank sends
     within_node: bool = False
     blocking: bool = False  # whether to wait for it and launch the next phase at once
+    route: Route = "all"
 
 
 class _NoWork:
@@ -34,6 +41,8 @@ class _NoWork:
 
     def wait(self, timeout: float | None = None, block: bool = False) -> None:
         """Return at once."""
+
+    complete = wait
 
     def result(self) -> None:
         """There is none."""
@@ -48,12 +57,33 @@ def phase_of(request: Request, channel: Channel, size: int) -> Phase:
     collective, message, peer = request
     start, to_others = getattr(channel, collective), (size - 1) / size * message.nbytes
     if collective == "all_reduce":
-        return Phase(partial(start, message, op="mean"), 2 * to_others)
+        return Phase(partial(start, message, op="mean"), 2 * to_others, route="ring")
     if collective == "swap":
-        return Phase(partial(start, message, peer), message.nbytes // 2)
+        return Phase(partial(start, message, peer), message.nbytes // 2, route=peer)
     if collective == "broadcast":
-        return Phase(partial(start, message, peer), to_others)
-    return Phase(partial(start, message.view(-1)), to_others)
+        return Phase(partial(start, message, peer), to_others, route="ring")
+    route: Route = "all" if collective == "all_to_all" else "ring"
+    return Phase(partial(start, message.view(-1)), to_others, route=route)
+
+
+def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str) -> None:
+    """Enqueue all phases on the current stream. The channels must be `NcclChannel.direct` ones."""
+    reply = None
+    # Any thread may get here, and its modes must change neither results nor compressor state.
+    no_autocast = torch.autocast("cuda", enabled=False)
+    with torch.inference_mode(False), torch.no_grad(), no_autocast, suppress(StopIteration):
+        while True:
+            start = time.perf_counter()
+            try:
+                phase = steps.send(reply)
+            finally:
+                meter.seconds += time.perf_counter() - start
+            if isinstance(phase, Request):
+                phase = phase_of(phase, channel, meter.size)
+            meter.message(phase.sent, phase.within_node, phase.route)
+            work = phase.start(what=what)
+            work.complete()
+            reply = work.result()
 
 
 class ExchangeWork:
@@ -91,12 +121,20 @@ class Pipeline:
 
     With `lockstep`, later phases start only in a wait or in `next_phase`. Exchanges that may be in
     flight at program exit need this: a phase that only some ranks have started would never end.
+    With `single_queue`, channels share their order, so not even an `IDLE` phase may end early.
     """
 
-    def __init__(self, channels: Sequence[Channel], meter: Meter, lockstep: bool = False) -> None:
+    def __init__(
+        self,
+        channels: Sequence[Channel],
+        meter: Meter,
+        lockstep: bool = False,
+        single_queue: bool = False,
+    ) -> None:
         self._channels = channels
         self._meter = meter
         self._lockstep = lockstep
+        self._single_queue = single_queue
         self._in_flight: list[ExchangeWork] = []
 
     def begin(self, steps: Steps, what: str, metered: bool = True) -> ExchangeWork:
@@ -110,7 +148,7 @@ class Pipeline:
 
     def advance(self) -> None:
         """Make all progress that is possible without waiting."""
-        progressed = True
+        progressed = not self._single_queue
         while progressed:
             progressed, limit = False, inf  # no exchange overtakes an earlier one
             for exchange in list(self._in_flight):
@@ -133,7 +171,7 @@ class Pipeline:
                 earliest = min(self._in_flight, key=lambda other: other.phase)
                 wait_for_transfer(earliest.work, timeout, block)
                 # If only the stream waits, do not spin: each further wait would be queued on it.
-                if not earliest.work.done():
+                if self._single_queue or not earliest.work.done():
                     self._launch_next(earliest)
 
     def wait_all(self) -> None:
@@ -151,7 +189,7 @@ class Pipeline:
         if isinstance(request, Request):
             request = phase_of(request, self._channels[exchange.phase], self._meter.size)
         if exchange.metered:
-            self._meter.message(request.sent, request.within_node)
+            self._meter.message(request.sent, request.within_node, request.route)
         exchange.work = request.start(what=exchange.what)
         if request.blocking:
             exchange.work.wait(block=True)

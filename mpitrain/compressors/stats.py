@@ -1,27 +1,41 @@
 """Counts the bytes that an optimizer sends, and what dense gradients would have needed."""
 
+from collections.abc import Sequence
+from typing import Literal
+
 from mpitrain.utils.traffic import Traffic
 
 __all__ = ["Meter", "Traffic"]
 
+# Where a message goes: to one rank, to all ranks alike, around a ring, or only to other nodes.
+Route = int | Literal["all", "ring", "nodes"]
+
 
 class Meter:
-    """Accumulates the counts for `Traffic` on one of `size` ranks."""
+    """Accumulates the counts for `Traffic` on one of `size` ranks, which are on `nodes`."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, nodes: Sequence[int] = (), rank: int = 0) -> None:
         self.size = size
-        self.sent = self.dense = self.seconds = self.within_node = 0.0
+        self.sent = self.dense = self.seconds = self.within_node = self.off_node = 0.0
         self.skipped = 0
         self._share = (size - 1) / size  # a rank does not send its own chunk
+        remote = [node != nodes[rank] for node in nodes] or [False] * size
+        self.off_node_shares: dict[Route, float] = {
+            "all": sum(remote) / max(1, size - 1),
+            "ring": any(remote) / remote.count(False),  # it leaves each node once
+            "nodes": 1.0,
+        }
+        self.off_node_shares.update(enumerate(remote))
 
     def send(self, nbytes: int, times: int) -> None:
         """Count a collective. `times` is 2 for an all-reduce and 1 for either half of it."""
-        self.sent += times * self._share * nbytes
+        self.message(times * self._share * nbytes, route="ring")
 
-    def message(self, nbytes: float, within_node: bool = False) -> None:
+    def message(self, nbytes: float, within_node: bool = False, route: Route = "all") -> None:
         """Count bytes that this rank sends."""
         self.sent += nbytes
         self.within_node += nbytes * within_node
+        self.off_node += 0 if within_node else nbytes * self.off_node_shares[route]
 
     def step(self, nbytes: int) -> None:
         """Count the dense all-reduce that a step with `nbytes` of gradients would need."""

@@ -567,7 +567,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if (parts := self._coordinator) is None:
             return self._last_traffic
         own = parts.strategy.traffic
-        return own._replace(sent=own.sent + own.dense) if parts.double_reduction.found else own
+        if not parts.double_reduction.found:
+            return own
+        off_node = own.off_node + parts.strategy.dense_off_node
+        return own._replace(sent=own.sent + own.dense, off_node=off_node)
 
     @property
     def layout(self) -> dict[str, Any]:

@@ -82,7 +82,8 @@ class Strategy:
         self._mpi_only = options["algorithm"] != "auto" or not traits.waits_for_all_ranks
         self.channel.lane.mpi_only = self._mpi_only
         has_nccl = self.on_device and getattr(comm, "device_backend", "mpi") == "nccl"
-        self.over_nccl = has_nccl and (getattr(comm, "single_queue", False) or not self._mpi_only)
+        self._single_queue = getattr(comm, "single_queue", False)
+        self.over_nccl = has_nccl and (self._single_queue or not self._mpi_only)
         flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
         dense = BSP(self.channel, options["algorithm"], flags)
         self.flags_channel = dense.flags  # for host tensors, which must not wait for a device
@@ -90,7 +91,7 @@ class Strategy:
         self.buffers = self._model_buffers = Buffers(model, options["buffers"], self.channel)
         self.rounds: Rounds = EveryStep()
         self.codecs: dict[int, Compressor] = {}  # by parameter index
-        self._meter = Meter(comm.size)
+        self._meter = Meter(comm.size, comm.nodes, comm.rank)
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
         # Not a method, through which `cleanup` would keep this object and the model alive.
         self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
@@ -171,11 +172,12 @@ class Strategy:
         phases = max_phases([self._own_codec] if self._own_codec else codecs, comm.size)
         channels = [self._open_channel(f"messages {phase + 1}") for phase in range(phases)]
         self._dense = dense  # over all ranks
-        self._pipeline = Pipeline(channels, self._meter, lockstep=synchronizer is not None)
+        lockstep = synchronizer is not None
+        self._pipeline = Pipeline(channels, self._meter, lockstep, self._single_queue)
         if comm.size > 1 and not self.between_nodes:
             self.transport = self._new_transport(self._loss_scale, self._hierarchy)
             self.state.register("gradients", self.transport.residuals)
-        if self._hierarchy is not None and synchronizer is None:
+        if self._hierarchy is not None and not (lockstep or self._single_queue):
             self._poll_in_backward()
         if synchronizer is not None:
             tools = Tools(
@@ -224,6 +226,10 @@ class Strategy:
             self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy
         )
         transport.residuals.in_place = bool(self._dtensors)  # a sharded model is short of memory
+        if self.over_nccl:  # a process group runs the exchange in the caller's thread
+            codecs = filter(None, (*self.codecs.values(), self._own_codec))
+            safe = all(compressors.traits_of(codec).thread_safe for codec in codecs)
+            transport.side_stream = self._single_queue or safe
         return transport
 
     def _lend_transport(self) -> CompressedTransport:
@@ -265,7 +271,7 @@ class Strategy:
         Polling cannot start later phases there, because their order would differ between ranks.
         All exchanges but the newest advance by one phase instead, which keeps the link busy.
         """
-        if self.stateful and getattr(self._comm, "single_queue", False):
+        if self.stateful and self._single_queue:
             self._pipeline.next_phase(skip_newest=True)
 
     def before_step(self, closure: Any, reduced: Callable[[], bool]) -> Any:
@@ -334,15 +340,23 @@ class Strategy:
     def nbytes(self) -> tuple[int, int]:
         """The bytes sent, and those of dense gradients. Cheap, unlike `traffic`."""
         meter = self._meter
-        sent = meter.sent if self.state.parts or self.rounds.local else meter.dense
-        return int(sent), int(meter.dense)
+        return int(meter.sent if self._counts_messages else meter.dense), int(meter.dense)
+
+    @property
+    def _counts_messages(self) -> bool:
+        return bool(self.state.parts or self.rounds.local)
+
+    @property
+    def dense_off_node(self) -> int:
+        return int(self._meter.dense * self._meter.off_node_shares["ring"])
 
     @property
     def traffic(self) -> Traffic:
         meter, rounds = self._meter, self.rounds
         residual = self.state.residual_norm()
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
-        counts = late, int(meter.within_node), meter.skipped
+        off_node = meter.off_node if self._counts_messages else self.dense_off_node
+        counts = late, int(meter.within_node), meter.skipped, int(off_node)
         return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts)
 
     def drain(self) -> None:
@@ -377,7 +391,7 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
         1 < comm.node_count < comm.size
         and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
         and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
-        and not getattr(comm, "single_queue", False)  # we would have to create process groups
+        and getattr(comm, "can_split", True)
         and traits_of(options["synchronizer"]).supports_hierarchy
     )
 

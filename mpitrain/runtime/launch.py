@@ -486,6 +486,11 @@ def torchrun_size(variables=os.environ):
     return _count(variables.get("WORLD_SIZE")) or 1
 
 
+def torchrun_node(variables=os.environ):
+    """Return torchrun's number of this node, as text, or None without torchrun."""
+    return variables.get("GROUP_RANK")
+
+
 def by_mpi(variables=os.environ):
     """Say whether MPI can bring this process together with the others of its job. Local.
 

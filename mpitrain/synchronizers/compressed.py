@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -32,18 +32,26 @@ from mpitrain.compressors.exchange import (
     mean_compressor,
     reduce_scatter,
 )
-from mpitrain.compressors.hierarchical import Hierarchy, node_split
-from mpitrain.compressors.pipeline import Pipeline, Steps
+from mpitrain.compressors.hierarchical import Hierarchy, Spans, node_split
+from mpitrain.compressors.pipeline import Pipeline, Steps, run_whole
 from mpitrain.compressors.protocol import traits_of
 from mpitrain.compressors.rows import longest_chunk
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, Slot
 from mpitrain.synchronizers.bsp import BSP
-from mpitrain.utils.protocols import Work, wait_for_transfer
+from mpitrain.utils.protocols import NcclChannel, Work, wait_for_transfer
 
 PROBE_STEP = 1 << 30  # the step number of a timing probe: after every warm-up
 MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as the longest
+
+
+class BucketState(NamedTuple):
+    """What an exchange needs of its step, which may be over before the exchange runs."""
+
+    spans: Spans | None  # None without error feedback
+    segments: Sequence[Segment]
+    context: RankContext
 
 
 @renamed_members("kept=residuals turn=next_phase level=clear_rounding_errors")
@@ -66,6 +74,7 @@ class CompressedTransport:
     ) -> None:
         self.algorithm = dense.algorithm
         self.residuals = ResidualBuffer(has_feedback)
+        self.side_stream = False  # whether NCCL runs each exchange of GPU tensors as a whole
         self._dense, self._pipeline, self._context = dense, pipeline, context
         self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
         self._feedback, self._chunks = ErrorFeedback(), ChunkGather(context)
@@ -93,12 +102,12 @@ class CompressedTransport:
             wait_for_transfer(part.work)
         if probe:
             return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
-        return self._pipeline.begin(self._reduce(compressor, part), part.what)
+        return self._launch(compressor, part, part.span)
 
     def start_on(self, part: Part, values: torch.Tensor) -> Work:
         compressor: Any = bucket_compressor(part)
         if is_active(compressor):
-            return self._pipeline.begin(self._reduce(compressor, part, span=values), part.what)
+            return self._launch(compressor, part, values)
         self._meter.send(values.nbytes, 2)
         return self._dense.start_on(part, values)
 
@@ -107,7 +116,8 @@ class CompressedTransport:
         compressor = bucket_compressor(part)
         if compressor is None:
             return self._pipeline.begin(wrap(dense(part.span, None)), part.what)
-        return self._pipeline.begin(wrap(self._reduce(compressor, part)), part.what)
+        steps = self._reduce(compressor, part.span, self._state(compressor, part), self._hierarchy)
+        return self._pipeline.begin(wrap(steps), part.what)
 
     def scatter(self, part: Part) -> Work:
         if part.bucket is None:
@@ -121,7 +131,8 @@ class CompressedTransport:
         if part.work is not None:
             wait_for_transfer(part.work)
         exchange = partial(reduce_scatter, bounds=part.bounds)
-        return self._pipeline.begin(self._reduce(compressor, part, exchange), part.what)
+        steps = self._reduce(compressor, part.span, self._state(compressor, part), None, exchange)
+        return self._pipeline.begin(steps, part.what)
 
     def hold(self, parts: Sequence[Part]) -> None:
         self._chunks.hold(parts)
@@ -156,7 +167,8 @@ class CompressedTransport:
     def _probe(self, compressor: Compressor, part: Part) -> Steps:
         count, context = part.span.numel(), self._context._replace(turn=PROBE_STEP)
         rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
-        return self._exchange(compressor, part.span, None, [Segment(0, count, rows)], context)
+        state = BucketState(None, [Segment(0, count, rows)], context)
+        return self._exchange(compressor, part.span, state, self._hierarchy)
 
     def _probe_half(
         self, exchange: Callable[..., ExchangeSteps], compressor: Compressor, part: Part
@@ -165,25 +177,37 @@ class CompressedTransport:
         steps = exchange(compressor, part.span, None, [], self._context, bounds)
         return self._pipeline.begin(steps, part.what, metered=False)
 
+    def _launch(self, compressor: Compressor, part: Part, span: torch.Tensor) -> Work:
+        state, hierarchy = self._state(compressor, part), self._hierarchy
+        if not (self.side_stream and span.is_cuda):
+            return self._pipeline.begin(self._reduce(compressor, span, state, hierarchy), part.what)
+        channel: NcclChannel = self._dense.lane
+        steps = self._reduce(compressor, span, state, hierarchy and hierarchy.direct)
+        exchange = partial(run_whole, steps, channel.direct, self._meter, part.what)
+        return channel.enqueue(exchange, [span, *(state.spans or ())], part.what)
+
+    def _state(self, compressor: Compressor, part: Part) -> BucketState:
+        notes = self.residuals.state.for_param
+        segments = [
+            Segment(lo, hi, _rows(slot.view), notes(slot.index), slot.used)
+            for slot, lo, hi in _slots(part)
+        ]
+        spans = self.residuals.spans(part.bucket.kind, part.span) if compressor.feedback else None
+        return BucketState(spans, segments, self._context_of(part))
+
     def _reduce(
         self,
         compressor: Compressor,
-        part: Part,
+        span: torch.Tensor,
+        state: BucketState,
+        hierarchy: Hierarchy | None,
         talk: Callable[..., ExchangeSteps] | None = None,
-        span: torch.Tensor | None = None,
     ) -> Steps:
-        """Replace `span`, by default `part.span`, by the mean of the ranks' compressed values."""
-        span = part.span if span is None else span
-        context, state = self._context_of(part), self.residuals.state
+        """Replace `span` by the mean of the ranks' compressed values."""
         values = span.to(ACCUMULATION_DTYPES.get(span.dtype, span.dtype))
-        segments = [
-            Segment(lo, hi, _rows(slot.view), state.for_param(slot.index), slot.used)
-            for slot, lo, hi in _slots(part)
-        ]
         if prepare := traits_of(compressor).prepare:
-            prepare(values, segments, context)
-        spans = self.residuals.spans(part.bucket.kind, part.span) if compressor.feedback else None
-        yield from self._exchange(compressor, values, spans, segments, context, talk)
+            prepare(values, state.segments, state.context)
+        yield from self._exchange(compressor, values, state, hierarchy, talk)
         if values is not span:
             span.copy_(values)
 
@@ -191,15 +215,14 @@ class CompressedTransport:
         self,
         compressor: Compressor,
         values: torch.Tensor,
-        spans: tuple[torch.Tensor, torch.Tensor] | None,
-        segments: Sequence[Segment],
-        context: RankContext,
+        state: BucketState,
+        hierarchy: Hierarchy | None,
         talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
-        """Return the exchange of `values`. `talk` replaces the compressor's own, and is flat."""
-        if talk is None and self._hierarchy is not None and node_split(compressor):
-            bucket = compressor, values, spans, segments, context
-            return self._hierarchy.exchange(*bucket, self._feedback)
+        """Return the exchange of `values`. `talk` replaces the compressor's own in a flat one."""
+        if hierarchy is not None and node_split(compressor):
+            return hierarchy.exchange(compressor, values, *state, self._feedback)
+        spans, segments, context = state
         talk = talk or compressor.talk
         if spans is None:
             return talk(compressor, values, None, segments, context)

@@ -213,7 +213,7 @@ class GossipMixing(LocalMethod):
                     out_weight = sent_weight
                 work = self._channel.swap(pair, to, source, what=part.what)
                 if to != rank:
-                    self._tools.meter.message(pair.nbytes // 2)
+                    self._tools.meter.message(pair.nbytes // 2, route=to)
                 self._in_flight.append(Message(part, pair, work, weight, out_weight, estimates))
         self._exchanges += 1
 

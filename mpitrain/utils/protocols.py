@@ -1,6 +1,6 @@
 """The interfaces that the Communicator and its stand-ins (threaded ranks, one process) share."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -47,6 +47,18 @@ class Channel(Protocol):
     def swap(
         self, flat: Any, to: int, source: int | None = None, what: str | None = None
     ) -> Work: ...
+
+
+class NcclChannel(Protocol):
+    """What a `Channel` can also do if NCCL carries its GPU tensors."""
+
+    direct: Channel  # of the same ranks, for use inside `enqueue`; only the stream waits for it
+
+    def enqueue(self, function: Callable[[], None], tensors: Sequence[Any], what: str) -> Work:
+        """Run the kernels and collectives of `function` on a side stream, as one collective.
+
+        They follow the work on the current stream, which has allocated `tensors`.
+        """
 
 
 class Group(Protocol):

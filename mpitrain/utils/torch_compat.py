@@ -185,6 +185,44 @@ def gloo_group(like: Any, connect_seconds: float) -> Any:
     return _group_of(gloo, store, "cpu", "GLOO")
 
 
+def subgroup(parent: Any, ranks: list[int], name: Any) -> Any:
+    """Return a group of these global `ranks`, with the backend and timeout of `parent`.
+
+    Only they call it, with a `name` that no other group has. `new_group` cannot do that: its names
+    depend on the groups that each rank has made, and it may split the default group's communicator.
+    """
+    c10d, world = torch.distributed.distributed_c10d, torch.distributed.group.WORLD
+    assert world is not None
+    backend, store = c10d._world.pg_map[parent]
+    place = len(ranks), ranks.index(world.rank()), ranks, backend, store, name
+    timeout = _timeout_of(parent) or c10d._get_default_timeout(c10d.Backend(backend))
+    device, world.bound_device_id = world.bound_device_id, None  # which would ask for that split
+    try:
+        group, _ = c10d._new_process_group_helper(*place, timeout=timeout)
+    finally:
+        world.bound_device_id = device
+    c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
+    return group
+
+
+def _timeout_of(group: Any) -> timedelta | None:
+    with contextlib.suppress(AttributeError, IndexError):  # neither gloo nor NCCL
+        backend = group._get_backend(group._device_types[0])
+        timeout: timedelta = getattr(backend, "wrapped_pg", backend).options._timeout
+        return timeout
+    return None
+
+
+def abort_nccl_groups(groups: list[Any]) -> None:
+    """Abort them together. One by one, an abort could wait behind the next group's stuck kernel."""
+    if groups:
+        backend = groups[0]._get_backend(torch.device("cuda"))
+        backend._group_start()
+        for group in groups:
+            group.abort()
+        backend._group_end()
+
+
 def _group_of(backend: Any, store: Any, device: str, name: str) -> Any:
     group = ProcessGroup(store, backend.rank(), backend.size())
     kind = getattr(ProcessGroup.BackendType, name)

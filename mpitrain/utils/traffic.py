@@ -27,6 +27,9 @@ class Traffic(NamedTuple):
         within_node: The part of `sent` that hierarchical compression kept inside the node, where
             it is not compressed.
         skipped: Number of uploads that this rank has skipped under `LASG`.
+        off_node: The part of `sent` that goes to other nodes; add it over a node's ranks for the
+            bytes that leave the node. An all-reduce or all-gather over all ranks counts as a ring,
+            which leaves each node once.
     """
 
     sent: int
@@ -38,12 +41,15 @@ class Traffic(NamedTuple):
     late: int = 0
     within_node: int = 0
     skipped: int = 0
+    off_node: int = 0
 
     def __str__(self) -> str:
         share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
         parts = [f"sent {megabytes(self.sent)} MB{share}"]
-        if self.within_node:
-            parts.append(f"all but {megabytes(self.sent - self.within_node)} MB within the node")
+        off_node = self.off_node or self.sent - self.within_node  # stored counts may lack it
+        if off_node < self.sent:
+            within = megabytes(self.sent - off_node)
+            parts.append(f"{megabytes(off_node)} MB to other nodes, {within} MB within the node")
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:
