@@ -47,12 +47,11 @@ def main(argv: list[str]) -> int:
     host = host._replace(cpu_per_message=constants.CPU_PER_MESSAGE)
     for size in args.sizes:
         cluster = network.make_cluster(args.network, size, args.per_node, host)
-        cluster = cluster._replace(flat=args.ddp and not args.traced.get("engine"))
         results[size] = predict_rows(
             args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes
         )
     scaling = scaling_table(results) if len(results) > 1 else []
-    details = detail_table(size, results[size])
+    details = detail_table(size, results[size], shared_links=1 < args.per_node < size)
     print("\n".join([*heading(args), *scaling, *details, *advice(results)]))
     return 0
 
@@ -131,12 +130,14 @@ def scaling_table(results: dict[int, list[Row]]) -> list[str]:
     return [format_table(zip(names, *columns, strict=True)), ""]
 
 
-def detail_table(size: int, rows: list[Row]) -> list[str]:
-    table = [[f"on {size} ranks", "ms ", "waiting", "MB sent", "effect on training"]]
+def detail_table(size: int, rows: list[Row], shared_links: bool = False) -> list[str]:
+    volumes = ["MB sent", "MB off a node"] if shared_links else ["MB sent"]
+    table = [[f"on {size} ranks", "ms ", "waiting", *volumes, "effect on training"]]
     for row, ms in zip(rows, _milliseconds(rows), strict=True):
         waiting = f"{100 * row.waiting:.0f} %"
-        table.append([row.arguments, ms, waiting, megabytes(row.sent), row.training])
-    return [format_table(table, "<>>><"), ""]
+        sent = map(megabytes, (row.sent, row.off_node)[: len(volumes)])
+        table.append([row.arguments, ms, waiting, *sent, row.training])
+    return [format_table(table, f"<>>{'>' * len(volumes)}<"), ""]
 
 
 def advice(results: dict[int, list[Row]]) -> list[str]:

@@ -30,6 +30,7 @@ class Row(NamedTuple):
     sent: float  # bytes per rank and step
     min_speedup: float
     training: str
+    off_node: float = 0.0  # bytes per node and step
 
 
 def predict_rows(
@@ -52,9 +53,10 @@ def predict_rows(
         name: str, figures: constants.Method, predict: Callable[..., Step], sync: object
     ) -> None:
         predict = partial(predict, cluster=cluster, ahead=ahead, ends=ends)
-        seconds, sent = with_straggler(predict, profile, sync, cluster.size, slow)
+        seconds, sent, off_node = with_straggler(predict, profile, sync, cluster.size, slow)
         waiting = max(0.0, 1 - (profile.forward + profile.backward) / seconds)
-        rows.append(Row(name, seconds, waiting, sent, figures.min_speedup, figures.training))
+        row = Row(name, seconds, waiting, sent, figures.min_speedup, figures.training, off_node)
+        rows.append(row)
 
     for name, figures in constants.SCHEDULES.items():
         if ends is None or name == "wait_free":

@@ -6,7 +6,7 @@ shapes, so every matrix is assumed to be four times as long as wide.
 
 from collections.abc import Callable
 from functools import partial
-from math import ceil
+from math import ceil, log2
 from typing import Any, NamedTuple
 
 import torch
@@ -32,6 +32,7 @@ class Exchange(NamedTuple):
     volume: float  # bytes that a rank sends per byte of the message
     node_seconds: float = 0.0  # of one core within the node, per byte of the dense values
     node_volume: float = 0.0  # bytes that a rank sends there, likewise
+    senders: float = 1.0  # how many times `volume` leaves a node: once for a ring
 
 
 def dense_exchange(cluster: Cluster) -> Exchange:
@@ -44,7 +45,6 @@ def is_hierarchical(options: Options, cluster: Cluster) -> bool:
     compressor = compressor_of(options)
     return (
         1 < cluster.per_node < cluster.size
-        and not cluster.flat
         and bool(compressor and node_split(compressor))
         and synchronizers.traits_of(options.get("synchronizer")).supports_hierarchy
     )
@@ -73,7 +73,10 @@ def method_exchange(options: Options, count: int, cluster: Cluster) -> Exchange 
     # The machine's costs include the wait for a core, which the simulated clock adds itself.
     seconds = others * (2 * machine.intra.beta + machine.gamma) * min(1.0, cluster.cores)
     return between._replace(
-        length=lambda n: between.length(n) / shards, node_seconds=seconds, node_volume=2 * others
+        length=lambda n: between.length(n) / shards,
+        node_seconds=seconds,
+        node_volume=2 * others,
+        senders=shards,
     )
 
 
@@ -84,21 +87,24 @@ def exchange_for(compressor: Any, count: int, cluster: Cluster) -> Exchange | No
     """
     if not count or compressor is None:
         return None
-    size, all_gather = cluster.size, partial(cluster.collective, "all_gather")
+    size, per_node = cluster.size, cluster.per_node
+    all_gather = partial(cluster.collective, "all_gather")
     if isinstance(compressor, DGC):
         compressor = TopK(compressor.share)
     if isinstance(compressor, GTopK):  # log2 p messages, each to one rank
         rounds, share = compressor.phases(size), compressor.share
         if ceil(share * count) * rounds >= count:
             return None
-        return Exchange(lambda n: 8 * ceil(share * n), (cluster.sendrecv,) * rounds, rounds)
+        pairs = Exchange(lambda n: 8 * ceil(share * n), (cluster.sendrecv,) * rounds, rounds)
+        return pairs._replace(senders=per_node * (1 - log2(per_node) / max(1, rounds)))
     if not traits_of(compressor).is_codec:
         return _all_reduce_exchange(compressor, cluster)
     length = compressor.length
     if compressor.talk is not gathered:  # all-to-all, then an all-gather of the means
         ratio = mean_compressor(compressor).length(count) / length(count)
         phases = cluster.all_to_all, lambda nbytes: all_gather(ratio * nbytes)
-        return Exchange(length, phases, (1 + ratio) * cluster.remote_share)
+        senders = (per_node * (size - per_node) / max(1, size - 1) + ratio) / (1 + ratio)
+        return Exchange(length, phases, (1 + ratio) * cluster.remote_share, senders=senders)
     if length(count) >= break_even_bytes(torch.empty(0), [Segment(0, count)], size):
         return None
     return Exchange(length, (lambda nbytes: all_gather(size * nbytes),), size - 1)

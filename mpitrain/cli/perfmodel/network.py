@@ -46,7 +46,6 @@ class Cluster(NamedTuple):
     cpu_cost: Callable[[str, float], float] = lambda collective, nbytes: 0.0
     cores: float = inf  # per rank
     host: Host = UNLIMITED
-    flat: bool = False  # whether compression cannot be hierarchical, as over gloo and NCCL
 
     @property
     def remote_share(self) -> float:

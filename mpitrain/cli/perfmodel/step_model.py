@@ -45,6 +45,7 @@ Ends = Sequence[int] | None
 class Step(NamedTuple):
     seconds: float
     sent: float  # bytes per rank
+    off_node: float = 0.0  # bytes that leave a node, if there are several
 
 
 class ModelTransfer(NamedTuple):
@@ -53,6 +54,7 @@ class ModelTransfer(NamedTuple):
     message: Message
     codec_seconds: float
     sent: float
+    off_node: float
 
 
 class Period(NamedTuple):
@@ -73,7 +75,8 @@ def dense_step(
         unlimited = clock.step(profile, "wait_free", cluster.cost, ends).seconds
         limited = pipelined_seconds(profile, dense, inf, ahead, cluster.cores, cluster.host, ends)
         seconds *= max(1.0, limited / unlimited)
-    return Step(seconds, dense.volume * profile.nbytes)
+    sent = dense.volume * profile.nbytes
+    return Step(seconds, sent, sent)
 
 
 def method_step(
@@ -93,7 +96,8 @@ def method_step(
     speed /= cluster.encode_slowdown
     seconds = pipelined_seconds(profile, exchange, speed, ahead, cluster.cores, cluster.host, ends)
     encoded = exchange.volume * _encoded_bytes(profile, exchange)
-    return Step(seconds, encoded + exchange.node_volume * profile.nbytes)
+    sent = encoded + exchange.node_volume * profile.nbytes
+    return Step(seconds, sent, encoded * exchange.senders)
 
 
 def with_straggler(
@@ -112,7 +116,7 @@ def with_straggler(
             return straggler
         # A late gradient is dropped, or waits for the end of the current step.
         ratio = inf if synchronizer.late == "drop" else ceil(ratio)
-    return Step(usual.seconds * size / (size - 1 + 1 / ratio), usual.sent)
+    return usual._replace(seconds=usual.seconds * size / (size - 1 + 1 / ratio))
 
 
 def slow_down(profile: Profile, factor: float) -> Profile:
@@ -216,16 +220,17 @@ def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: flo
             local = dense_step(profile, "wait_free", node)
         if cluster.per_node == cluster.size:
             return local
-    message, work, sent = _model_transfer(profile, options, cluster, speed)
+    message, work, sent, off_node = _model_transfer(profile, options, cluster, speed)
     if isinstance(synchronizer, ASP):  # one message carries the sum of up to `age` updates
         seconds = max(local.seconds + work, message.seconds / synchronizer.age)
-        return Step(seconds, sent / max(1.0, message.seconds / seconds))
+        steps = max(1.0, message.seconds / seconds)
+        return Step(seconds, sent / steps, off_node / steps)
     period = _period(synchronizer)
     if getattr(synchronizer, "waiting", None):
         every = period_from_timing(message.seconds + work, local.seconds, synchronizer.waiting)
         period = period._replace(every=every)
     seconds = averaging_seconds(local.seconds, period, message, work, cluster)
-    return Step(seconds, local.sent + sent / period.every)
+    return Step(seconds, local.sent + sent / period.every, off_node / period.every)
 
 
 def _period(synchronizer: Any) -> Period:
@@ -249,7 +254,7 @@ def _model_transfer(
     message = Message(sum(p.seconds for p in phases), sum(p.cpu_seconds for p in phases))
     work = profile.nbytes / speed + profile.nbytes * exchange.node_seconds
     sent = exchange.volume * nbytes + exchange.node_volume * profile.nbytes
-    return ModelTransfer(message, work, sent)
+    return ModelTransfer(message, work, sent, exchange.senders * exchange.volume * nbytes)
 
 
 def averaging_seconds(
@@ -291,7 +296,10 @@ def _gossip_step(
     local, work = profile.forward + profile.backward, profile.nbytes / speed
     every, overlap = gossip.every, gossip.overlap
     seconds = gossip_seconds(local, every, overlap, exchanges, profile.nbytes, work, cluster)
-    return Step(seconds, sum(map(len, exchanges)) * nbytes / count / every)
+    nodes, per_step = cluster.nodes or [0] * size, nbytes / count / every
+    links = (link for turn in matchings for pairs in turn for link in enumerate(pairs.to))
+    leaving = sum(nodes[rank] != nodes[peer] for rank, peer in links) / len(set(nodes))
+    return Step(seconds, sum(map(len, exchanges)) * per_step, leaving * per_step)
 
 
 def gossip_seconds(

@@ -160,12 +160,10 @@ def test_the_bytes_are_those_that_training_counts(method):
 def test_the_link_of_a_node_carries_one_compressed_message_for_all_its_ranks(method):
     machine, options = Machine(Link(0.0, 0.0), Link(0.0, BETA), 0.0), method_spec.options(method)
     spread = network.make_cluster(machine, 12, 4)
-    found, flat = (
-        step_model.method_step(ONE, options, cluster, SPEED)
-        for cluster in (spread, spread._replace(flat=True))
-    )
+    found = step_model.method_step(ONE, options, spread, SPEED)
     alone, every = step(method, 3), 4 if "synchronizer" in options else 1
-    assert found.seconds == pytest.approx(alone.seconds) and flat.seconds > 1.1 * alone.seconds
+    assert found.seconds == pytest.approx(alone.seconds)
+    assert found.off_node == pytest.approx(alone.sent)
     assert found.sent == pytest.approx(alone.sent / 4 + 2 * 3 / 4 * DENSE / every)
 
 
