@@ -24,7 +24,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
 
 MODELS = ("gpt", "gpt_small", "resnet50", "resnet50_32", "mlp")
-PEERS = ("ddp", "ddp_fp16", "ddp_mpitrain", "mpi", "horovod", "horovod_mpitrain")
+PEERS = ("ddp", "ddp_fp16", "ddp_int8", "ddp_mpitrain", "mpi", "horovod", "horovod_mpitrain")
 SAME = 1e-3     # relative distance of models that add float32 gradients in different orders
 ALONE, FREE = "alone", "no_exchange"
 
@@ -42,7 +42,8 @@ def check(argv):
     add("--optimizer", default="sgd", help="sgd, or adamw, which is fused (%(default)s)")
     add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
-        "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, all over gloo; "
+        "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, ddp_int8 for "
+        "mpitrain's int8 hook, all over gloo; "
         "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; horovod_mpitrain for "
         "mpitrain.horovod; mpi (one all-reduce of "
         "the library after backward); more between commas (%(default)s)")

@@ -70,7 +70,8 @@ class Way:
             total = self.optimizer.traffic
             return str(total._replace(**{
                 field: getattr(total, field) - getattr(self._untimed, field)
-                for field in ("sent", "dense", "within_node", "encoding", "late", "skipped")}))
+                for field in ("sent", "dense", "within_node", "off_node", "encoding", "late",
+                              "skipped")}))
         return self.remark
 
     def step(self):
@@ -237,6 +238,12 @@ def _ddp_fp16(way, comm, size):
     way._called.register_comm_hook(None, default_hooks.fp16_compress_hook)
 
 
+def _ddp_int8(way, comm, size):
+    """Let DistributedDataParallel exchange gradients that mpitrain's hook compresses to 8 bits."""
+    _ddp(way, comm, size)
+    mpitrain.register_compression(way._called, "int8")
+
+
 def _best(way, comm, rounds=4):
     """Return the size of DDP's buckets with which a step is shortest: they take turns."""
     tried = {}
@@ -291,5 +298,6 @@ def _ddp_mpitrain(way, comm, size):
         way.model, process_group=own_group(comm), **buckets)
 
 
-PEERS = {"ddp": _ddp, "ddp_fp16": _ddp_fp16, "ddp_mpitrain": _ddp_mpitrain, "mpi": _mpi,
+PEERS = {"ddp": _ddp, "ddp_fp16": _ddp_fp16, "ddp_int8": _ddp_int8,
+         "ddp_mpitrain": _ddp_mpitrain, "mpi": _mpi,
          "horovod": _horovod, "horovod_mpitrain": partial(_horovod, module="mpitrain.horovod")}
