@@ -3,20 +3,25 @@
     python -m stand_in.kernels PROGRAM ...          or -m MODULE ..., as python takes them
 
 Within `Kernels` every operation on CUDA tensors that would launch a kernel runs in host memory
-instead. One that changes its operand in place is late, as on a GPU: its stream does it. Copies,
-allocations and views are torch's own for CUDA.
+instead. As on a GPU, the host only allocates the results and runs ahead: the stream computes them
+later, and keeps no operand alive. Copies, allocations and views are torch's own for CUDA.
+
+Unlike on a GPU, the host waits for the stream in operations on sparse tensors, and in random ones
+with an operand on the device, which draw from the CPU's generator.
 """
 
 import ctypes
+import itertools
 import runpy
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 import torch
 from torch._decomp import decomposition_table
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 CPU = torch.device("cpu")
 OWN = {
@@ -34,6 +39,7 @@ OWN = {
     "sym_size.int",
     "_has_compatible_shallow_copy_type",
 }
+ALLOCATIONS = {"empty_like", "new_empty", "new_empty_strided"}
 BETWEEN_DEVICES = {"copy_", "_to_copy", "_foreach_copy_", "index", "index_put_", "_index_put_impl_"}
 DATA_DEPENDENT = {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output}
 COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
@@ -43,8 +49,10 @@ _runtime = ctypes.CDLL("libcudart.so.13")
 _runtime.stand_in_usable.restype = ctypes.c_void_p
 _runtime.stand_in_usable.argtypes = [ctypes.c_void_p]
 _runtime.stand_in_call.argtypes = [ctypes.c_void_p, CALL, ctypes.c_void_p]
-_late = {}  # calls that streams have not ended yet; their errors, raised by the next operation
-_errors = []
+_late = {}  # by number: the calls that streams have not begun yet
+_numbers = itertools.count(1)
+_errors = []  # of those calls, raised by the next operation
+_predictions = {}  # by operation and forms of its arguments
 
 
 class Kernels(TorchDispatchMode):
@@ -79,28 +87,31 @@ class Kernels(TorchDispatchMode):
         _check_one_device(func, tensors)
         gpu = next((x.device for x in tensors if x.is_cuda), where)
         with torch.cuda.device(where if there and where is not None else gpu):
-            if _waits_on_a_gpu(func, args, kwargs, here != there):
+            if waits := _waits_on_a_gpu(func, args, kwargs, here != there):
                 torch.cuda.current_stream().synchronize()
             _runtime.stand_in_emulating(1)  # stand_in_host_waits() omits the waits of `_run`
             try:
-                return self._run(func, args, kwargs, tensors, there)
+                return self._run(func, args, kwargs, tensors, there, waits)
             finally:
                 _runtime.stand_in_emulating(-1)
 
-    def _run(self, func, args, kwargs, tensors, there):
+    def _run(self, func, args, kwargs, tensors, there, waits):
+        queued = there and not waits and _can_be_queued(func, tensors)
         schema, func = func._schema, _for_cpus(func)
         host_args, host_kwargs = tree_map(_in_host_memory, (args, kwargs))
         if kwargs.get("device") is not None:
             host_kwargs["device"] = CPU
-        if (
-            schema.name.endswith("_")
-            and schema.is_mutable  # not `__and__`
-            and all(x.is_cuda or not x.dim() for x in tensors)
-            and not any(argument.name == "generator" for argument in schema.arguments)
-        ):
-            _later(lambda: func(*host_args, **host_kwargs), tensors)
-            return args[0] if schema.returns else None
-        torch.cuda.current_stream().synchronize()
+        if queued:
+            if not all(x.is_cuda for x in tensors):
+                host_args, host_kwargs = tree_map(_at_launch, (args, kwargs))
+            kernel = partial(func, *host_args, **host_kwargs)
+            if schema.name.endswith("_") and schema.is_mutable:  # not `__and__`
+                _later(kernel)
+                return args[0] if schema.returns else None
+            if (results := _predict(func, host_args, host_kwargs)) is not None:
+                return _launch(kernel, results, tensors)
+        if any(x.is_cuda for x in tensors):
+            torch.cuda.current_stream().synchronize()
         given = {
             x.data_ptr(): mine
             for x, mine in zip(
@@ -111,6 +122,66 @@ class Kernels(TorchDispatchMode):
         writes = any(value.alias_info for value in schema.returns)
         found = func(*host_args, **host_kwargs)
         return tree_map(lambda x: _out(x, there, given if writes else {}), found)
+
+
+def _can_be_queued(func, tensors):
+    return (
+        torch.Tag.nondeterministic_seeded not in func.tags
+        and any(x.is_cuda for x in tensors)
+        and all(x.layout is torch.strided and (x.is_cuda or not x.dim()) for x in tensors)
+    )
+
+
+def _at_launch(x):
+    """A kernel gets a scalar in host memory by value."""
+    return x.clone() if isinstance(x, torch.Tensor) and x.is_cpu else _in_host_memory(x)
+
+
+def _predict(func, args, kwargs):
+    """Return the results as meta tensors or as positions of operands; None if they are unknown."""
+    key = func, repr(tree_map_only(torch.Tensor, _form, (args, kwargs)))
+    if key not in _predictions:
+        _predictions[key] = _try_on_zeros(func, args, kwargs)
+    return _predictions[key]
+
+
+def _form(x):
+    return x.shape, x.stride(), x.dtype
+
+
+def _like(x, device):
+    return torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=device)
+
+
+def _try_on_zeros(func, args, kwargs):
+    """Zeros are valid indices. Meta kernels would import much, and may choose other strides."""
+    args, kwargs = tree_map_only(torch.Tensor, lambda x: _like(x, CPU).zero_(), (args, kwargs))
+    operands = [x for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)]
+    forms = list(map(_form, operands))
+    try:
+        results = func(*args, **kwargs)
+    except (RuntimeError, IndexError):
+        return None
+    layouts = {getattr(x, "layout", None) for x in tree_leaves(results) if x is not None}
+    if layouts != {torch.strided} or forms != list(map(_form, operands)):  # `out` was resized
+        return None
+    positions = {id(x): position for position, x in enumerate(operands)}
+    return tree_map_only(torch.Tensor, lambda x: positions.get(id(x), _like(x, "meta")), results)
+
+
+def _launch(kernel, predicted, operands):
+    """Return new tensors, which the current stream fills with the results of `kernel`."""
+    results = tree_map_only(torch.Tensor, lambda x: _like(x, "cuda"), predicted)
+    targets = list(map(_in_host_memory, tree_leaves(results)))
+
+    def run():
+        for target, value in zip(targets, tree_leaves(kernel()), strict=True):
+            if isinstance(target, torch.Tensor):
+                assert target.shape == value.shape, f"the shape of {kernel.func} depends on values"
+                target.copy_(value)
+
+    _later(run)
+    return tree_map_only(int, operands.__getitem__, results)
 
 
 def _waits_on_a_gpu(func, args, kwargs, changes_device):
@@ -144,8 +215,10 @@ def _for_cpus(func):
 def _is_own(func, args, kwargs):
     """Say whether torch does it on a CUDA device without a kernel."""
     name = str(func).removeprefix("aten.").removesuffix(".default")
-    if name in OWN or func.namespace != "aten":
+    if name in OWN or func.namespace != "aten" or torch.Tag.inplace_view in func.tags:
         return True
+    if name in ALLOCATIONS:
+        return args[0].layout is torch.strided
     if name in ("copy_", "_to_copy"):
         both = args[:2] if name == "copy_" else args[:1]
         return (
@@ -179,22 +252,19 @@ def _in_host_memory(x):
     return torch._neg_view(made) if x.is_neg() else made.conj() if x.is_conj() else made
 
 
-def _later(function, keep):
+def _later(function):
     """Let the current stream call `function`."""
-    inference = torch.is_inference_mode_enabled()
+    _late[number := next(_numbers)] = function
+    _runtime.stand_in_call(torch.cuda.current_stream().cuda_stream, _call, number)
 
-    def call(_):
-        try:
-            with torch.inference_mode(inference), torch.no_grad():
-                function()
-        except BaseException as error:
-            _errors.append(error)
-        finally:
-            _late.pop(id(callback))
 
-    callback = CALL(call)
-    _late[id(callback)] = callback, keep
-    _runtime.stand_in_call(torch.cuda.current_stream().cuda_stream, callback, None)
+@CALL
+def _call(number):
+    try:
+        with torch.inference_mode():  # may write to tensors of either mode
+            _late.pop(number)()
+    except BaseException as error:
+        _errors.append(error)
 
 
 def _out(x, there, given):
@@ -208,7 +278,7 @@ def _out(x, there, given):
         )
     if x.data_ptr() in given:
         return given[x.data_ptr()]
-    made = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device="cuda")
+    made = _like(x, "cuda")
     dense = made.as_strided((made.untyped_storage().nbytes() // made.element_size(),), (1,))
     return (
         made.copy_(x)

@@ -2,7 +2,7 @@
  *
  * Preloaded in place of libcudart, and found as libcuda.so.1, it lets torch's streams, events,
  * allocators and copies run as they are; kernels are torch's for CPUs, see kernels.py. It is harsher
- * than a GPU where CUDA leaves room: streams are late at times, host functions of all streams take
+ * than a GPU where CUDA leaves room: streams are often late, host functions of all streams take
  * turns, and who frees memory holds the driver until all streams have ended.
  *
  * It has STAND_IN_DEVICES devices, 4 by default, which share their memory. As from CUDA 12 on, a
@@ -227,7 +227,7 @@ cudaError_t cudaEventElapsedTime(float *ms, cudaEvent_t, cudaEvent_t) { return *
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
     come_in("cudaStreamWaitEvent");
     auto mark = reinterpret_cast<Event *>(event)->mark;
-    if (mark) stream_of(stream)->put([mark] { mark->wait(); });
+    if (mark) stream_of(stream)->put_wait(mark);
     return cudaSuccess;
 }
 
@@ -383,7 +383,9 @@ CUresult cuLaunchHostFunc(CUstream stream, CUhostFn function, void *data) {
 CUresult cuStreamWriteValue32_v2(CUstream stream, CUdeviceptr pointer, cuuint32_t value, unsigned) {
     if (!thread_has_context) return CUDA_ERROR_INVALID_CONTEXT;
     auto *word = reinterpret_cast<std::atomic<uint32_t> *>(usable(reinterpret_cast<char *>(pointer)));
-    return stream_of(stream)->put([=] { word->store(value); }, false), CUDA_SUCCESS;
+    auto *on = stream_of(stream);
+    on->put([=] { word->store(value); }, false);
+    return on->hurry(on->mark()->position), CUDA_SUCCESS; /* the host polls that word */
 }
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char *symbol, void **function, unsigned,

@@ -1,10 +1,16 @@
-/* Streams and events without a GPU: threads that carry out calls in order, and are late at times. */
+/* Streams and events without a GPU: threads that carry out calls in order, and are often late.
+ *
+ * A stream stalls at random, as behind a large kernel. The calls that the host waits for, directly
+ * or through other streams, skip the stall. So a correct program loses little time, and a stream
+ * that nobody waits for stays behind. STAND_IN_SEED seeds the delays, though not the threads' timing.
+ */
 #pragma once
 #include <cuda_runtime_api.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
+#include <chrono>
 #include <condition_variable>
 #include <cstdlib>
 #include <deque>
@@ -38,85 +44,123 @@ std::atomic<long> host_waits;   /* calls by which the host waited for the device
 thread_local int emulating = 0; /* positive while kernels.py waits only to emulate a kernel */
 void count_host_wait() { host_waits += !emulating; }
 
+using Clock = std::chrono::steady_clock;
+constexpr unsigned SHORT_DELAY_US = 400, LONGEST_STALL_US = 100000;
+constexpr int POLLS = 16; /* after so many queries of one event, the host is waiting for it */
+
+std::mt19937 next_generator() {
+    static std::atomic<int> count;
+    const char *seed = getenv("STAND_IN_SEED"), *rank = getenv("RANK");
+    std::seed_seq seeds{seed ? atoi(seed) : 0, rank ? atoi(rank) : 0, count++};
+    return std::mt19937(seeds);
+}
+
+class Stream;
 struct Mark { /* a point in a stream */
-    std::mutex lock;
-    std::condition_variable changed;
-    bool passed = false;
-    void pass() {
-        std::lock_guard<std::mutex> guard(lock);
-        passed = true;
-        changed.notify_all();
-    }
-    void wait() {
-        std::unique_lock<std::mutex> guard(lock);
-        changed.wait(guard, [this] { return passed; });
-    }
-    bool query() {
-        std::lock_guard<std::mutex> guard(lock);
-        return passed;
-    }
+    Stream *stream;
+    long position;            /* the number of calls before it */
+    std::atomic<int> queries; /* by the host */
+    void wait();
+    bool query();
 };
 using MarkPointer = std::shared_ptr<Mark>;
 
 class Stream {
   public:
-    Stream() : chance_(static_cast<unsigned>(reinterpret_cast<uintptr_t>(this) >> 4)),
-               thread_([this] { work(); }) {
-        thread_.detach();
-    }
-    /* Append a call. One that waits for nothing may be done at once, as if the stream had been quick:
-     * most are, for to change threads takes longer than they do. */
-    void put(std::function<void()> call, bool waits = true) {
+    Stream() { std::thread([this] { work(); }).detach(); }
+
+    /* Append a call. One that waits for nothing may be done at once, as by a quick stream. */
+    void put(std::function<void()> function, bool waits = true, MarkPointer after = nullptr) {
         std::unique_lock<std::mutex> guard(lock_);
-        if (waits || unfinished_ > 0 || chance_() % 5 == 0) {
-            calls_.push_back(std::move(call));
-            unfinished_++;
-            changed_.notify_one();
+        bool was_idle = finished_ == submitted_++;
+        Call call{std::move(function), std::move(after), Clock::now(), 0};
+        if (chance_() % (was_idle ? 3 : 16) == 0) {
+            call.due += std::chrono::microseconds(chance_() % LONGEST_STALL_US);
+        } else if (was_idle && chance_() % 4 == 0) {
+            call.delay_us = chance_() % SHORT_DELAY_US;
+        } else if (was_idle && !waits) {
+            at_once_ = true;
+            guard.unlock();
+            call.function();
+            guard.lock();
+            at_once_ = false;
+            finished_++;
+            progressed_.notify_all();
+            if (!calls_.empty()) runnable_.notify_one();
             return;
         }
-        unfinished_++;
-        at_once_ = true;
-        guard.unlock();
-        call();
-        guard.lock();
-        unfinished_--;
-        at_once_ = false;
-        changed_.notify_one();
+        calls_.push_back(std::move(call));
+        if (calls_.size() == 1) runnable_.notify_one();
+    }
+    void put_wait(MarkPointer mark) {
+        put([mark] { mark->stream->wait_until(mark->position); }, true, mark);
     }
     MarkPointer mark() {
-        auto mark = std::make_shared<Mark>();
-        if (idle()) mark->passed = true;
-        else put([mark] { mark->pass(); });
-        return mark;
-    }
-    bool idle() {
         std::lock_guard<std::mutex> guard(lock_);
-        return unfinished_ == 0;
+        return MarkPointer(new Mark{this, submitted_, 0});
+    }
+    bool idle() { return reached(mark()->position); }
+    bool reached(long position) {
+        std::lock_guard<std::mutex> guard(lock_);
+        return finished_ >= position;
+    }
+    void wait_until(long position) {
+        std::unique_lock<std::mutex> guard(lock_);
+        progressed_.wait(guard, [&] { return finished_ >= position; });
+    }
+    /* End the stalls before `position`, and those of other streams that it depends on. */
+    void hurry(long position) {
+        std::vector<MarkPointer> others;
+        {
+            std::lock_guard<std::mutex> guard(lock_);
+            long first = submitted_ - static_cast<long>(calls_.size());
+            for (needed_ = std::max(needed_, first); needed_ < position; needed_++)
+                if (auto &after = calls_[needed_ - first].after) others.push_back(after);
+            if (!calls_.empty()) runnable_.notify_one();
+        }
+        for (auto &other : others) other->stream->hurry(other->position);
     }
 
   private:
+    struct Call {
+        std::function<void()> function;
+        MarkPointer after;     /* what `function` waits for, or null */
+        Clock::time_point due; /* the end of its stall */
+        unsigned delay_us;     /* applies even if the host waits */
+    };
     void work() {
         std::unique_lock<std::mutex> guard(lock_);
         for (;;) {
-            changed_.wait(guard, [this] { return !calls_.empty() && !at_once_; });
-            auto call = std::move(calls_.front());
-            calls_.pop_front();
-            int late = static_cast<int>(chance_() % 800) - 400; /* us */
+            runnable_.wait(guard, [this] { return !calls_.empty() && !at_once_; });
+            Call &call = calls_.front();
+            if (call.due > Clock::now())
+                runnable_.wait_until(guard, call.due, [this] { return needed_ > finished_; });
             guard.unlock();
-            if (late > 0) usleep(static_cast<useconds_t>(late));
-            call();
+            if (call.delay_us) usleep(call.delay_us);
+            call.function();
             guard.lock();
-            unfinished_--;
+            calls_.pop_front();
+            finished_++;
+            progressed_.notify_all();
         }
     }
     std::mutex lock_;
-    std::condition_variable changed_;
-    std::deque<std::function<void()>> calls_;
-    int unfinished_ = 0;   /* calls, the one under way included */
-    bool at_once_ = false; /* whether one is under way in the thread that put it */
-    std::mt19937 chance_;
-    std::thread thread_;
+    std::condition_variable runnable_, progressed_;
+    std::deque<Call> calls_;            /* unfinished, except one that is done at once */
+    long submitted_ = 0, finished_ = 0; /* numbers of calls */
+    long needed_ = 0;                   /* the host waits for so many */
+    bool at_once_ = false;              /* whether one is running in the thread that put it */
+    std::mt19937 chance_ = next_generator();
 };
+
+void Mark::wait() {
+    stream->hurry(position);
+    stream->wait_until(position);
+}
+bool Mark::query() {
+    if (++queries == POLLS) stream->hurry(position);
+    return stream->reached(position);
+}
 
 struct Event {
     MarkPointer mark; /* null: never recorded, which counts as passed */
@@ -143,6 +187,7 @@ void wait_for_all() {
         std::lock_guard<std::mutex> guard(streams_lock);
         for (auto *stream : streams) marks.push_back(stream->mark());
     }
+    for (auto &mark : marks) mark->stream->hurry(mark->position);
     for (auto &mark : marks) mark->wait();
 }
 
