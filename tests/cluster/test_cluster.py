@@ -40,6 +40,12 @@ def test_hierarchical_sends_only_a_nodes_share(cluster, layout, tmp_path):
         assert 0.99 * 2 * (nodes - 1) / nodes <= share <= 1.06 * 2 * (nodes - 1) / nodes
 
 
+def test_the_ddp_hook_sends_each_value_off_the_node_once(cluster):
+    """Plain DDP's ring sends 2 * 3/4 of the bytes, and int8 between two nodes 2 * 1/2 * 1/4."""
+    measured, counted = map(float, cluster.launch((2, 2), "hook_bytes.py", "int8").split()[-2:])
+    assert 0.15 < counted <= measured < 0.2
+
+
 def test_transport_defaults_reach_every_rank_or_init_refuses(cluster):
     assert "set on 3 ranks" in cluster.launch((2, 1), "transport.py")
     with pytest.raises(AssertionError, match="is 256K on rank 0 but not set on rank 2"):

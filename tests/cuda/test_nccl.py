@@ -4,8 +4,10 @@ The simulated NCCL aborts if the ranks' orders differ. The other files have `by_
 """
 
 import random
+import threading
 import time
 from itertools import accumulate
+from unittest import mock
 
 import pytest
 import torch
@@ -118,6 +120,31 @@ def test_compressed_buckets_keep_their_order_when_ranks_are_late(comm, device, s
         train(comm, device, net, optimizer, 3)
     assert not torch.equal(flat(net), start)
     assert all(torch.equal(flat(net), other) for other in comm.all_gather_object(flat(net)))
+
+
+def test_a_mean_is_a_plain_sum_that_does_not_overflow(comm, device):
+    """NVLink SHARP takes no other op."""
+    x = device.on(torch.full((4,), 49152.0, dtype=torch.float16))
+    with mock.patch("torch.distributed.all_reduce", wraps=torch.distributed.all_reduce) as calls:
+        comm.all_reduce(x, "mean")
+    assert calls.call_args.args[1] == torch.distributed.ReduceOp.SUM
+    assert (device.read(x) == 49152).all()
+
+
+def test_a_users_compressor_stays_in_the_threads_of_the_program(comm, device):
+    """It may use torch's global generator, which a recomputed dropout needs for itself."""
+    streams, threads = set(), set()
+
+    class Own(mt.Int8):
+        def encode(self, values, message, left):
+            streams.add(torch.cuda.current_stream())
+            threads.add(threading.current_thread().name)
+            super().encode(values, message, left)
+
+    net = model(device, width=64)
+    with mt.DistributedOptimizer(KINDS["sgd"](net.parameters()), net, compressor=Own()) as opt:
+        train(comm, device, net, opt, 1)
+    assert streams == {torch.cuda.current_stream()} and "mpitrain" not in str(threads)
 
 
 def test_the_host_runs_ahead_of_a_busy_gpu(comm, device):

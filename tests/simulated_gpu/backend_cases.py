@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from unittest import mock
 
+import overlap
 import pytest
 import torch
 
@@ -99,6 +100,7 @@ def a_late_rank_is_named():
         comm.all_reduce(ones())
     wait_until(lambda: LIBRARY.stand_in_nccl_aborts() > aborts)
     (FOLDER / "timed out").touch()
+    assert LIBRARY.stand_in_nccl_ungrouped_aborts() == 0
 
 
 def a_rank_lost_inside_nccl_is_named():
@@ -116,6 +118,13 @@ def a_rank_lost_inside_nccl_is_named():
     exit_hooks.fail = fail_after_abort
     comm.all_reduce(ones()).cpu()
     sys.exit(0)  # the job must fail although the program calls nothing that could raise
+
+
+def all_phases_overlap_backward():
+    mt.init(device_backend="nccl")
+    model, options = overlap.layers(), {"compressor": "int8", "bucket_bytes": overlap.BUCKET_BYTES}
+    with mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, **options):
+        overlap.assert_only_the_last_bucket_waits_for_backward(model)
 
 
 def methods_for_several_nodes_match_the_cpu():

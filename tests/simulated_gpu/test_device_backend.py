@@ -17,6 +17,7 @@ CASES = [
     "reproducible_runs_use_mpi",
     "tuned_transports_are_off_beside_nccl",
     "host_staging_is_noted",
+    "all_phases_overlap_backward",
     "different_calls_never_reach_nccl",
     "a_late_rank_is_named",
 ]
@@ -53,9 +54,10 @@ def test_a_rank_lost_inside_nccl_is_named_and_the_gpu_is_released(cases):
 
 def test_methods_for_several_nodes_match_the_cpu(tmp_path):
     program = PROGRAM, tmp_path, "methods_for_several_nodes_match_the_cpu"
+    program += ("all_phases_overlap_backward",)
     result = launch(3, "-m", "stand_in.kernels", *program, MPIR_CVAR_NUM_CLIQUES="2")
     assert result.returncode == 0, result.stderr
-    assert len(list(tmp_path.glob("*.passed"))) == 3
+    assert len(list(tmp_path.glob("*.passed"))) == 2 * 3
 
 
 def weights(run):

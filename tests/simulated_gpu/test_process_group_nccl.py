@@ -15,6 +15,7 @@ WRONG = "ranks_that_differ_in_count"
 LAUNCHES = {  # by number of ranks
     2: [
         "int8_matches_gloo",
+        "all_phases_overlap_backward",
         "the_hooks_future_makes_another_stream_wait",
         "flags_use_nccl_if_gloo_cannot_connect",
         "auto_compresses_if_dense_steps_take_the_gpu_longer",
@@ -32,7 +33,12 @@ LAUNCHES = {  # by number of ranks
         "should_stop_does_not_touch_the_gpu",
         "all_ranks_stop_in_the_same_step",
     ],
-    4: ["hsdp_resumes_and_matches_one_process", "hsdp_methods_resume_and_match_gloo"],
+    4: [
+        "hsdp_resumes_and_matches_one_process",
+        "hsdp_methods_resume_and_match_gloo",
+        "all_phases_overlap_backward",
+        "unequal_nodes_of_a_subgroup_match_gloo",
+    ],
 }
 
 

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
+import overlap
 import pytest
 import torch
 import torch.distributed as dist
@@ -21,6 +22,7 @@ from torch.testing import assert_close
 import mpitrain as mt
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import UsageError
+from mpitrain.gradients import arena
 from mpitrain.optim import compression_tuner
 from mpitrain.optim.ddp_hook import BucketReducer
 
@@ -63,8 +65,8 @@ def train_in_one_process():
     return flat(model)
 
 
-def train_ddp(device, compressor=None, synchronizer=None, save_at=None):
-    group = GLOO if device == "cpu" else None
+def train_ddp(device, compressor=None, synchronizer=None, save_at=None, group=None):
+    group = group or (GLOO if device == "cpu" else None)
     model = DistributedDataParallel(Model().to(device), process_group=group, bucket_cap_mb=0.001)
     optimizer, state = sgd(model), None
     if synchronizer:
@@ -119,6 +121,30 @@ def synchronizers_match_gloo():
     for synchronizer in mt.LocalSGD(every=2), mt.CoCoD(every=2), "gossip":
         assert_matches_gloo(synchronizer=synchronizer)
     assert_matches_gloo(synchronizer=mt.DiLoCo(every=2), compressor=mt.TopK(0.1))
+
+
+def unequal_nodes_of_a_subgroup_match_gloo():
+    """With a bound device, torch would split a communicator that rank 0 does not call."""
+    groups = [dist.new_group([1, 2, 3], backend=backend) for backend in ("nccl", "gloo")]
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    dist.group.WORLD.bound_device_id = torch.device("cuda", RANK)
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
+        for method in [("int4", None), (mt.TopK(0.1), mt.CoCoD(every=2))] if RANK else []:
+            result = train_ddp("cuda", *method, group=groups[0])
+            assert_close(result, train_ddp("cpu", *method, group=groups[1]))
+    dist.group.WORLD.bound_device_id = None
+
+
+def all_phases_overlap_backward():
+    """Flat on 2 ranks, and between two nodes on 4."""
+    group = dist.new_group()
+    model = DistributedDataParallel(overlap.layers(), process_group=group, bucket_cap_mb=0.001)
+    one_each = mock.patch.object(arena, "cut", lambda kinds, *_: [[i] for i in range(len(kinds))])
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)), one_each:
+        state = mt.register_compression(model, "int8")
+        overlap.assert_only_the_last_bucket_waits_for_backward(model)
+    assert bool(state.traffic.within_node) == (SIZE > 2)
+    state.close()
 
 
 def the_hooks_future_makes_another_stream_wait():

@@ -60,7 +60,7 @@ struct ncclComm { /* never freed, so that a later use can be reported */
 
 namespace {
 
-std::atomic<long> calls, aborts;
+std::atomic<long> calls, aborts, ungrouped_aborts;
 std::atomic<const char *> last_error{""};
 
 ncclResult_t refuse(ncclResult_t code, const string &why) {
@@ -414,6 +414,7 @@ extern "C" {
 /* For tests: the operations that this process has issued, and its calls of ncclCommAbort. */
 long stand_in_nccl_calls() { return calls; }
 long stand_in_nccl_aborts() { return aborts; }
+long stand_in_nccl_ungrouped_aborts() { return ungrouped_aborts; }
 
 ncclResult_t ncclGetVersion(int *version) { return *version = NCCL_VERSION_CODE, ncclSuccess; }
 const char *ncclGetLastError(ncclComm_t) { return last_error; }
@@ -496,6 +497,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
     if (!comm) return ncclSuccess;
     Lock lock(mutex);
     aborts++;
+    ungrouped_aborts += !group_depth;
     comm->aborted = true;
     for (Address peer : comm->addresses) { /* only for the order check: the peers still hang */
         forget_calls(peer, comm->id);

@@ -167,6 +167,38 @@ def test_the_link_of_a_node_carries_one_compressed_message_for_all_its_ranks(met
     assert found.sent == pytest.approx(alone.sent / 4 + 2 * 3 / 4 * DENSE / every)
 
 
+@pytest.mark.parametrize(
+    "method", ["bsp", "int8", "power_sgd(warmup=0)", "stale+int8", "stale+gtop_k", "gossip"]
+)
+def test_the_bytes_off_a_node_are_those_that_training_counts(method):
+    options = method_spec.options(method) if method != "bsp" else {}
+
+    def program(comm):
+        net = torch.nn.Linear(64, 256, bias=False)
+        plain = torch.optim.SGD(net.parameters(), lr=0.01)
+        opt = mt.DistributedOptimizer(plain, net, comm, schedule="wait_free", **options)
+        totals = []
+        for _ in range(4):
+            opt.zero_grad()
+            net(torch.ones(64)).square().mean().backward()
+            opt.step()
+            totals.append(opt.traffic.off_node)
+        return (totals[3] - totals[1]) / 2  # `stale` ends an exchange in the next step
+
+    per_node = sum(run(4, program, nodes=(0, 0, 1, 1))) / 2
+    small = Profile("small", "", (Layer("one", 4 * 64 * 256, 0.1, 0.1),))
+    found = step_model.method_step(small, options, network.make_cluster(far().machine, 4, 2), SPEED)
+    assert found.off_node == pytest.approx(per_node, rel=0.02)
+
+
+def test_ddp_on_nodes_of_eight_gpus_is_told_what_leaves_a_node(capsys):
+    assert main("advise --ddp --ranks 64 --per-node 8 --methods bf16".split()) == 0
+    header, dense, bf16 = capsys.readouterr().out.splitlines()[2:5]
+    end = header.index("MB off a node") + len("MB off a node")
+    share = float(bf16[:end].split()[-1]) / float(dense[:end].split()[-1])
+    assert share == pytest.approx((7 / 8) / (63 / 64) / 2, rel=0.01)
+
+
 def test_messages_longer_than_the_gradients_travel_as_they_are():
     assert step("top_k", 99) != step_model.dense_step(ONE, "wait_free", far(99))
     assert step("top_k", 101) == step_model.dense_step(ONE, "wait_free", far(101))

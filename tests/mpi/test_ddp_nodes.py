@@ -1,0 +1,136 @@
+"""The DDP hook over gloo on pretended nodes, against formulas in plain torch."""
+
+import random
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import mpitrain as mt
+from mpitrain.comm.process_group import comm_of
+from mpitrain.gradients import arena
+
+pytestmark = [
+    pytest.mark.mpi(min_size=4),
+    pytest.mark.four_ranks,
+    pytest.mark.filterwarnings("ignore:compressor=.*does not pay"),
+]
+SHAPES = (64, 128), (16, 16), (33, 61), (24, 32), (48, 64)
+TIMEOUT = timedelta(seconds=77)
+RELEASED = Path(__file__).parents[1] / "pure/released/ddp-hook-f4c27bb.pt"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def default_group():
+    dist.init_process_group("mpitrain")
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def on_nodes(monkeypatch):
+    """Return a function that makes a group of the ranks whose node is not None."""
+    monkeypatch.setattr(arena, "EDGE_BYTES", 4096)  # several buckets
+
+    def make(nodes, backend="gloo"):
+        members = {rank: node for rank, node in enumerate(nodes) if node is not None}
+        monkeypatch.setenv("GROUP_RANK", str(members.get(dist.get_rank())))
+        group = dist.new_group(list(members), TIMEOUT, backend)
+        return group if dist.get_rank() in members else None
+
+    yield make
+    dist.barrier(dist.new_group(timeout=TIMEOUT, backend="gloo"))  # names of groups still agree
+
+
+def gradient(rank, step, shape):
+    """Return multiples of 12, whose means on up to 4 ranks are exact."""
+    generator = torch.Generator().manual_seed(97 * step + rank)
+    return 12.0 * torch.randint(-1000, 1000, shape, generator=generator).double()
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.zeros(shape).double() for shape in SHAPES)
+
+    def forward(self, rank, step):
+        return sum((weight * gradient(rank, step, weight.shape)).sum() for weight in self.weights)
+
+
+def bf16_between(nodes, step, shape):
+    """Return the mean, rounded once for each node and once at the end."""
+    sums = dict.fromkeys(nodes, 0)
+    for rank, node in enumerate(nodes):
+        sums[node] += gradient(rank, step, shape)
+    rounded = [(x * len(sums) / len(nodes)).bfloat16().double() for x in sums.values()]
+    return (sum(rounded) / len(sums)).bfloat16().double()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "backend"),
+    [
+        ((0, 1, 0, 1), "gloo"),
+        ((0, 0, 0, 1), "gloo"),
+        ((None, 0, 1, 0), "gloo"),
+        ((0, None, 1, 1), "mpitrain"),
+    ],
+    ids=str,
+)
+def test_each_node_sends_its_exact_average_once(on_nodes, nodes, backend):
+    if (group := on_nodes(nodes, backend)) is None:
+        return
+    nodes, delays = [node for node in nodes if node is not None], random.Random(group.rank())
+    model = DistributedDataParallel(Model(), process_group=group, bucket_cap_mb=0.001)
+    state = mt.register_compression(model, "bf16")
+    for weight in model.parameters():
+        weight.register_hook(lambda _: time.sleep(delays.choice([0, 0.005])))
+    for step in range(2):
+        model.zero_grad()
+        model(group.rank(), step).backward()
+        for weight in model.parameters():
+            assert weight.grad.equal(bf16_between(nodes, step, weight.shape))
+    per_node_and_step = sum(state.comm.all_gather_object(state.traffic.off_node)) / 4
+    count = sum(weight.numel() for weight in model.parameters())
+    assert per_node_and_step == pytest.approx(2 * count, rel=0.02)  # chunks are padded
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+def test_local_steps_compress_the_delta_of_each_node(on_nodes, delay):
+    if (group := on_nodes(nodes := (0, 1, 1, 1))) is None:
+        return
+    model = DistributedDataParallel(Model(), process_group=group)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    method = mt.CoCoD(every=2) if delay else mt.LocalSGD(every=2)
+    state = mt.register_synchronizer(model, optimizer, method, compressor="bf16")
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(group.rank(), 0).backward()
+        optimizer.step()
+    state.synchronize()
+    for weight in model.parameters():
+        assert weight.equal(-bf16_between(nodes, 0, weight.shape))
+
+
+def test_the_residuals_of_a_released_flat_exchange_are_all_applied(on_nodes):
+    """f4c27bb wrote them: state_dict() on each of 4 ranks, after two steps with int4."""
+    if (group := on_nodes((0, 0, 1, 1))) is None:
+        return
+    saved = torch.load(RELEASED)
+    model = DistributedDataParallel(torch.nn.Linear(32, 32, bias=False), process_group=group)
+    state = mt.register_compression(model, "int4")
+    state.load_state_dict(saved[group.rank()])
+    model(torch.zeros(32)).sum().backward()
+    before = sum(each["kept"]["gradients"]["weight"] for each in saved) / 4
+    after = state.full_state_dict()["kept"]["gradients"]["weight"]
+    torch.testing.assert_close(model.module.weight.grad + after, before)
+    assert state.traffic.within_node and after.norm() < 0.3 * before.norm()
+
+
+def test_a_subgroup_has_the_timeout_of_its_parent(on_nodes):
+    if (group := on_nodes((0, 0, 1))) is not None:
+        backend = comm_of(group).split(0).group._get_backend(torch.device("cpu"))
+        assert backend.options._timeout == TIMEOUT

@@ -1,0 +1,51 @@
+"""Checks which all-gathers the simulated GPU runs during backward while the host is ahead of it."""
+
+import threading
+import time
+from unittest import mock
+
+import torch
+
+from mpitrain.comm.process_group import Channel
+
+LAYERS, WIDTH = 4, 64
+BUCKET_BYTES = 4 * WIDTH * WIDTH  # one layer
+SECONDS = 30
+
+
+def layers():
+    torch.manual_seed(0)
+    linears = (torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))
+    return torch.nn.Sequential(*linears).cuda()
+
+
+def assert_only_the_last_bucket_waits_for_backward(model):
+    """The GPU begins backward when the host has ended it, and stops before the last gradient."""
+    from stand_in.kernels import _later
+
+    begin, end, gathered = threading.Event(), threading.Event(), []
+    x, all_gather = torch.ones(WIDTH, device="cuda"), Channel.all_gather
+
+    def watched(*args, **kwargs):
+        work = all_gather(*args, **kwargs)
+        work.finish = lambda: gathered.append(torch.cuda.current_stream().record_event())
+        return work
+
+    for _ in range(5):  # connects NCCL, settles the buckets, and passes the first drift checks
+        model(x).sum().backward()
+        model.zero_grad()
+    loss, started = model(x).sum(), torch.cuda.Event()
+    _later(lambda: begin.wait(SECONDS))
+    started.record()
+    next(model.parameters()).register_hook(lambda _: _later(lambda: end.wait(2 * SECONDS)))
+    with mock.patch.object(Channel, "all_gather", watched):
+        loss.backward()
+    assert not started.query(), "the host has waited for the GPU"
+    begin.set()
+    expected, deadline = len(gathered) // LAYERS * (LAYERS - 1), time.monotonic() + SECONDS
+    while (done := sum(event.query() for event in gathered)) < expected:
+        assert time.monotonic() < deadline, f"{done} of {len(gathered)} ran during backward"
+        time.sleep(0.01)
+    end.set()
+    torch.cuda.synchronize()
+    assert done == expected > 0
