@@ -135,7 +135,7 @@ class Nccl:
             deadline = threading.Timer(ABORT_SECONDS, exit_hooks.fail, (cause, self._rank))
             with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread at exit
                 deadline.start()
-            torch_compat.abort_nccl_groups([each.group for each in self._groups.copy().values()])
+            _abort_together([each.group for each in self._groups.copy().values()])
             if fatal:
                 exit_hooks.fail(cause, self._rank)
             with engine._lock:
@@ -157,6 +157,28 @@ class Nccl:
             self._engine.exclusively(collectives.group.shutdown, "destroying an NCCL communicator")
         self._groups.clear()
         del self._store  # its last user removes the file
+
+
+def _abort_together(groups: list[Any]) -> None:
+    """An abort waits for its group's kernels, which may be queued behind another's stuck one.
+
+    ncclGroupStart would not help: it belongs to a thread, and torch aborts in one of its own.
+    """
+
+    def abort(group: Any) -> None:
+        gpu_threads.bind()
+        group.abort()
+
+    threads = []
+    for group in groups:
+        thread = threading.Thread(target=abort, args=(group,), daemon=True)
+        try:
+            thread.start()
+            threads.append(thread)
+        except RuntimeError:  # Python 3.12 starts no thread at exit
+            group.abort()
+    for thread in threads:
+        thread.join()
 
 
 def _check_ranks(comm: Communicator) -> None:

@@ -213,16 +213,6 @@ def _timeout_of(group: Any) -> timedelta | None:
     return None
 
 
-def abort_nccl_groups(groups: list[Any]) -> None:
-    """Abort them together. One by one, an abort could wait behind the next group's stuck kernel."""
-    if groups:
-        backend = groups[0]._get_backend(torch.device("cuda"))
-        backend._group_start()
-        for group in groups:
-            group.abort()
-        backend._group_end()
-
-
 def _group_of(backend: Any, store: Any, device: str, name: str) -> Any:
     group = ProcessGroup(store, backend.rank(), backend.size())
     kind = getattr(ProcessGroup.BackendType, name)

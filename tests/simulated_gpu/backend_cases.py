@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -100,7 +101,17 @@ def a_late_rank_is_named():
         comm.all_reduce(ones())
     wait_until(lambda: LIBRARY.stand_in_nccl_aborts() > aborts)
     (FOLDER / "timed out").touch()
-    assert LIBRARY.stand_in_nccl_ungrouped_aborts() == 0
+
+
+def a_communicator_behind_a_stuck_one_is_aborted():
+    comm = mt.init(device_backend="nccl")
+    second = comm.split(0, key=-RANK)
+    second.all_reduce(ones()).cpu()
+    with mock.patch.object(NcclCollectives, "all_reduce") if RANK == 1 else nullcontext():
+        second.all_reduce(ones())
+        comm.all_reduce(ones())
+    comm._engine.nccl.abort(Broken("rank 1 has launched nothing"))  # ends the process if it hangs
+    torch.cuda.synchronize()
 
 
 def a_rank_lost_inside_nccl_is_named():

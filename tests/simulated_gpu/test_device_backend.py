@@ -20,6 +20,7 @@ CASES = [
     "all_phases_overlap_backward",
     "different_calls_never_reach_nccl",
     "a_late_rank_is_named",
+    "a_communicator_behind_a_stuck_one_is_aborted",
 ]
 
 

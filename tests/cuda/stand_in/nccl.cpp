@@ -12,7 +12,7 @@
  *   - a buffer changes while its operation waits on the stream, as when an allocator reuses it.
  *
  * Limits: one machine, one rank per process and communicator, blocking communicators only, no
- * asynchronous errors. Finalize and destroy wait for this rank's operations, not for the peers.
+ * asynchronous errors. Finalize, destroy and abort wait for this rank's operations, not for peers.
  * Reductions run in rank order, whereas NCCL's order depends on the algorithm and the element.
  */
 
@@ -60,7 +60,7 @@ struct ncclComm { /* never freed, so that a later use can be reported */
 
 namespace {
 
-std::atomic<long> calls, aborts, ungrouped_aborts;
+std::atomic<long> calls, aborts;
 std::atomic<const char *> last_error{""};
 
 ncclResult_t refuse(ncclResult_t code, const string &why) {
@@ -414,7 +414,6 @@ extern "C" {
 /* For tests: the operations that this process has issued, and its calls of ncclCommAbort. */
 long stand_in_nccl_calls() { return calls; }
 long stand_in_nccl_aborts() { return aborts; }
-long stand_in_nccl_ungrouped_aborts() { return ungrouped_aborts; }
 
 ncclResult_t ncclGetVersion(int *version) { return *version = NCCL_VERSION_CODE, ncclSuccess; }
 const char *ncclGetLastError(ncclComm_t) { return last_error; }
@@ -497,13 +496,13 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
     if (!comm) return ncclSuccess;
     Lock lock(mutex);
     aborts++;
-    ungrouped_aborts += !group_depth;
     comm->aborted = true;
     for (Address peer : comm->addresses) { /* only for the order check: the peers still hang */
         forget_calls(peer, comm->id);
         post(peer, comm->id, "abort");
     }
     changed.notify_all();
+    changed.wait(lock, [&] { return comm->finished == comm->launched; });
     return ncclSuccess;
 }
 
