@@ -11,6 +11,7 @@ with an operand on the device, which draw from the CPU's generator.
 """
 
 import ctypes
+import gc
 import itertools
 import runpy
 import sys
@@ -36,6 +37,7 @@ OWN = {
     "resize_",
     "set_.source_Tensor",
     "is_same_size",
+    "is_set_to",
     "sym_size.int",
     "_has_compatible_shallow_copy_type",
 }
@@ -52,6 +54,7 @@ _runtime.stand_in_call.argtypes = [ctypes.c_void_p, CALL, ctypes.c_void_p]
 _late = {}  # by number: the calls that streams have not begun yet
 _numbers = itertools.count(1)
 _errors = []  # of those calls, raised by the next operation
+_running = threading.RLock()  # held during one of those calls
 _predictions = {}  # by operation and forms of its arguments
 
 
@@ -260,11 +263,16 @@ def _later(function):
 
 @CALL
 def _call(number):
-    try:
-        with torch.inference_mode():  # may write to tensors of either mode
-            _late.pop(number)()
-    except BaseException as error:
-        _errors.append(error)
+    with _running:
+        threshold = gc.get_threshold()
+        gc.set_threshold(0)  # a finalizer might wait for this stream
+        try:
+            with torch.inference_mode():  # may write to tensors of either mode
+                _late.pop(number)()
+        except BaseException as error:
+            _errors.append(error)
+        finally:
+            gc.set_threshold(*threshold)
 
 
 def _out(x, there, given):
