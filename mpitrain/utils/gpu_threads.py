@@ -16,8 +16,21 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import torch
 
+GPU_TYPES = ("cuda", "xpu")  # ROCm is "cuda"; Apple's "mps" is not supported
 _selected: torch.device | None = None
 _thread = threading.local()
+
+
+def gpu_type(initialized: bool = False) -> str | None:
+    """Return the type of torch's GPUs; None if none is available, or if asked, `initialized`."""
+    torch = sys.modules["torch"]
+    accelerator = getattr(torch.accelerator.current_accelerator(), "type", None)
+    # An extension's device type hides the built-in ones from torch.accelerator.
+    for kind in [accelerator] if accelerator in GPU_TYPES else GPU_TYPES:
+        module = torch.get_device_module(kind)
+        if module.is_initialized() if initialized else module.is_available():
+            return kind
+    return None
 
 
 def select(device: torch.device) -> None:
@@ -41,15 +54,19 @@ def bind() -> None:
 
 
 def inherit(target: Callable[[], None]) -> Callable[[], None]:
-    """Return `target` for a new thread, to run on the calling thread's GPU."""
-    device, torch = _selected, sys.modules.get("torch")
-    # GPU 0 is also current in a thread that has chosen none, so it says nothing.
-    if torch and torch.cuda.is_initialized() and (index := torch.cuda.current_device()):
-        device = torch.device("cuda", index)
+    """Return `target` for a new thread, to run on the calling thread's GPU and stream."""
+    device, stream, torch = _selected, None, sys.modules.get("torch")
+    if torch and (kind := gpu_type(initialized=True)):
+        current = torch.get_device_module(kind).current_stream()
+        # GPU 0's default stream is also current in a thread that has chosen nothing.
+        if current.device_index or current.stream_id:
+            device, stream = current.device, current
 
     def run() -> None:
         if device is not None:
             _set_device(device)
+        if torch and stream is not None:
+            torch.accelerator.set_stream(stream)
         target()
 
     return run

@@ -87,6 +87,13 @@ def test_checkpoint_threads_have_the_ranks_context(device):
     assert seen == [context()] * 3
 
 
+def test_checkpoint_threads_copy_on_the_callers_stream(device):
+    seen, all_busy = [], threading.Barrier(2, timeout=SECONDS)
+    with torch.cuda.stream(side := torch.cuda.Stream()):
+        share(range(2), lambda _: (seen.append(torch.cuda.current_stream()), all_busy.wait()), 2)
+    assert seen == [side] * 2
+
+
 def test_tensors_in_objects_arrive_on_the_receivers_gpu(comm, device):
     mine = torch.nn.Parameter(device.on(torch.full((2,), float(comm.rank))))
     for rank, received in enumerate(comm.all_gather_object({"x": mine})):
