@@ -120,8 +120,8 @@ class Group(torch_compat.ProcessGroup):
         self._coalesced = []
 
     def _end_coalescing(self, device: torch.device) -> AsyncWork:
-        works, self._coalesced = self._coalesced, None
-        return combine_works(works or [], [])
+        works, self._coalesced = self._coalesced or [], None
+        return combine_works(works, [x for work in works for x in work.result()])
 
     @property
     def _device_types(self) -> list[torch.device]:

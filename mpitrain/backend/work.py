@@ -66,6 +66,9 @@ class AsyncWork(torch_compat.Work):
         self.works, self._tensors, self._finish, self._seconds = works, tensors, finish, seconds
         self._lock = threading.Lock()
         self._future: Future | None = None
+        gpus = _gpus_of(tensors) if gpu_threads.selected() else ()
+        self._launch_streams = list(map(_current_stream, gpus)) if gpus else ()
+        self._results: dict[torch.Stream, torch.Event] = {}  # by launch stream, once awaited
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         seconds = timeout.total_seconds() if timeout else 0
@@ -77,8 +80,20 @@ class AsyncWork(torch_compat.Work):
                     raise as_torch(error) from error
             if self._finish is not None:
                 self._finish()
+            for stream in self._launch_streams:
+                self._order(stream)
             self.works, self._finish = (), None
         return True
+
+    def _order(self, launch: torch.Stream) -> None:
+        """Make later waits follow the stream of the first, on which the result is complete."""
+        current = _current_stream(launch.device)
+        if launch in self._results:
+            current.wait_event(self._results[launch])
+            return
+        self._results[launch] = current.record_event()
+        if self._finish is not None:  # it has read tensors whose memory `launch` may now reuse
+            launch.wait_event(self._results[launch])
 
     def synchronize(self) -> None:
         self.wait()
@@ -104,9 +119,22 @@ class AsyncWork(torch_compat.Work):
 
     def get_future(self) -> "Future":
         if self._future is None:
-            self._future = Future(self)
+            self._future = Future(self, [stream.device for stream in self._launch_streams])
             schedule(self._future.resolve, self)
         return self._future
+
+
+def _current_stream(device: torch.device) -> Any:
+    """Not torch.accelerator's, whose events create a context on GPU 0 if a thread frees them."""
+    return torch.get_device_module(device.type).current_stream(device)
+
+
+def _tensors_in(value: object) -> list[torch.Tensor]:
+    return [x for x in torch_compat.tree_leaves(value) if isinstance(x, torch.Tensor)]
+
+
+def _gpus_of(value: object) -> set[torch.device]:
+    return {x.device for x in _tensors_in(value) if x.device.type in gpu_threads.GPU_TYPES}
 
 
 def combine_works(works: Sequence[AsyncWork], tensors: list[Any]) -> AsyncWork:
@@ -167,26 +195,38 @@ class ProfiledWork(AsyncWork):
 
 
 class Future(torch.futures.Future):  # type: ignore[type-arg]
-    """A future whose callbacks run in the order in which they were attached, on every rank."""
+    """A future whose callbacks run in the order in which they were attached, on every rank.
 
-    def __init__(self, work: AsyncWork | None = None) -> None:
-        super().__init__()
-        self._work = work
+    On each of `devices`, a stream that waits for it waits for the stream that completed it.
+    """
+
+    def __init__(self, work: AsyncWork | None = None, devices: Sequence[torch.device] = ()) -> None:
+        super().__init__(devices=list(devices))
+        self._work, self._devices = work, devices
+        self._unpicklable: object = None  # a callback's result, of which torch gets the tensors
 
     def resolve(self, compute: Callable[[], object] | None = None) -> None:
         """Complete with what `compute` returns or raises; by default with the work's result."""
         try:
             value = (compute or self.wait)()
         except Exception as error:
-            self.fail(error)
-        else:
-            self.set_result(value)
+            return self.fail(error)
+        try:
+            if self._devices and compute:
+                torch_compat.extract_tensors(value)
+        except Exception:
+            self._unpicklable, value = value, _tensors_in(value)
+        self.set_result(value)
 
     def wait(self) -> Any:
         if self._work is not None and not self.done():
             self._work.wait()
             return self._work.result()
-        return super().wait()
+        super().wait()
+        return self.value()
+
+    def value(self) -> Any:
+        return super().value() if self._unpicklable is None else self._unpicklable
 
     def then(self, callback: Callable[[Any], Any]) -> "Future":
         def compute() -> object:
@@ -194,7 +234,7 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
                 self.wait()
             return callback(self)
 
-        chained = Future()
+        chained = Future(devices=self._devices)
         schedule(lambda: chained.resolve(compute))
         return chained
 

@@ -45,6 +45,7 @@ SCALER_STEP = torch.amp.GradScaler.step.__code__
 # Storage
 storage_use_count = torch._C._storage_Use_Count  # takes the _cdata of a storage
 storage_from_pointer = torch._C._construct_storage_from_data_pointer
+extract_tensors = torch._jit_internal._extract_tensors  # as a future with devices does
 
 # Tensor subclasses
 disable_torch_function = torch._C.DisableTorchFunctionSubclass

@@ -46,6 +46,10 @@ class Delivered:
         """Let the current stream wait for the result."""
         self.ask(self.device.order, self.event)
 
+    def extend(self):
+        """Let later waits also wait for the current stream, which has copied the result."""
+        self.event = self.ask(self.device.record)
+
     def arrived(self):
         """Say whether the result is in device memory."""
         return self.ask(self.device.ended, self.event)

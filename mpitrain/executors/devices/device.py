@@ -110,6 +110,9 @@ class Device(Protocol):
     def order(self, event):
         """Let what the current stream is given from here on wait for `event`; not the host."""
 
+    def retain(self, tensor):
+        """Keep the memory of `tensor` from being reused until the current stream has read it."""
+
     # What `gates` changes: here the host waits for MPI, and streams do not wait for the host.
 
     def at_hand(self):
@@ -235,6 +238,9 @@ class TorchDevice(Device):
 
     def order(self, event):
         self._module.current_stream(self._where).wait_event(event)
+
+    def retain(self, tensor):
+        tensor.record_stream(self._module.current_stream(self._where))
 
     def stream(self):
         return self._module.current_stream(self._where).cuda_stream

@@ -69,6 +69,8 @@ class Work:
         if settle is not None:
             settle()
             self._settle = None
+            if self.crossing is not None:
+                self.crossing.extend()
         if block and self.crossing is not None:
             self.crossing.block(self._engine.timeout if timeout is None else timeout)
 

@@ -89,6 +89,8 @@ def _tensor_span(x, verb):
 
     def settle():
         x.detach().copy_(staged)
+        if device is not None:
+            device.retain(staged)
 
     if device is not None:
         return Span(0, staged.numel(), dtype, staged.view(-1), settle, device)
@@ -180,6 +182,8 @@ def _fused_span(parts, verb, writable):
             else:
                 part[...] = staged[lo:lo + n].reshape(part.shape)
             lo += n
+        if device is not None:
+            device.retain(staged)
 
     return Span(address, count, dtype_of(parts[0]), staged, settle if writable else None, device)
 
