@@ -128,9 +128,11 @@ class Watch:
     Nobody is asked within compiled code, so a compiled module awaits all parameters below it, from
     outside. A compiled region around it that is no module (a compiled step) has no outside here:
     its parameters are awaited in step(), as soon as it is seen.
+
+    A module's stream is added to `streams`, because another one may have awaited its bucket.
     """
 
-    def __init__(self, model, waiters):
+    def __init__(self, model, waiters, streams):
         self._groups, self._handles = {}, []
         for waiter in waiters:
             waiter.beside = waiters
@@ -140,7 +142,7 @@ class Watch:
             if below:
                 whole = isinstance(module, _COMPOSITES) or torch_compat.is_compiled(module)
                 own = _waiters_of(module, waiters, recurse=whole)
-                group = self._groups[module] = _Group(below)
+                group = self._groups[module] = _Group(below, streams)
                 self._handles.append(left_behind.before(module, *_pre_hooks(own, group)))
 
     def detach(self):
@@ -167,8 +169,8 @@ class Watch:
 class _Group:
     """The waiters of all parameters below a module."""
 
-    def __init__(self, waiters):
-        self._waiters = waiters
+    def __init__(self, waiters, streams):
+        self._waiters, self.streams = waiters, streams
         self.at_once = False  # awaited in step(): compiled code of an unknown region reads them
 
         @torch.compiler.assume_constant_result
@@ -183,6 +185,7 @@ class _Group:
 
     @torch_compat.disable_dynamo
     def wait(self):
+        self.streams.add(*self.streams.by_device)
         for waiter in self._waiters:
             waiter.wait()
 
@@ -217,6 +220,8 @@ def _pre_hooks(own, group):
         if torch.compiler.is_compiling():
             group.trace()
             return
+        if devices := group.streams.by_device:
+            group.streams.add(*devices)
         for waiter in own:
             if waiter.under_way:
                 waiter.wait()

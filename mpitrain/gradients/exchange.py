@@ -18,6 +18,7 @@ import contextlib
 import time
 
 from mpitrain.gradients import reducer_state as state
+from mpitrain.utils.gpu_streams import SharedStreams
 
 
 class Gradients:
@@ -45,6 +46,7 @@ class Gradients:
         self.standing = state.GradState()
         self.late = state.LateGrads(self.places, rows)
         self.attendance = state.JoinState(*place)
+        self.streams = SharedStreams()  # on which gradients are written or parameters are read
         self.attached = False    # hooks feed it; they do not where there is one rank
         self.syncing = True      # False within no_sync
         self.settled = False     # a pass has ended since the last update
@@ -77,7 +79,8 @@ class Gradients:
         """Start what may start now that `bucket` is full."""
         leaving = self.places.schedule.full(bucket.index)
         if leaving:
-            self._start(leaving)
+            with self.streams:
+                self._start(leaving)
 
     def begin(self):
         """Begin a pass."""
@@ -142,8 +145,11 @@ class Gradients:
 
     def end(self):
         """End the pass under way, if any: start what has not, wait, hand out the means."""
-        if not self.open:
-            return
+        if self.open:
+            with self.streams:
+                self._end()
+
+    def _end(self):
         self.attendance.announce("pass")
         self.open, first = False, self.arena is None
         if first:

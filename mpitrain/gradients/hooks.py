@@ -63,14 +63,18 @@ class Hooks:
         graph_task, strided = current_graph_task_id, torch.strided
 
         def fired(param):
+            if not param.is_cpu:
+                gradients.streams.add(param.device)
             if not gradients.syncing:
                 if self._quiet != graph_task():
                     self._quiet = graph_task()
-                    gradients.renew()
+                    with gradients.streams:
+                        gradients.renew()
                 gradients.keep(slots[index], param)
                 return
             if self._task != graph_task():
-                self._enter(graph_task(), param)
+                with gradients.streams:
+                    self._enter(graph_task(), param)
             if learning.on:
                 learning.note(index)
             slot = slots[index]

@@ -17,6 +17,7 @@ from torch.distributed import AllreduceOptions, ReduceOp
 from mpitrain.backend.work import translate_errors
 from mpitrain.errors import Disagreement
 from mpitrain.horovod.buckets import finish_step
+from mpitrain.utils.gpu_streams import SharedStreams
 
 if TYPE_CHECKING:
     from mpitrain.backend.process_group import Group
@@ -64,6 +65,7 @@ class Negotiator:
     def __init__(self, group: "Group") -> None:
         self.group = group
         self._pending: dict[str, Handle] = {}
+        self._streams = SharedStreams()  # a wait also runs the requests of other streams
         self._unnamed: Counter[str] = Counter()
         self._joined: set[int] = set()
         self._last_joined: set[int] = set()
@@ -80,13 +82,15 @@ class Negotiator:
                 f"an operation named {name!r} is still pending: give each a unique name, or none"
             )
         self._pending[name] = handle
+        self._streams.add(*{x.device for x in handle.tensors if not x.is_cpu})
         return handle
 
     def wait(self, handle: Handle) -> Any:
         while not handle.done:
             self._negotiate()
-        if handle.finish is not None:
-            handle.result, handle.finish = handle.finish(handle.result), None
+        with self._streams:
+            if handle.finish is not None:
+                handle.result, handle.finish = handle.finish(handle.result), None
         return handle.result
 
     def poll(self, handle: Handle) -> bool:
@@ -118,7 +122,8 @@ class Negotiator:
             )
             # A rank that has joined has its zeros on the host, and all must use the same algorithm.
             staged = any_joined or request.kind == "alltoall"
-            handle.result = self._run(request, handle.tensors, staged)
+            with self._streams:
+                handle.result = self._run(request, handle.tensors, staged)
             handle.done = True
         return ready is not None
 

@@ -23,6 +23,7 @@ from mpitrain.horovod import mpi_ops
 from mpitrain.horovod.buckets import OUTDATED, VALID, BucketQueue, Launched, queues_of
 from mpitrain.horovod.negotiation import Handle, Request, scale
 from mpitrain.horovod.process_sets import ProcessSet
+from mpitrain.utils.gpu_streams import SharedStreams
 
 BUCKETS = 16  # at least, for a large model: the last one is not overlapped
 MIN_BUCKET_BYTES = 256 << 10
@@ -62,6 +63,7 @@ class Overlap:
         self._pause = self._paused = 0  # the length of the last pause, and what is left of it
         self.passes: float = 1  # backward_passes_per_step
         self._lock = threading.Lock()  # autograd has a thread for each device
+        self._streams = SharedStreams()
         self._hooks = ExitStack()
         weakref.finalize(self, self._hooks.close).atexit = False
 
@@ -80,12 +82,15 @@ class Overlap:
 
     def _on_gradient(self, param: torch.Tensor) -> None:
         with self._lock:
+            if not param.is_cpu:
+                self._streams.add(param.device)
             self._counts[id(param)] = self._counts.pop(id(param), 0) + 1
             queue = self._queue
             while queue and not self._paused and queue.is_open():
                 if not self._is_ready(self._buckets[len(queue.launched)]):
                     break
-                self._launch(queue, early=True)
+                with self._streams:
+                    self._launch(queue, early=True)
 
     def _is_ready(self, bucket: Tensors) -> bool:
         while self._checked < len(bucket):
@@ -126,7 +131,8 @@ class Overlap:
         self._checked = 0
         if self._queue is None or formats != self._formats:
             return params
-        return self._reduce_buckets(self._queue)
+        with self._streams:
+            return self._reduce_buckets(self._queue)
 
     def _reduce_buckets(self, queue: BucketQueue) -> list[Any]:
         early = len(queue.launched)

@@ -21,12 +21,15 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Slot, flat_view
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.strategy import Strategy
+from mpitrain.utils.gpu_streams import SharedStreams
 
 CHECKSUM_BITS = 16
 
 
 def communication_hook(reducer: "BucketReducer", bucket: dist.GradBucket) -> Future[Tensor]:
-    return reducer.reduce(bucket)
+    reducer.streams.add(bucket.buffer().device)
+    with reducer.streams:
+        return reducer.reduce(bucket)
 
 
 class BucketReducer:
@@ -40,6 +43,7 @@ class BucketReducer:
         self.strategy: Strategy | None = None  # without one, this is DDP's plain all-reduce
         self.finish: Callable[[list[Tensor]], None] = lambda buffers: None
         self.accumulating = False  # whether an earlier backward of this step has been reduced
+        self.streams = SharedStreams()  # on which DDP calls the hook
         self._group, self._params = group, params
         self._order = sorted(set(range(len(params))) - set(sparse), reverse=True)
         self._ids = set(map(id, params))
@@ -59,7 +63,7 @@ class BucketReducer:
         if bucket.index() == 0:
             self._begin(strategy)
         # With `devices`, the stream that waits for the future waits for the one that completed it.
-        future: Future[Tensor] = Future(devices=[buffer.device] if buffer.is_cuda else None)
+        future: Future[Tensor] = Future(devices=[*self.streams.by_device])
         if buffer.is_sparse and self._arena is not None:
             future = _all_reduce(buffer, self._group)
         else:

@@ -98,12 +98,13 @@ class Deferred(Lasting):
         """Return when the bucket's mean is there and its update, if it is due, is done."""
         if self._scatter and not batch.pending:
             return  # in pieces, which only step() gathers
-        batch.bucket.wait()
+        with self.gradients.streams:
+            batch.bucket.wait()
         if batch.pending:
             batch.pending = False
             kind = batch.bucket.span.device.type
             kind = kind if torch.amp.is_autocast_available(kind) else "cpu"
-            with (torch.inference_mode(False), torch.no_grad(),
+            with (torch.inference_mode(False), torch.no_grad(), self.gradients.streams,
                   torch.autocast(kind, enabled=False)):
                 self._apply(batch)
         for slot in batch.bucket.slots:

@@ -101,7 +101,7 @@ class Lasting(ABC):
         """Let the parameters that `waiters` bring be awaited where they are used."""
         if self._watch is not None:
             self._watch.detach()
-        self._watch = Watch(self._model, waiters)
+        self._watch = Watch(self._model, waiters, self.gradients.streams)
         if self._touched is not None:
             self._touched.watch(waiters)
 

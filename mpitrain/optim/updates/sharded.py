@@ -141,7 +141,8 @@ class Sharded(Lasting):
         places = {piece.index: piece for piece in self._pieces}
         for index, state in whole:
             self.inner.state[gradients.params[index]] = shards.fitted(state, places.get(index))
-        self._waiters = [Waiter([slot.param for slot in bucket.slots], _arrival(bucket))
+        self._waiters = [Waiter([slot.param for slot in bucket.slots],
+                                _arrival(bucket, gradients.streams))
                          for bucket in self._values.buckets]
         self._await(self._waiters)
         gradients.standing.hold(Pieces(gradients, lambda bucket: None, self._comm.rank))
@@ -268,13 +269,14 @@ def _unseen(param):
         storage_use_count(storage._cdata) <= 2)  # `param`, and `storage`
 
 
-def _arrival(bucket):
+def _arrival(bucket, streams):
     """Return what brings the parameters of a bucket, also to where they lie elsewhere."""
     def arrive():
-        bucket.wait()
+        with streams:
+            bucket.wait()
         away = [slot for slot in bucket.slots if not _inside(slot)]
         if away:
-            with torch.inference_mode(False), torch.no_grad():
+            with torch.inference_mode(False), torch.no_grad(), streams:
                 for slot in away:
                     slot.param.copy_(slot.view)
     return arrive

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from mpitrain.gradients.awaited import Waiter, Watch
+from mpitrain.utils.gpu_streams import SharedStreams
 
 
 def backend(graph, _):
@@ -58,7 +59,7 @@ def test_a_compiled_function_reads_no_parameter_that_is_under_way(way):
         function = torch.compile(lambda x: WAYS[way](model, params, x), backend=backend)
         function(x)
         waiter = Waiter(list(params.values()), arrive)
-        watch = Watch(model, [waiter])
+        watch = Watch(model, [waiter], SharedStreams())
         for _ in range(3):
             with torch.no_grad():
                 for param in params.values():

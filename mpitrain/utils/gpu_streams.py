@@ -1,0 +1,59 @@
+"""Orders mpitrain's GPU work among the streams of a program that uses several.
+
+Autograd calls a hook on the stream of its forward operation, so one bucket may be written, launched
+and read on different streams.
+"""
+
+import torch
+
+from mpitrain.utils.gpu_threads import GPU_TYPES
+
+
+class SharedStreams:
+    """The streams that use some common buffers. With one stream per GPU, nothing ever waits.
+
+    As a context manager it is a barrier on the GPU: the block's kernels run after the earlier work
+    of all these streams, and before their later work. So the block may also free a tensor that
+    another of them has allocated, without `record_stream`.
+    """
+
+    def __init__(self) -> None:
+        self.by_device: dict[torch.device, list[torch.Stream]] = {}
+
+    def add(self, *devices: torch.device) -> None:
+        """Add the current stream of each GPU. A new one waits for the blocks that it has missed."""
+        for device in devices:
+            if device.type in GPU_TYPES:
+                known = self.by_device.setdefault(device, [])
+                current = torch.accelerator.current_stream(device)
+                if current not in known and not _is_capturing(device):
+                    self.wait()
+                    known.append(current)
+
+    def wait(self) -> None:
+        """Make the current stream wait for the others."""
+        for current, other in self._pairs():
+            current.wait_stream(other)
+
+    def __enter__(self) -> None:
+        if self.by_device:
+            self.add(*self.by_device)
+            self.wait()
+
+    def __exit__(self, *_: object) -> None:
+        if self.by_device:
+            for current, other in self._pairs():
+                other.wait_stream(current)
+
+    def _pairs(self) -> list[tuple[torch.Stream, torch.Stream]]:
+        pairs = []
+        for device, known in list(self.by_device.items()):  # each device has an autograd thread
+            current = torch.accelerator.current_stream(device)
+            if known != [current] and not _is_capturing(device):
+                pairs += [(current, other) for other in known if other != current]
+        return pairs
+
+
+def _is_capturing(device: torch.device) -> bool:
+    """A CUDA graph, as of a backward under `no_sync`, cannot wait for a stream outside it."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
