@@ -28,6 +28,7 @@ from mpitrain.optim.fsdp_internals import Unit
 from mpitrain.optim.strategy import Strategy
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import shard_of, sharded_like
+from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Work
 
 BUCKET_BYTES = 4 << 20  # a unit's buckets are launched together, so that their phases overlap
@@ -65,6 +66,7 @@ class ShardReducer:
         self._in_backward = False
         # In FSDP2's stream, a wait for the link would hold up the next reduce-scatter.
         self._stream = torch.cuda.Stream(params[0].device) if params[0].is_cuda else None
+        self._writers = SharedStreams()  # FSDP2's, which may differ between units
         self._slots = {id(params[slot.index]): slot for slot in self._layout.slots}
         self._unit_of = {id(param): unit for unit in units for param in unit.params}
         reducer = weakref.proxy(self)  # the collector does not see these hooks; the modules own us
@@ -110,6 +112,10 @@ class ShardReducer:
         self._begin()
         unit, slot = self._unit_of[id(param)], self._slots[id(param)]
         strategy, gradient, bucket = self._strategy, shard_of(param.grad), slot.bucket
+        if not gradient.is_cpu:
+            self._writers.add(gradient.device)
+        elif unit.mesh.device_type != "cpu":  # before torch 2.13, the offload is still in flight
+            torch.accelerator.current_stream().synchronize()
         strategy.carryover.add_to_shard(slot.index, gradient)
         if unit.requires_all_reduce:
             self._missing.setdefault(bucket, set(bucket.slots)).discard(slot)
@@ -130,6 +136,7 @@ class ShardReducer:
 
     def _launch(self, bucket: Bucket) -> None:
         strategy, (dtype, device, compressor) = self._strategy, bucket.kind
+        self._writers.wait()
         with self._own_stream():
             if not self._in_flight:
                 strategy.transport.begin(self._layout, self.accumulating)
@@ -172,6 +179,7 @@ class ShardReducer:
         if not self._missing:  # the gradients accumulate
             self._in_backward = False
             return
+        self._writers.wait()  # FSDP2 does not after set_is_last_backward(False)
         if self._used:
             for bucket in self._plan[len(self._in_flight) :]:
                 self._launch(bucket)

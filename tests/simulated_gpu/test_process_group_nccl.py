@@ -21,6 +21,8 @@ LAUNCHES = {  # by number of ranks
         "auto_compresses_if_dense_steps_take_the_gpu_longer",
         "local_steps_take_sparse_gradients",
         "sparse_gradients_are_refused",
+        "fsdp_offloads_gradients_asynchronously",
+        "fsdp_does_not_wait_for_its_own_streams",
         "lightning_stops_resumes_and_matches_gloo",
         "transformers_stops_resumes_and_matches_gloo",
         "the_python_reducer_is_refused",  # late, because DDP then changes torch's settings

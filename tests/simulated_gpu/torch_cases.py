@@ -248,6 +248,46 @@ def all_ranks_stop_in_the_same_step():
     assert_replicas_equal(torch.tensor(answers))
 
 
+# -- FSDP2 ---------------------------------------------------------------------------------------
+
+
+def assert_fsdp_gradients_are_means(last_backward=True, **options):
+    """Unsharded replicas with bf16 messages, against plain torch on the batches of all ranks."""
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cuda", (SIZE, 1), mesh_dim_names=("replicate", "shard"))
+    model = Model()
+    for module in model.second, model:
+        fully_shard(module, mesh=mesh, **options)
+    state = mt.register_compression(model, "bf16")
+    model.set_is_last_backward(last_backward)
+    for batches in *DATA, *DATA:
+        model.zero_grad()
+        model(batches[RANK].cuda())["loss"].backward()
+        (plain := Model())(batches)["loss"].backward()
+        for param, other in zip(model.parameters(), plain.parameters(), strict=True):
+            error = param.grad.to_local().cpu() - other.grad
+            assert error.norm() < 2**-6 * other.grad.norm()
+    state.close()
+
+
+def fsdp_offloads_gradients_asynchronously():
+    """As before torch 2.13, which called the hooks while the copy to the host was in flight."""
+    from torch.distributed.fsdp import CPUOffloadPolicy
+
+    def to(tensor, *args, original=torch.Tensor.to, **options):
+        if "non_blocking" in options:
+            options["non_blocking"] = True
+        return original(tensor, *args, **options)
+
+    with mock.patch.object(torch.Tensor, "to", to):
+        assert_fsdp_gradients_are_means(offload_policy=CPUOffloadPolicy())
+
+
+def fsdp_does_not_wait_for_its_own_streams():
+    assert_fsdp_gradients_are_means(last_backward=False)
+
+
 # -- adapters ------------------------------------------------------------------------------------
 
 
