@@ -159,7 +159,8 @@ def _generators(reader, rank):
                for path in reader.index.datasets if path.startswith("/rng/")}
     mine = rng.capture()
     seed = rng.seed_new_rank(rank, streams)
-    new = {name: state if name in rng.NAMES else of_new_rank(unquoted(name), state, seed)
+    built_in = rng.NAMES + rng.GPU_NAMES
+    new = {name: state if name in built_in else of_new_rank(unquoted(name), state, seed)
            for name, state in streams.items()} | rng.capture()
     rng.restore(mine)
     return {f"/rng/{name}": state for name, state in new.items()}

@@ -100,8 +100,8 @@ class Gather:
         for (k, path), boxes in zip(paths.items(), zip(*by_rank, strict=True), strict=True):
             self._tensors[k] = ShardedTensor(sources[k], path, boxes, comm.rank)
         self._device = torch.device("cpu")
-        if "cpu:" not in dist.get_backend_config():  # NCCL
-            self._device = torch.device("cuda", torch.cuda.current_device())
+        if "cpu:" not in dist.get_backend_config():  # NCCL or XCCL
+            self._device = torch.device(torch.accelerator.current_device_index())
             # A group's first operation creates its communicator, which needs all ranks, and some
             # may have nothing to transfer. If only a part of the ranks saves, the program must
             # have used the group before.

@@ -22,7 +22,7 @@ h5ls and h5dump read it. Integers and floats are little-endian.
     /per_rank/tensors/<path>    (world_size, *shape): a parameter or optimizer state that differs
                             between ranks; <path> itself holds rank 0's
     /rng/<stream>           uint8 (world_size, n): row r is the state of rank r's generator:
-                            torch_cpu, torch_cuda, numpy, python, and the program's own streams
+                            torch_cpu, torch_cuda or torch_xpu, numpy, python, and the program's
     /communication/<name>   (world_size, n): row r is what rank r keeps back of its gradients, such
                             as the residual of error feedback of a bucket, in the dtype it has there
     /communication/method/...   state of the compressor and synchronizer, by parameter and in its

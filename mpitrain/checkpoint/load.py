@@ -169,7 +169,7 @@ def _check_generators(reader):
     mine, size = rng.capture(), reader.index.world_size
     for name, state in mine.items():
         stored = reader.index.datasets.get(f"/rng/{name}")
-        if stored and name != "torch_cuda" and (stored.shape, stored.nbytes) != (
+        if stored and name not in rng.GPU_NAMES and (stored.shape, stored.nbytes) != (
                 (size, len(state)), size * stored.row_nbytes):
             raise Damaged(f"{reader.index.name}: {stored.path} is {stored.shape}, and not "
                           f"({size}, {len(state)})")

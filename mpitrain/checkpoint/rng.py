@@ -1,11 +1,11 @@
-"""The random generators of one rank: torch's on CPU and CUDA, numpy's global one, Python's.
+"""The random generators of one rank: torch's on CPU and GPU, numpy's global one, Python's.
 
 Each is a *stream*: its state as bytes, as many on every rank. Generators of your own are streams,
 too, by the names you give them: see `streams`.
 
-Row layouts: torch_cpu, torch_cuda: what torch.get_rng_state returns. numpy: 624 uint32 keys, then
-uint32 position, uint32 has_gauss, float64 cached gaussian. python: 625 uint32, then float64 next
-gaussian, NaN if there is none.
+Row layouts: torch_cpu, torch_cuda, torch_xpu: what get_rng_state returns. numpy: 624 uint32 keys,
+then uint32 position, uint32 has_gauss, float64 cached gaussian. python: 625 uint32, then float64
+next gaussian, NaN if there is none.
 """
 
 import hashlib
@@ -20,10 +20,12 @@ import torch
 
 from mpitrain.checkpoint.layout import quoted
 from mpitrain.errors import Damaged, UsageError
+from mpitrain.utils.gpu_threads import GPU_TYPES, gpu_type
 
 # Two threads in torch.get_rng_state can take the generator's lock and Python's in opposite order.
 _one_at_a_time = threading.Lock()
-NAMES = ("torch_cpu", "torch_cuda", "numpy", "python")
+NAMES = ("torch_cpu", "torch_cuda", "numpy", "python")  # refused for the program's own generators
+GPU_NAMES = tuple(f"torch_{kind}" for kind in GPU_TYPES)
 _NUMPY = struct.Struct("<624I2Id")
 _PYTHON = struct.Struct("<625Id")
 PYTHON_BYTES = _PYTHON.size
@@ -42,8 +44,8 @@ def capture():
         "numpy": _NUMPY.pack(*keys.tolist(), position, has_gauss, cached),
         "python": python_bytes(random),
     }
-    if torch.cuda.is_available() and torch.cuda.is_initialized():
-        streams["torch_cuda"] = torch.cuda.get_rng_state().numpy().tobytes()
+    if kind := gpu_type(initialized=True):
+        streams[f"torch_{kind}"] = torch.get_device_module(kind).get_rng_state().numpy().tobytes()
     return streams
 
 
@@ -61,9 +63,9 @@ def restore(streams):
                                 cached))
     if "python" in streams:
         set_python(random, streams["python"])
-    if "torch_cuda" in streams and torch.cuda.is_available():
-        state = torch.frombuffer(bytearray(streams["torch_cuda"]), dtype=torch.uint8)
-        torch.cuda.set_rng_state(state)
+    if streams.keys() & GPU_NAMES and (name := f"torch_{gpu_type()}") in streams:
+        state = torch.frombuffer(bytearray(streams[name]), dtype=torch.uint8)
+        torch.get_device_module(gpu_type()).set_rng_state(state)
 
 
 @contextmanager

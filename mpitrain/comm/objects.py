@@ -53,7 +53,7 @@ class _GpuPickler(pickle.Pickler):
     """torch would restore a tensor on the sender's GPU, and so create a CUDA context there."""
 
     def reducer_override(self, o):
-        if type(o) is sys.modules["torch"].Tensor and o.is_cuda:
+        if type(o) is sys.modules["torch"].Tensor and o.device.type in gpu_threads.GPU_TYPES:
             return _on_own_gpu, (o.detach().cpu(), o.requires_grad)
         return NotImplemented
 

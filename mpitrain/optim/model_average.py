@@ -23,6 +23,7 @@ from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.rounds import Rounds
 from mpitrain.utils.digests import are_close, digest, has_mean, sketch
 from mpitrain.utils.flatten import memory_of
+from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
@@ -220,8 +221,9 @@ def _snapshot_generators() -> Callable[[], None]:
         (numpy.random.set_state, numpy.random.get_state(legacy=False)),
         (torch.set_rng_state, torch.get_rng_state()),
     ]
-    if torch.cuda.is_initialized():
-        states.append((torch.cuda.set_rng_state, torch.cuda.get_rng_state()))
+    if kind := gpu_type(initialized=True):
+        module = torch.get_device_module(kind)
+        states.append((module.set_rng_state, module.get_rng_state()))
 
     def restore() -> None:
         for set_state, state in states:

@@ -42,13 +42,14 @@ def take(local_rank):
     if _taken is None:
         import torch
 
-        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        if not count:
+        kind = gpu_threads.gpu_type()
+        module = kind and torch.get_device_module(kind)
+        if not (module and module.device_count()):
             return torch.device("cpu")
-        chosen = torch.cuda.current_device() if torch.cuda.is_initialized() else 0
-        wanted = torch.device("cuda", chosen or local_rank % count)
+        chosen = module.current_device() if module.is_initialized() else 0
+        wanted = torch.device(kind, chosen or local_rank % module.device_count())
         try:
-            torch.cuda.set_device(wanted)
+            module.set_device(wanted)
             gpu_threads.select(wanted)
         except RuntimeError as error:  # another process has it for itself, say
             print(f"mpitrain: local rank {local_rank} stays on the CPU, {wanted} cannot be used: "
@@ -256,7 +257,7 @@ class TorchDevice(Device):
                           function, ctypes.c_void_p(address))
 
 
-DRIVERS = {"cuda": TorchDevice, "xpu": TorchDevice}  # torch's device type: makes the Device
+DRIVERS = dict.fromkeys(gpu_threads.GPU_TYPES, TorchDevice)  # by device type: makes the Device
 _made = {}  # torch.device -> Device
 
 

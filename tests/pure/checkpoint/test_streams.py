@@ -2,6 +2,7 @@
 
 import random
 from itertools import combinations
+from unittest.mock import Mock
 
 import numpy
 import pytest
@@ -12,6 +13,7 @@ from mpitrain.checkpoint import Checkpoints, rng
 from mpitrain.cli import inspect
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.optim.model_average import _snapshot_generators
 
 BITS = ("PCG64", "MT19937", "Philox", "SFC64", "PCG64DXSM")
 
@@ -128,3 +130,22 @@ def test_a_name_is_taken_once(tmp_path):
     with pytest.raises(UsageError, match="name='mine'"):
         checkpoints.add_stream("mine", random.Random())
     assert set(rng.NAMES) >= set(rng.capture())
+
+
+@pytest.mark.parametrize("kind", ["cuda", "xpu"])
+def test_a_gpus_generator_survives_a_resume_and_an_evaluation(tmp_path, monkeypatch, kind):
+    module, generator = torch.get_device_module(kind), torch.Generator()
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(kind))
+    monkeypatch.setattr(module, "is_available", lambda: True)
+    monkeypatch.setattr(module, "is_initialized", lambda: True)
+    monkeypatch.setattr(module, "current_stream", lambda: Mock(device_index=0, stream_id=0))
+    monkeypatch.setattr(module, "get_rng_state", generator.get_state)
+    monkeypatch.setattr(module, "set_rng_state", generator.set_state)
+    with Checkpoints(tmp_path) as checkpoints:
+        checkpoints.save(1, data=(data := Sampler(100, 1)))
+        after_evaluation = _snapshot_generators()
+        expected = torch.rand(3, generator=generator)
+        for restore in after_evaluation, lambda: checkpoints.load(data=data):
+            restore()
+            assert torch.equal(torch.rand(3, generator=generator), expected)
+    assert f"torch_{kind}" in rng.capture()

@@ -193,6 +193,17 @@ def test_a_gpu_that_cannot_be_used_leaves_the_rank_on_the_cpu_and_is_told(monkey
     assert capfd.readouterr().err.count("cuda:1 cannot be used: all CUDA-capable devices are") == 1
 
 
+@pytest.mark.parametrize("kind, expected", [("xpu", "xpu:5"), ("mps", "cpu")])
+def test_a_rank_takes_an_intel_gpu_but_no_apple_gpu(monkeypatch, kind, expected):
+    a_node(monkeypatch, 0)
+    module = torch.get_device_module(kind)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device(kind))
+    monkeypatch.setattr(module, "is_available", lambda: True)
+    monkeypatch.setattr(module, "device_count", lambda: 12)
+    monkeypatch.setattr(torch.xpu, "set_device", lambda device: None)
+    assert devices.take(5) == torch.device(expected)
+
+
 def test_without_a_gpu_it_is_the_cpu(monkeypatch):
     made_current = a_node(monkeypatch, 0)
     assert devices.take(1) == torch.device("cpu") and not made_current
