@@ -19,6 +19,8 @@ GPU_VARIABLES = (
     "OMPI_MCA_mtl", "OMPI_MCA_accelerator", "OMPI_MCA_opal_cuda_support",
     "OMPI_MCA_mpi_cuda_support", "UCX_TLS", "UCX_MEMTYPE_CACHE", "FI_PROVIDER", "FI_HMEM",
     "PSM2_CUDA", "PSM3_CUDA", "PSP_CUDA")
+# ROCm applies the first, and then one of the others to what is left.
+VISIBLE_DEVICES = ("ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 DEVICE_BACKENDS = ("mpi", "nccl")
 TIMEOUT = 600  # seconds: the default of MPITRAIN_TIMEOUT
 
@@ -87,6 +89,21 @@ def child_environment(without=(), **settings):
 def gpu_variables(variables=os.environ):
     """Return those of GPU_VARIABLES that are set, with their values. Local."""
     return {name: variables[name] for name in GPU_VARIABLES if name in variables}
+
+
+def gpu_order(variables=os.environ):
+    """Return the variables that renumber the GPUs as MPITRAIN_GPU_ORDER lists them. Local.
+
+    There are none if the scheduler or the user has already selected or reordered GPUs.
+    """
+    order = variables.get("MPITRAIN_GPU_ORDER", "")
+    numbers = [str(number) for number in range(order.count(",") + 1)]
+    if order and set(order.split(",")) != set(numbers):
+        raise UsageError(f"MPITRAIN_GPU_ORDER={order!r}: list each GPU of a node once, as 3,2,1,0")
+    present = [name for name in VISIBLE_DEVICES if name in variables]
+    if not order or any(variables[name].split(",") != numbers for name in present):
+        return {}
+    return {present[0] if present else "CUDA_VISIBLE_DEVICES": order}
 
 
 def timeout_or(default, variables=os.environ):

@@ -56,6 +56,7 @@ def main(argv):
     me = launch.identity()
     run_dir, attempts.own = launch.launched(), launch.attempt()
     relay.is_rank = bool(run_dir)
+    launch.order_gpus()
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)

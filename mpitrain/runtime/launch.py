@@ -13,7 +13,7 @@ import warnings
 import zlib
 from dataclasses import dataclass
 
-from mpitrain.config import check_choice
+from mpitrain.config import check_choice, gpu_order
 from mpitrain.errors import UsageError
 from mpitrain.runtime import (
     attempts,
@@ -276,6 +276,11 @@ def export(me, environ=os.environ):
         shared = mine == os.cpu_count()  # otherwise the launcher has bound this rank to its own
         threads = max(1, mine // me.local_size) if shared else mine
         environ.setdefault("OMP_NUM_THREADS", str(threads))
+
+
+def order_gpus(environ=os.environ):
+    """Apply MPITRAIN_GPU_ORDER, before the GPU's runtime starts and reads its variables. Local."""
+    environ.update(gpu_order(environ))
 
 
 def export_one_rank(message, environ=os.environ):

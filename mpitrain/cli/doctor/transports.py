@@ -22,7 +22,6 @@ from mpitrain.utils import run_clock
 TUNE_FLAGS = {"stream waits": "--gates", "cuda-aware mpi": "--aware {}", "cuda ipc": "--mapped"}
 TRANSPORTS = ("nccl", "host staging", *TUNE_FLAGS)  # in order of preference at equal speed
 MAX_PLACEMENTS = 5  # that `placements` yields
-VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 # Prefixes of the variables that tie a process to the enclosing job, besides those that
 # `launch.rank_environment` removes. The user's MPI and NCCL settings must reach the trials.
 ENCLOSING_JOB = (
@@ -52,7 +51,7 @@ def gather(ranks: list[Facts], seconds: int) -> list[Result]:
     env = config.child_environment(ENCLOSING_JOB, MPITRAIN_TABLE="none", SLURM_OVERLAP="1")
     # Rank 0 may be bound to its own GPU and cores; the trials need those of the whole node.
     local = [rank for rank in ranks if rank.host == ranks[0].host]
-    for name in VISIBLE_DEVICES:
+    for name in config.VISIBLE_DEVICES:
         values = world.allgather(env.get(name, ""))
         if name in env:
             env[name] = ",".join(dict.fromkeys(values[rank.rank] for rank in local))

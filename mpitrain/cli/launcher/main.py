@@ -26,6 +26,7 @@ MOST_BESIDE = 1000  # launches in one allocation that are given no run directory
 def main(argv):
     """Run `mpitrain launch` with these arguments; return its exit code. Raises UsageError."""
     options = _options(argv)
+    config.gpu_order()  # raises here, and not in every rank
     allocation = launch.allocation()
     placement = Placement(options, allocation)
     program = _program(options)

@@ -2,10 +2,12 @@
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from mpitrain import config
 from mpitrain.cli.submit import plan, render, toml
 from mpitrain.errors import UsageError
 
@@ -44,6 +46,37 @@ def test_a_queue_without_a_number_of_nodes_is_refused():
     wrong = plan.Site("", "", False, "pbs", 1, 1, queues={"large": "prod"})
     with pytest.raises(UsageError, match="least number of nodes"):
         plan.values(RUN, wrong, "mine", 2, "60")
+
+
+ROCR, CUDA, ALL = "ROCR_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7"
+
+
+@pytest.mark.parametrize(
+    "name, visible, changed",
+    [
+        ("frontier", {ROCR: ALL}, {ROCR: "4,5,2,3,6,7,0,1"}),
+        ("frontier", {ROCR: ALL, CUDA: ALL}, {ROCR: "4,5,2,3,6,7,0,1"}),
+        ("frontier", {ROCR: "0"}, {}),
+        ("frontier", {ROCR: ALL, CUDA: "0,1"}, {}),
+        ("polaris", {CUDA: "1,0,3,2"}, {}),
+        ("polaris", {CUDA: ""}, {}),
+        ("alps", {}, {}),
+    ],
+)
+def test_a_site_orders_the_gpus_unless_they_are_selected_already(name, visible, changed):
+    assert config.gpu_order(site(name).env | visible) == changed
+
+
+def test_a_rank_starts_with_the_gpus_in_the_sites_order():
+    command = [sys.executable, "-m", "mpitrain.start", "--", "printenv", CUDA]
+    env = config.child_environment(config.VISIBLE_DEVICES, **site("polaris").env)
+    assert subprocess.check_output(command, env=env, text=True) == "3,2,1,0\n"
+
+
+@pytest.mark.parametrize("order", ["1,1", "1,2", "reverse"])
+def test_a_gpu_order_lists_each_gpu_once(order):
+    with pytest.raises(UsageError, match="each GPU of a node once"):
+        config.gpu_order({"MPITRAIN_GPU_ORDER": order})
 
 
 def exported(name, inherited=None, **options):
