@@ -27,9 +27,16 @@ from mpitrain.compressors.protocol import (
     Segments,
     traits_of,
 )
-from mpitrain.compressors.rows import decode_chunks, encode_chunks, longest_chunk, seeded
+from mpitrain.compressors.rows import (
+    average_rows,
+    decode_chunks,
+    encode_chunks,
+    longest_chunk,
+    seeded,
+)
 
 ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
+ROW_ALIGNMENT = 16  # bytes; NCCL copies rows that are not aligned to it byte by byte
 
 
 @talk_keywords
@@ -84,12 +91,12 @@ def reduce_scatter(
     bounds: Sequence[int],
 ) -> ExchangeSteps:
     """Average this rank's chunk of `values`, which is split at `bounds`."""
-    sent = _empty_messages(values, ctx, codec.length(longest_chunk(bounds)))
-    encode_chunks(codec, values, sent, residual, ctx, bounds)
+    nbytes = codec.length(longest_chunk(bounds))
+    sent = _empty_messages(values, ctx, nbytes)
+    encode_chunks(codec, values, sent[:, :nbytes], residual, ctx, bounds)
     received = yield Request("all_to_all", sent)
     own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
-    codec.sum(received.view_as(sent), own)
-    own.div_(ctx.size)
+    average_rows(codec, received.view_as(sent)[:, :nbytes], own)
 
 
 @talk_keywords
@@ -106,14 +113,15 @@ def all_gather(
     The sender adds the error of all ranks to its residual, so that nothing is lost in total.
     If `segments` are given, the padding between them is set to zero.
     """
-    messages = _empty_messages(values, ctx, codec.length(longest_chunk(bounds)))
+    nbytes = codec.length(longest_chunk(bounds))
+    messages = _empty_messages(values, ctx, nbytes)
     own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
     error = None if residual is None else torch.empty_like(values[own])
-    seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank], error)
+    seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank, :nbytes], error)
     if residual is not None and error is not None:
         residual[own].add_(error, alpha=ctx.size)
     messages = (yield Request("all_gather", messages)).view_as(messages)
-    decode_chunks(codec, messages, values, bounds)
+    decode_chunks(codec, messages[:, :nbytes], values, bounds)
     if segments:
         zero_outside(segments, values, residual)
 
@@ -124,15 +132,18 @@ def gathered(
 ) -> ExchangeSteps:
     """Encode each segment separately, and average `values` with one all-gather."""
     lengths = [codec.length(segment.end - segment.begin) for segment in segments]
-    if sum(lengths) >= break_even_bytes(values, segments, ctx.size):
+    nbytes = sum(lengths)
+    if nbytes >= break_even_bytes(values, segments, ctx.size):
         yield from dense(values, residual)
         return
-    messages = _empty_messages(values, ctx, sum(lengths))
+    messages = _empty_messages(values, ctx, nbytes)
     zero_outside(segments, values, residual)
     spans = [slice(segment.begin, segment.end) for segment in segments]
-    for message, span in zip(messages[ctx.rank].split(lengths), spans, strict=True):
+    for message, span in zip(messages[ctx.rank, :nbytes].split(lengths), spans, strict=True):
         codec.encode(values[span], message, None if residual is None else residual[span])
-    messages = (yield Request("all_gather", messages)).view_as(messages)
+    messages = (yield Request("all_gather", messages)).view_as(messages)[:, :nbytes]
+    if len(segments) == 1:  # a user's codec may rely on whole messages being contiguous
+        messages = messages.contiguous()
     for columns, span in zip(messages.split(lengths, dim=1), spans, strict=True):
         codec.sum(columns, values[span])
     values.div_(ctx.size)
@@ -180,5 +191,9 @@ def _cached_bounds(count: int, size: int, unit: int) -> tuple[int, ...]:
     return tuple(chunk_bounds(count, size, unit))
 
 
+def aligned(nbytes: int) -> int:
+    return nbytes + -nbytes % ROW_ALIGNMENT
+
+
 def _empty_messages(values: Tensor, ctx: RankContext, nbytes: int) -> Tensor:
-    return torch.empty(ctx.size, nbytes, dtype=torch.uint8, device=values.device)
+    return torch.empty(ctx.size, aligned(nbytes), dtype=torch.uint8, device=values.device)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from mpitrain._compat import talk_keywords
-from mpitrain.compressors.exchange import dense
+from mpitrain.compressors.exchange import aligned, dense
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, select, select_segments, write_residual
 
@@ -122,6 +122,8 @@ def _find(indices: Tensor, ascending: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _swap(parts: list[Tensor], peer: int) -> Generator[Request, Tensor, Sequence[Tensor]]:
-    """Send equally long `parts` to `peer` and return the peer's."""
-    received = yield Request("swap", torch.cat([*parts, *parts]), peer)
-    return received.clone().chunk(len(parts))
+    """Send equally long float32 `parts` to `peer` and return the peer's."""
+    count = len(parts) * len(parts[0])
+    half = [*parts, parts[0].new_zeros(aligned(4 * count) // 4 - count)]
+    received = yield Request("swap", torch.cat([*half, *half]), peer)
+    return received[:count].clone().chunk(len(parts))

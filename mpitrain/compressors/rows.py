@@ -122,6 +122,12 @@ def encode_chunks(
         codec.encode_rows(group.of(values), group.rows(messages), errors, seeds)
 
 
+def average_rows(codec: Codec, messages: Tensor, mean: Tensor) -> None:
+    """Decode the rows of `messages` and write their average to `mean`."""
+    codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
+    mean.div_(len(messages))
+
+
 def decode_chunks(codec: Any, messages: Tensor, values: Tensor, bounds: Sequence[int]) -> None:
     """Decode each row of `messages` into that rank's chunk of `values`."""
     if _takes_rows(codec):

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
-from mpitrain.compressors.exchange import break_even_bytes, dense
+from mpitrain.compressors.exchange import aligned, break_even_bytes, dense
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import split_message, sum_sparse, write_residual
 from mpitrain.errors import UsageError
@@ -48,9 +48,9 @@ class Threshold:
         ctx: RankContext,
     ) -> ExchangeSteps:
         indices = indices_above(values, codec.size * ctx.scale)
-        counts = torch.zeros(ctx.size, dtype=torch.int64, device=values.device)
+        counts = torch.zeros(ctx.size, aligned(8) // 8, dtype=torch.int64, device=values.device)
         counts[ctx.rank] = len(indices)
-        counts = yield Request("all_gather", counts.view(torch.uint8).view(ctx.size, 8))
+        counts = yield Request("all_gather", counts.view(torch.uint8))
         nbytes = 8 * int(counts.view(torch.int64).max())
         if nbytes >= break_even_bytes(values, segments, ctx.size):
             yield from dense(values, residual)
@@ -60,7 +60,7 @@ class Threshold:
                 residual.copy_(values)
             values.zero_()
             return
-        messages = torch.zeros(ctx.size, nbytes, dtype=torch.uint8, device=values.device)
+        messages = torch.zeros(ctx.size, aligned(nbytes), dtype=torch.uint8, device=values.device)
         sent, sent_indices = (half[: len(indices)] for half in split_message(messages[ctx.rank]))
         sent_indices.copy_(indices)
         write_residual(residual, values, indices, sent.copy_(values[indices]))

@@ -107,7 +107,7 @@ def test_an_index_takes_at_most_two_bits_more_than_the_log_of_the_mean_gap(share
 
 def test_each_rank_sends_its_message_to_all_others():
     # 128 entries of 5 + 2 bits, a bitmap of 128 + 127 bits, and two means
-    assert meaned(FastSGD(1 / 32, 2), normal(3, 4096)) == 2 * (112 + 32 + 8)
+    assert meaned(FastSGD(1 / 32, 2), normal(3, 4096)) == 2 * (112 + 32 + 8 + 8)  # 8 align the row
 
 
 @pytest.mark.parametrize("wrong", [torch.nan, torch.inf, -torch.inf])

@@ -7,8 +7,8 @@ import torch
 from line_counts import count_lines
 
 from mpitrain.compressors import TABLE, Int8, RankContext, Segment, Sign, native, rows
-from mpitrain.compressors.exchange import chunk_bounds
-from tests.pure.compressors.test_compressors import meaned, normal
+from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
+from tests.pure.compressors.test_compressors import answered, meaned, normal
 
 CODECS = [name for name, kind in TABLE.items() if issubclass(kind, rows.RowCodec)]
 
@@ -121,3 +121,35 @@ def test_a_codec_may_delegate_to_another():
     expected = values.clone()
     assert meaned(Wrapper(), values) == meaned(Int8(), expected)
     assert torch.equal(values, expected)
+
+
+@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("count", [700, 2100, 2900])
+def test_every_row_of_a_message_is_aligned_to_16_bytes(name, count, monkeypatch):
+    def checked(collective, messages, peers):
+        if row_count := {"all_to_all": 3, "all_gather": 3, "swap": 2}.get(collective):
+            assert messages[0].nbytes % (16 * row_count) == 0
+        return answered(collective, messages, peers)
+
+    monkeypatch.setitem(meaned.__globals__, "answered", checked)
+    assert meaned(TABLE[name](), normal(3, count) / 200, torch.zeros(3, count), turn=10_000)
+
+
+@pytest.mark.parametrize("exchange", [two_step, gathered])
+def test_a_codec_does_not_see_the_alignment_of_its_rows(exchange):
+    class Bytes:
+        unit, talk = 8, staticmethod(exchange)
+
+        def length(self, count):
+            return count
+
+        def encode(self, values, message, left):
+            message.copy_(values)
+
+        def sum(self, messages, total):
+            total.copy_(messages.view(-1).view(-1, len(total)).sum(0))
+
+    values = torch.arange(72.0).view(3, 24)
+    expected = values.mean(0)
+    meaned(Bytes(), values)
+    assert torch.equal(values, expected.expand(3, -1))
