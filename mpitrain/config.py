@@ -62,6 +62,7 @@ class Environment:
     config_home: str   # the folder of the user's settings
     finalize_timeout: float = 30.0  # seconds that MPI_Finalize may take
     mapped_buffers: bool = True     # whether the ranks of a node map each other's gradient buffers
+    triton: bool = True             # whether compressors may use Triton kernels on GPUs
 
 
 def environment(variables=os.environ):
@@ -72,6 +73,7 @@ def environment(variables=os.environ):
                        warn_after=_seconds(variables, "MPITRAIN_WARN_AFTER", "60"),
                        finalize_timeout=_seconds(variables, "MPITRAIN_FINALIZE_TIMEOUT", "30"),
                        mapped_buffers=_switch(variables, "MPITRAIN_MAPPED_BUFFERS"),
+                       triton=_switch(variables, "MPITRAIN_TRITON"),
                        run_dir=variables.get("MPITRAIN_RUN_DIR", ""),
                        native=variables.get("MPITRAIN_NATIVE", ""),
                        table=variables.get("MPITRAIN_TABLE", ""),

@@ -53,6 +53,7 @@ COMMANDS = {
     "cuda": on_ranks(2, "tests/cuda"),
     **{f"gpu-{n}": on_ranks(n, "tests/cuda", SIMULATED) for n in (2, 3)},
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
+    "triton": Command(600, 1, f"{SIMULATED} {PYTEST} tests/fused"),
     **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
@@ -120,6 +121,7 @@ CI = [  # after TEST
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
+        Suite("triton"),
         seconds=250,
         ranks=5,
     ),
@@ -188,6 +190,7 @@ PARTS = {  # of `make test-all`
             Suite("gpu-programs"),
             Suite("gpu-2", variable=AWARE_MPI),
             Suite("gpu-3", "nccl or many_ranks", variable=NCCL),
+            Suite("triton"),
         )
     ],
     "all-versions": [

@@ -40,6 +40,7 @@ THIRD_PARTY = {
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
+    "compressors.triton_kernels": {"triton"},
     "runtime.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "accelerate", "safetensors"},
     "optim.accelerate_state": {"torch", "accelerate"},

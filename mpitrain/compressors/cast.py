@@ -9,6 +9,7 @@ from torch import Tensor
 from mpitrain._compat import renamed_members
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
+from mpitrain.compressors.fused import Kernels
 from mpitrain.compressors.protocol import Compressor, Residual, traits_of
 from mpitrain.compressors.rows import RowCodec
 
@@ -21,6 +22,9 @@ class Cast(RowCodec):
     talk = staticmethod(two_step)
     _dtype: ClassVar[torch.dtype] = torch.bfloat16
     _native: ClassVar[str] = "bf16"
+
+    def _kernels(self) -> Kernels | None:
+        return Kernels(self._dtype) if self._keeps_methods_of(Cast) else None
 
     def length(self, count: int) -> int:
         return -(-count // 4) * 8

@@ -20,6 +20,7 @@ from mpitrain.compressors.protocol import (
     Codec,
     Compressor,
     ExchangeSteps,
+    Gaps,
     RankContext,
     Request,
     Residual,
@@ -31,8 +32,10 @@ from mpitrain.compressors.rows import (
     average_rows,
     decode_chunks,
     encode_chunks,
+    kernels_for,
     longest_chunk,
     seeded,
+    zero_gaps,
 )
 
 ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
@@ -48,37 +51,68 @@ def two_step(
     `codec` encodes them; `residual`, `segments` and `ctx` are those of the compressor's exchange.
     Source: Megatron-LM (32-bit reduction of 16-bit messages); torchft (quantized collectives).
     """
+    return two_step_as(values.dtype, codec, values, residual, segments, ctx)
+
+
+def two_step_as(
+    dtype: torch.dtype,
+    codec: Compressor,
+    values: Tensor,
+    residual: Residual,
+    segments: Segments,
+    ctx: RankContext,
+) -> ExchangeSteps:
+    """Run `two_step` as on a copy of `values` in `dtype`. The codecs must take both dtypes."""
     bounds, answer = _cached_bounds(values.numel(), ctx.size, codec.unit), mean_compressor(codec)
     nbytes = ctx.size * (codec.length(bounds[1]) + answer.length(bounds[1]))
-    if nbytes > 2 * values.nbytes and not ctx.reproducible:
-        yield from _rounded_all_reduce(codec, values, residual, segments, ctx)
+    if nbytes > 2 * dtype.itemsize * values.numel() and not ctx.reproducible:
+        yield from _rounded_all_reduce(
+            codec, values, residual, segments, ctx, _buffer(values, dtype)
+        )
         return
-    yield from reduce_scatter(codec, values, residual, segments, ctx, bounds)
-    yield from all_gather(answer, values, residual, segments, ctx, bounds)
+    mean = _buffer(values[bounds[ctx.rank] : bounds[ctx.rank + 1]], dtype)
+    yield from reduce_scatter(codec, values, residual, segments, ctx, bounds, mean)
+    yield from all_gather(answer, values, residual, segments, ctx, bounds, mean)
+
+
+def needs_no_float32_copy(compressor: Compressor, values: Tensor) -> bool:
+    """Return whether Triton kernels are all that reads and writes `values` in their exchange."""
+    if compressor.talk is not two_step or compressor.feedback or traits_of(compressor).prepare:
+        return False
+    return all(kernels_for(codec, values) for codec in (compressor, mean_compressor(compressor)))
+
+
+def _buffer(values: Tensor, dtype: torch.dtype) -> Tensor:
+    return values if values.dtype == dtype else torch.empty_like(values, dtype=dtype)
 
 
 def _rounded_all_reduce(
-    codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
+    codec: Compressor,
+    values: Tensor,
+    residual: Residual,
+    segments: Segments,
+    ctx: RankContext,
+    mean: Tensor,
 ) -> ExchangeSteps:
     """Round as `two_step` does, but send dense values: padded chunks would be longer.
 
     The rounding stays because it can be the method itself, as in a majority vote. The result
     differs from that of `two_step` only by the order of summation and the random streams.
     """
-    _round(seeded(codec, ctx, ctx.size * ctx.rank), values, residual)
-    yield Request("all_reduce", values)
+    _round(seeded(codec, ctx, ctx.size * ctx.rank), values, residual, mean, ())
+    yield Request("all_reduce", mean)
+    gaps = _find_gaps(segments, values) if segments else ()
     error = None if residual is None else torch.empty_like(values)
-    _round(seeded(mean_compressor(codec), ctx, -1), values, error)
+    _round(seeded(mean_compressor(codec), ctx, -1), mean, error, values, gaps)
     if residual is not None and error is not None:
         residual.add_(error)
-    if segments:
-        zero_outside(segments, values, residual)
+    zero_gaps(gaps, residual)
 
 
-def _round(codec: Codec, values: Tensor, residual: Residual) -> None:
+def _round(codec: Codec, values: Tensor, residual: Residual, out: Tensor, gaps: Gaps) -> None:
     message = values.new_empty(1, codec.length(values.numel()), dtype=torch.uint8)
     codec.encode(values, message[0], residual)
-    codec.sum(message, values)
+    decode_chunks(codec, message, out, (0, out.numel()), gaps)
 
 
 @talk_keywords
@@ -89,14 +123,15 @@ def reduce_scatter(
     segments: Segments,
     ctx: RankContext,
     bounds: Sequence[int],
+    mean: Tensor | None = None,
 ) -> ExchangeSteps:
-    """Average this rank's chunk of `values`, which is split at `bounds`."""
+    """Average this rank's chunk of `values`, which is split at `bounds`, in place or to `mean`."""
     nbytes = codec.length(longest_chunk(bounds))
     sent = _empty_messages(values, ctx, nbytes)
     encode_chunks(codec, values, sent[:, :nbytes], residual, ctx, bounds)
     received = yield Request("all_to_all", sent)
     own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
-    average_rows(codec, received.view_as(sent)[:, :nbytes], own)
+    average_rows(codec, received.view_as(sent)[:, :nbytes], own if mean is None else mean)
 
 
 @talk_keywords
@@ -107,8 +142,9 @@ def all_gather(
     segments: Segments,
     ctx: RankContext,
     bounds: Sequence[int],
+    mean: Tensor | None = None,
 ) -> ExchangeSteps:
-    """Send each rank's chunk to all ranks. The sender, too, keeps the decoded values.
+    """Send each rank's chunk, or its `mean`, to all ranks. The sender, too, keeps decoded values.
 
     The sender adds the error of all ranks to its residual, so that nothing is lost in total.
     If `segments` are given, the padding between them is set to zero.
@@ -116,14 +152,15 @@ def all_gather(
     nbytes = codec.length(longest_chunk(bounds))
     messages = _empty_messages(values, ctx, nbytes)
     own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
-    error = None if residual is None else torch.empty_like(values[own])
-    seeded(codec, ctx, -1 - ctx.rank).encode(values[own], messages[ctx.rank, :nbytes], error)
+    mean = values[own] if mean is None else mean
+    error = None if residual is None else torch.empty_like(mean)
+    seeded(codec, ctx, -1 - ctx.rank).encode(mean, messages[ctx.rank, :nbytes], error)
     if residual is not None and error is not None:
         residual[own].add_(error, alpha=ctx.size)
     messages = (yield Request("all_gather", messages)).view_as(messages)
-    decode_chunks(codec, messages[:, :nbytes], values, bounds)
-    if segments:
-        zero_outside(segments, values, residual)
+    gaps = _find_gaps(segments, values) if segments else ()
+    decode_chunks(codec, messages[:, :nbytes], values, bounds, gaps)
+    zero_gaps(gaps, residual)
 
 
 @talk_keywords
@@ -181,9 +218,12 @@ def chunk_bounds(count: int, size: int, unit: int) -> list[int]:
 def zero_outside(segments: Segments, *buffers: Tensor | None) -> None:
     """Zero the elements that are in none of the `segments`, such as padding."""
     for buffer in (buffer for buffer in buffers if buffer is not None):
-        for before, after in pairwise([Segment(0, 0), *segments, Segment(buffer.numel(), 0)]):
-            if after.begin > before.end:
-                buffer[before.end : after.begin] = 0
+        zero_gaps(_find_gaps(segments, buffer), buffer)
+
+
+def _find_gaps(segments: Segments, values: Tensor) -> Gaps:
+    pairs = pairwise([Segment(0, 0), *segments, Segment(values.numel(), 0)])
+    return tuple((before.end, after.begin) for before, after in pairs if after.begin > before.end)
 
 
 @lru_cache(maxsize=1024)

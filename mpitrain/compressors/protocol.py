@@ -21,11 +21,17 @@ class RankContext(NamedTuple):
 
     def seed(self, number: int = 0) -> int:
         """Return a 32-bit seed for this step, offset and `number`, equal on all ranks."""
-        seed = 0
-        for part in (self.turn, self.place, number):
-            seed = (seed ^ part) * 0x9E3779B1 & 0xFFFFFFFF
-            seed ^= seed >> 15
-        return seed
+        return hash_word(seed_key(self), number)
+
+
+def seed_key(ctx: RankContext) -> int:
+    """Return the part of `ctx.seed(number)` that does not depend on `number`."""
+    return hash_word(hash_word(0, ctx.turn), ctx.place)
+
+
+def hash_word(state: int, word: int) -> int:
+    state = (state ^ word) * 0x9E3779B1 & 0xFFFFFFFF
+    return state ^ state >> 15
 
 
 @dataclass(frozen=True)
@@ -55,6 +61,7 @@ class Request(NamedTuple):
 
 ExchangeSteps = Generator[Request, Tensor, None]
 Segments = Sequence[Segment]
+Gaps = tuple[tuple[int, int], ...]  # (begin, end) of the padding around segments, ascending
 Residual = Tensor | None  # receives the compression error; None without error feedback
 
 

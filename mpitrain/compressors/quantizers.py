@@ -15,12 +15,12 @@ from torch import Tensor
 
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
+from mpitrain.compressors.fused import BLOCK, Kernels, divide_
 from mpitrain.compressors.protocol import Residual
 from mpitrain.compressors.rows import RowCodec, mix_seeds
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 
-BLOCK = 256
 ROUNDINGS = ("nearest", "stochastic")
 _ZERO_POINT = {4: 8, 2: 1}  # by bit width: added to make the integers unsigned
 
@@ -60,6 +60,9 @@ class Blocks(RowCodec):
     @property
     def _native_options(self) -> tuple[int, ...]:
         return (self.grid.bits,)
+
+    def _kernels(self) -> Kernels | None:
+        return Kernels(torch.uint8, *self.grid) if self._keeps_methods_of(Blocks) else None
 
     def drawn(self, seed: int) -> Any:
         return reseeded(self, seed) if self.grid.draws else self
@@ -137,7 +140,7 @@ def _scales(blocks: Tensor, grid: Grid) -> Tensor:
     if grid.rule == Rule.LENGTH:
         squares = pairwise_sum((magnitudes / largest[:, None]).square_())
         largest *= squares.double().sqrt_().float()  # a float32 sqrt may be off in the last bit
-    return largest.div_(grid.levels).clamp_(min=tiny)
+    return divide_(largest, grid.levels).clamp_(min=tiny)
 
 
 def _noise(blocks: Tensor, seeds: Tensor) -> Tensor:

@@ -2,6 +2,7 @@
 
 Each rank's chunk is one row of a message matrix. Consecutive chunks of equal length form a matrix
 of values, which a `RowCodec` converts in one call. Any other codec is called once per row.
+On a GPU, the kernels of `fused` take the place of these calls where they can.
 """
 
 from abc import ABC, abstractmethod
@@ -13,8 +14,8 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from mpitrain.compressors import native
-from mpitrain.compressors.protocol import Codec, RankContext, Residual, traits_of
+from mpitrain.compressors import fused, native
+from mpitrain.compressors.protocol import Codec, Gaps, RankContext, Residual, seed_key, traits_of
 
 ORDERED_ROWS = 64  # torch adds up to this many rows one by one, in the order of the kernels
 
@@ -33,6 +34,14 @@ class RowCodec(ABC):
     def _native_options(self) -> tuple[int, ...]:
         return ()
 
+    def _kernels(self) -> fused.Kernels | None:
+        """Return its Triton kernels, if it has any."""
+        return None
+
+    def _keeps_methods_of(self, base: type) -> bool:
+        names = "length", "encode", "encode_rows", "sum", "decode_rows", "_decode"
+        return all(getattr(type(self), name) is getattr(base, name) for name in names)
+
     @abstractmethod
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
         """Encode `values` of shape (rows, count). `seeds` is int64 of shape (rows,), or None."""
@@ -43,6 +52,9 @@ class RowCodec(ABC):
 
     def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
         seed = getattr(self, "seed", 0) & 0xFFFFFFFF
+        if kernels := kernels_for(self, values, message, left):
+            kernels.encode(values, message[None], len(values), left, fused.Seeds(seed))
+            return
         seeds = values.new_full((1,), seed, dtype=torch.int64) if self.stochastic else None
         self.encode_rows(values[None], message[None], None if left is None else left[None], seeds)
 
@@ -54,6 +66,11 @@ class RowCodec(ABC):
             values.copy_(self._decode(messages, values.shape[1]))
 
     def sum(self, messages: Tensor, total: Tensor) -> None:
+        # Several ranks may compute this sum, so a kernel must round and order it as torch does.
+        max_rows = ORDERED_ROWS if total.dtype == torch.float32 else 1
+        if 0 < len(messages) <= max_rows and (kernels := kernels_for(self, total, messages)):
+            kernels.sum(messages, total)
+            return
         if native.try_rows(f"mt_sum_{self._native}", messages, total, *self._native_options):
             return
         decoded = self._decode(messages, total.numel())
@@ -94,6 +111,28 @@ def group_chunks(bounds: tuple[int, ...]) -> tuple[EqualChunks, ...]:
     return tuple(group for group in groups if group.length)
 
 
+def _launches(bounds: Sequence[int]) -> list[tuple[EqualChunks, slice]]:
+    """Return the first chunks and all values of each launch. Its last chunk may be shorter."""
+    groups = group_chunks(tuple(bounds))
+    if len(groups) == 2:
+        first, last = groups
+        if last.length < first.length and last.ranks[-1] == first.ranks.stop:
+            return [(first, slice(first.start, bounds[-1]))]
+    return [(group, slice(group.start, bounds[group.ranks.stop])) for group in groups]
+
+
+def kernels_for(
+    codec: Any, values: Tensor, messages: Tensor | None = None, residual: Residual = None
+) -> fused.Kernels | None:
+    """Return the codec's Triton kernels if they support these tensors and work on their device."""
+    if values.device.type != fused.DEVICE_TYPE or not isinstance(codec, RowCodec):
+        return None
+    kernels = codec._kernels()
+    if kernels and fused.supports(values, messages, residual):
+        return kernels if fused.is_usable(kernels, codec, values) else None
+    return None
+
+
 def longest_chunk(bounds: Sequence[int]) -> int:
     return max((group.length for group in group_chunks(tuple(bounds))), default=0)
 
@@ -108,6 +147,13 @@ def encode_chunks(
 ) -> None:
     """Encode the chunk for each rank into its row of `messages`, with its own random stream."""
     first_stream = ctx.size * ctx.rank
+    if kernels := kernels_for(codec, values, messages, residual):
+        seed = mix_seeds(codec.seed, 0) if codec.stochastic else 0
+        for (its_ranks, _, chunk), span in _launches(bounds):
+            error = None if residual is None else residual[span]
+            streams = fused.Seeds(seed, seed_key(ctx), first_stream + its_ranks.start)
+            kernels.encode(values[span], messages[its_ranks.start :], chunk, error, streams)
+        return
     if not _takes_rows(codec):
         for rank, (lo, hi) in enumerate(pairwise(bounds)):
             error = None if residual is None else residual[lo:hi]
@@ -124,18 +170,34 @@ def encode_chunks(
 
 def average_rows(codec: Codec, messages: Tensor, mean: Tensor) -> None:
     """Decode the rows of `messages` and write their average to `mean`."""
-    codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
-    mean.div_(len(messages))
+    if mean.dtype == torch.float32 and (kernels := kernels_for(codec, mean, messages)):
+        kernels.sum(messages, mean, divisor=len(messages))
+    else:
+        codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
+        fused.divide_(mean, len(messages))
 
 
-def decode_chunks(codec: Any, messages: Tensor, values: Tensor, bounds: Sequence[int]) -> None:
-    """Decode each row of `messages` into that rank's chunk of `values`."""
+def decode_chunks(
+    codec: Any, messages: Tensor, values: Tensor, bounds: Sequence[int], gaps: Gaps = ()
+) -> None:
+    """Decode each row of `messages` into that rank's chunk of `values`, and zero the `gaps`."""
+    if kernels := kernels_for(codec, values, messages):
+        for (ranks, start, chunk), span in _launches(bounds):
+            kernels.decode(messages[ranks.start :], values[span], chunk, gaps, start)
+        return
     if _takes_rows(codec):
         for group in group_chunks(tuple(bounds)):
             codec.decode_rows(group.rows(messages), group.of(values))
     else:
         for rank, (lo, hi) in enumerate(pairwise(bounds)):
             codec.sum(messages[rank : rank + 1], values[lo:hi])
+    zero_gaps(gaps, values)
+
+
+def zero_gaps(gaps: Gaps, buffer: Tensor | None) -> None:
+    if buffer is not None:
+        for begin, end in gaps:
+            buffer[begin:end] = 0
 
 
 def seeded(codec: Codec, ctx: RankContext, stream: int) -> Codec:

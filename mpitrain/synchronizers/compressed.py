@@ -30,7 +30,9 @@ from mpitrain.compressors.exchange import (
     chunk_bounds,
     dense,
     mean_compressor,
+    needs_no_float32_copy,
     reduce_scatter,
+    two_step_as,
 )
 from mpitrain.compressors.hierarchical import Hierarchy, Spans, node_split
 from mpitrain.compressors.pipeline import Pipeline, Steps, run_whole
@@ -204,7 +206,12 @@ class CompressedTransport:
         talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
         """Replace `span` by the mean of the ranks' compressed values."""
-        values = span.to(ACCUMULATION_DTYPES.get(span.dtype, span.dtype))
+        dtype = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
+        is_flat = talk is None and hierarchy is None
+        if dtype != span.dtype and is_flat and needs_no_float32_copy(compressor, span):
+            values, talk = span, partial(two_step_as, dtype)
+        else:
+            values = span.to(dtype)
         if prepare := traits_of(compressor).prepare:
             prepare(values, state.segments, state.context)
         yield from self._exchange(compressor, values, state, hierarchy, talk)

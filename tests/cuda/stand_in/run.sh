@@ -61,5 +61,6 @@ exec 9>&-
 unset PYTHONDONTWRITEBYTECODE  # pip compiled nothing, so each rank would compile torch again
 export CUDA_STAND_IN=1 OMP_NUM_THREADS=1 PATH=$environment/bin:$PATH
 export PYTHONPATH=$PWD:$PWD/tests/cuda LD_LIBRARY_PATH=$built
+export MPITRAIN_TRITON=${MPITRAIN_TRITON:-0}  # the simulated GPUs run no machine code
 export LD_PRELOAD=$built/libcudart.so:$built/libnccl.so.2
 exec "$python" "$@"

@@ -6,7 +6,7 @@ import pytest
 import torch
 from line_counts import count_lines
 
-from mpitrain.compressors import TABLE, Int8, RankContext, Segment, Sign, native, rows
+from mpitrain.compressors import TABLE, Int8, RankContext, Segment, Sign, fused, native, rows
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
 from tests.pure.compressors.test_compressors import answered, meaned, normal
 
@@ -153,3 +153,24 @@ def test_a_codec_does_not_see_the_alignment_of_its_rows(exchange):
     expected = values.mean(0)
     meaned(Bytes(), values)
     assert torch.equal(values, expected.expand(3, -1))
+
+
+@pytest.mark.long
+def test_gpu_tensors_are_not_divided_by_python_numbers():
+    """A GPU would multiply by the reciprocal, and so differ from the Triton kernels and the CPU."""
+    divisors = []
+
+    class Divisions(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            if "div" in function.__name__:
+                divisors.append(args[1])
+            return function(*args, **(kwargs or {}))
+
+    with Divisions():
+        echoed(Int8(), torch.ones(1100, device="meta"), 3)
+    assert divisors and all(torch.is_tensor(divisor) and divisor.is_meta for divisor in divisors)
+
+
+def test_cpu_tensors_do_not_ask_for_triton(monkeypatch):
+    monkeypatch.delattr(fused, "is_usable")
+    assert meaned(Int8(), normal(3, 1100))

@@ -1,0 +1,210 @@
+"""The Triton kernels of the casts and block quantizers, which `fused` checks and launches.
+
+They follow the contract of native/codes.h. `count` values are split into chunks of `chunk`, of
+which the last may be shorter. Each chunk has a row of `messages`, `stride` elements after the one
+before. A program handles one block of a chunk. With 16 bits, `messages` has the dtype of the cast.
+"""
+
+import inspect
+from typing import Any
+
+import triton
+import triton.language as tl
+
+from mpitrain.compressors import fused, quantizers
+
+BLOCK = tl.constexpr(fused.BLOCK)
+LENGTH = tl.constexpr(quantizers.Rule.LENGTH.value)
+AVERAGE = tl.constexpr(quantizers.Rule.AVERAGE.value)
+ONE = tl.constexpr(quantizers.Rule.ONE.value)
+
+
+def _kernel(function: Any) -> Any:
+    """Compile one binary for all sizes and addresses, so that the one that runs was checked."""
+    names = [name for name in inspect.signature(function).parameters if name.islower()]
+    return triton.jit(function, do_not_specialize=names)
+
+
+@_kernel
+def encode(
+    values: tl.tensor,
+    messages: tl.tensor,
+    count: tl.int64,
+    chunk: tl.int64,
+    stride: tl.int64,
+    residual: tl.tensor,
+    residual_count: tl.int64,  # `count`, or 0 for no residual
+    seed: tl.int64,  # this and the next two are `fused.Seeds`
+    key: tl.int64,
+    stream: tl.int64,
+    BITS: tl.constexpr,
+    LEVELS: tl.constexpr,
+    RULE: tl.constexpr,
+    STOCHASTIC: tl.constexpr,
+) -> None:
+    row, block, blocks, start, mask = _locate(count, chunk)
+    lanes = tl.arange(0, BLOCK)
+    message = messages + row * stride
+    x = _widen(tl.load(values + start + lanes, mask))
+    x = tl.where(mask, x, 0.0)
+    if BITS == 16:
+        rounded = _narrow(x, messages.dtype.element_ty)
+        tl.store(message + block * BLOCK + lanes, rounded, mask)
+        decoded = _widen(rounded)
+    else:
+        scale = _scale(x, LEVELS, RULE)
+        if RULE >= AVERAGE:
+            integers = (x > 0).to(tl.int32) - (x < 0).to(tl.int32)
+        else:
+            y = _divide(x, scale)
+            y = tl.where(y == y, y, 0.0)
+            if STOCHASTIC:
+                y = tl.minimum(tl.maximum(y, -LEVELS), LEVELS)
+                y += _noise(seed, key, stream + row, block)
+            # Adding 1.5 * 2^23 rounds to even, and leaves the integer in the low bits.
+            integers = (y + 12582912.0).to(tl.int32, bitcast=True) - 0x4B400000
+        decoded = integers.to(tl.float32) * scale
+        WIDTH: tl.constexpr = BLOCK * BITS // 8
+        if BITS < 8:
+            digits = (integers + (8 if BITS == 4 else 1)) << (lanes // WIDTH * BITS)
+            integers = tl.sum(tl.reshape(digits, (8 // BITS, WIDTH)), 0)
+        tl.store(message.to(tl.pointer_type(tl.float32)) + block, scale)
+        tl.store(message + 4 * blocks + block * WIDTH + tl.arange(0, WIDTH), integers.to(tl.uint8))
+    if start < residual_count:
+        tl.store(residual + start + lanes, x - decoded, mask)
+
+
+@_kernel
+def decode(
+    values: tl.tensor,
+    messages: tl.tensor,
+    count: tl.int64,
+    chunk: tl.int64,
+    stride: tl.int64,
+    terms: tl.int64,  # rows to add for each chunk
+    divisor: tl.int64,
+    gaps: tl.tensor,  # ascending (begin, end) of the values to zero; the last is beyond all values
+    last_gap: tl.int64,
+    offset: tl.int64,  # of `values`, as `gaps` counts
+    BITS: tl.constexpr,
+) -> None:
+    row, block, blocks, start, mask = _locate(count, chunk)
+    total = _decode_block(messages + row * stride, block, blocks, mask, BITS)
+    term = row + 1
+    while term < row + terms:
+        total += _decode_block(messages + term * stride, block, blocks, mask, BITS)
+        term += 1
+    if divisor > 1:
+        total = _divide(total, divisor)
+    total = _zero_gaps(total, offset + start, gaps, last_gap)
+    tl.store(values + start + tl.arange(0, BLOCK), _narrow(total, values.dtype.element_ty), mask)
+
+
+@triton.jit
+def _locate(count: tl.tensor, chunk: tl.tensor) -> Any:
+    """Return this program's row, its block, the row's blocks, its first value and its mask."""
+    program, per_row = tl.program_id(0).to(tl.int64), (chunk + BLOCK - 1) // BLOCK
+    row, block = program // per_row, program % per_row
+    length = tl.minimum(chunk, count - row * chunk)
+    mask = tl.arange(0, BLOCK) < length - block * BLOCK
+    return row, block, (length + BLOCK - 1) // BLOCK, row * chunk + block * BLOCK, mask
+
+
+@triton.jit
+def _decode_block(
+    message: tl.tensor, block: tl.tensor, blocks: tl.tensor, mask: tl.tensor, BITS: tl.constexpr
+) -> tl.tensor:
+    lanes = tl.arange(0, BLOCK)
+    if BITS == 16:
+        x = _widen(tl.load(message + block * BLOCK + lanes, mask))
+    else:
+        WIDTH: tl.constexpr = BLOCK * BITS // 8
+        packed = tl.load(message + 4 * blocks + block * WIDTH + lanes % WIDTH)
+        integers = packed.to(tl.int8, bitcast=True).to(tl.int32)
+        if BITS < 8:
+            digits = (integers >> (lanes // WIDTH * BITS)) & (2**BITS - 1)
+            integers = digits - (8 if BITS == 4 else 1)
+        x = integers.to(tl.float32) * tl.load(message.to(tl.pointer_type(tl.float32)) + block)
+    return x
+
+
+@triton.jit
+def _zero_gaps(x: tl.tensor, start: tl.tensor, gaps: tl.tensor, last: tl.tensor) -> tl.tensor:
+    gap = last * 0
+    while gap < last:  # binary search for the first gap that ends after `start`
+        middle = (gap + last) // 2
+        is_before = tl.load(gaps + 2 * middle + 1) <= start
+        gap = tl.where(is_before, middle + 1, gap)
+        last = tl.where(is_before, last, middle)
+    index = start + tl.arange(0, BLOCK)
+    begin = tl.load(gaps + 2 * gap)
+    while begin < start + BLOCK:
+        x = tl.where((begin <= index) & (index < tl.load(gaps + 2 * gap + 1)), 0.0, x)
+        gap += 1
+        begin = tl.load(gaps + 2 * gap)
+    return x
+
+
+@triton.jit
+def _scale(x: tl.tensor, LEVELS: tl.constexpr, RULE: tl.constexpr) -> tl.tensor:
+    # Magnitudes are compared as integers, where NaN is the largest. A float maximum drops it.
+    magnitudes = x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
+    if RULE == AVERAGE:
+        nonzero = tl.maximum(tl.sum((magnitudes != 0).to(tl.int32)), 1)
+        scale = _divide(_pairwise_sum(tl.abs(x)), nonzero)
+    elif RULE == ONE:
+        scale = tl.where(tl.max(magnitudes) < 0x7F800000, 1.0, float("nan"))
+    else:
+        tiny = tl.full((), 2.0**-126, tl.float32)
+        largest = tl.max(magnitudes).to(tl.float32, bitcast=True)
+        largest = tl.where(largest < tiny, tiny, largest)
+        if RULE == LENGTH:
+            ratios = _divide(x, largest)
+            largest *= tl.sqrt_rn(_pairwise_sum(ratios * ratios))
+        scale = _divide(largest, tl.full((), LEVELS, tl.float32))
+        scale = tl.where(scale < tiny, tiny, scale)
+    return scale
+
+
+@triton.jit
+def _pairwise_sum(x: tl.tensor) -> tl.tensor:
+    for halvings in tl.static_range(1, 8):
+        x = tl.sum(tl.reshape(x, (2, BLOCK >> halvings)), 0)
+    return tl.sum(x)
+
+
+@triton.jit
+def _noise(seed: tl.tensor, key: tl.tensor, stream: tl.tensor, block: tl.tensor) -> tl.tensor:
+    """Return one block of `quantizers._noise` for the seed `seed ^ hash_word(key, stream)`."""
+    lanes = tl.arange(0, BLOCK)
+    hashed = (key ^ stream).to(tl.uint32) * 0x9E3779B1
+    words = (block * (BLOCK // 2) + lanes % (BLOCK // 2)).to(tl.uint32)
+    words += seed.to(tl.uint32) ^ hashed ^ (hashed >> 15)
+    words = (words ^ (words >> 16)) * 0x7FEB352D
+    words = (words ^ (words >> 15)) * 0x846CA68B
+    words ^= words >> 16
+    halves = tl.where(lanes < BLOCK // 2, words & 0xFFFF, words >> 16)
+    return halves.to(tl.float32) * 2.0**-16 - (0.5 - 2.0**-17)
+
+
+@triton.jit
+def _divide(x: tl.tensor, y: tl.tensor) -> tl.tensor:
+    """Round correctly: in float32, `/` is approximate and Triton 3.4's `div_rn` drops denormals."""
+    return (x.to(tl.float64) / y.to(tl.float64)).to(tl.float32)
+
+
+@triton.jit
+def _widen(x: tl.tensor) -> tl.tensor:
+    if x.dtype == tl.bfloat16:
+        x = (x.to(tl.uint16, bitcast=True).to(tl.uint32) << 16).to(tl.float32, bitcast=True)
+    return x.to(tl.float32)
+
+
+@triton.jit
+def _narrow(x: tl.tensor, DTYPE: tl.constexpr) -> tl.tensor:
+    """Round to even. bfloat16 is converted as integers, because Triton's interpreter truncates."""
+    if DTYPE.is_bf16():
+        bits = x.to(tl.uint32, bitcast=True)
+        bits = tl.where(x == x, (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16, 0x7FC0)
+        x = bits.to(tl.uint16).to(tl.bfloat16, bitcast=True)
+    return x.to(DTYPE)

@@ -1,0 +1,72 @@
+"""Compile the kernels as their launches would, for GPUs that need not be there."""
+
+import re
+import sys
+from types import SimpleNamespace
+
+import torch
+import triton
+from triton.backends.compiler import GPUTarget
+
+from mpitrain.compressors import TABLE, fused, triton_kernels
+
+TARGETS = ("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx90a", 64), ("hip", "gfx942", 64)
+# What rounds differently from the CPU. The square root never gets a denormal.
+INEXACT_PTX = r"\bfma\.\S+|\S+\.(?:approx|full)\S*|\s(?!sqrt)\S+\.ftz\S*|\b(?:add|sub|mul)\.f32"
+
+
+class Compiler:
+    """Takes a kernel's place, and keeps the binary that each launch would run."""
+
+    def __init__(self, kernel, binaries):
+        self.kernel, self.binaries = kernel, binaries
+
+    def __getitem__(self, grid):
+        return lambda *args, **options: self.binaries.add(
+            self.kernel.warmup(*args, grid=grid, **options)
+        )
+
+
+def select(target):
+    driver = SimpleNamespace(
+        get_current_device=lambda: target.arch,
+        get_current_stream=lambda device: 0,
+        get_current_target=lambda: target,
+    )
+    triton.runtime.driver.set_active(driver)
+
+
+def launch_all(codec, dtype):
+    """Vary all that Triton could specialize on: ones, multiples of 16, widths and addresses."""
+    kernels = codec._kernels()
+    for count, offset, gaps in (1, 1, ()), (4096, 0, ((1, 2),)), (1 << 32, 3, ()):
+        values = torch.empty(offset + count, dtype=dtype, device="meta")[offset:]
+        messages = values.new_empty(2, codec.length(count), dtype=torch.uint8)
+        residual = values.float() if offset else None
+        kernels.encode(values, messages, count, residual, fused.Seeds(count, count, count))
+        kernels.decode(messages, values, count, gaps, offset)
+        kernels.sum(messages, values, 2)
+
+
+def main(cases):
+    binaries = set()
+    triton_kernels.encode = Compiler(triton_kernels.encode, binaries)
+    triton_kernels.decode = Compiler(triton_kernels.decode, binaries)
+    for target in TARGETS:
+        select(GPUTarget(*target))
+        for case in cases:
+            name, dtype = case.split(":")
+            binaries.clear()
+            launch_all(TABLE[name](), getattr(torch, dtype))
+            assert len(binaries) == 2, (target, case, len(binaries))
+            for code in (binary.asm for binary in binaries):
+                if target[0] == "cuda":
+                    inexact = set(re.findall(INEXACT_PTX, code["ptx"]))
+                    assert code["cubin"] and not inexact, (target, case, inexact)
+                else:
+                    assert code["hsaco"] and "float_denorm_mode_32 3" in code["amdgcn"]
+        print(target[1])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
