@@ -157,6 +157,7 @@ def test_top_k_with_accumulation_and_clipping_equals_the_reference(group, view, 
     expected = Reference(SHARE).train(range(9), parts=2, clip=0.1)
     torch.testing.assert_close(values(model), expected, **CLOSE)
     size, entries = dist.get_world_size(), sum(math.ceil(SHARE * n) for n in (768, 1024, 512))
+    entries += entries % 2  # a row is a multiple of 16 bytes
     step_bytes = (size - 1) * 8 * entries + 2 * (size - 1) / size * 80 * 8  # 80 biases are dense
     assert state.traffic.sent == pytest.approx(9 * step_bytes, abs=1)
 

@@ -153,7 +153,8 @@ def test_the_bytes_are_those_that_training_counts(method):
 
     sent = run(4, program)[0]
     small = Profile("small", "", (Layer("one", 4 * 64 * 256, 0.1, 0.1),))
-    assert step(method, profile=small).sent == pytest.approx(sent, rel=0.02)
+    alignment = 3 * 8  # the model leaves out the padding of each peer's row
+    assert step(method, profile=small).sent == pytest.approx(sent, rel=0.02, abs=alignment)
 
 
 @pytest.mark.parametrize("method", ["int8", "top_k", "local_sgd(every=4)+bf16"])

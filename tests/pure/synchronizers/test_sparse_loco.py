@@ -75,7 +75,7 @@ def test_training_equals_plain_torch(nodes, groups):
 def test_the_bytes_of_each_round_are_counted():
     traffic = trained(3, 4, synchronizer=mt.SparseLoCo(every=2, share=1 / 32, bits=2))[0][1].traffic
     # For 768 and 512 weights: 9 bits an entry, in whole words, and two means. 48 dense biases.
-    messages, biases = (32 + 8) + (24 + 8), 48 * 8
+    messages, biases = (32 + 8) + (24 + 8) + 8, 48 * 8  # the last 8 bytes align the row
     assert traffic.sent == pytest.approx(2 * (2 * messages + 4 / 3 * biases), abs=1)
 
 
