@@ -108,7 +108,7 @@ class Hierarchy:
         yield self._within_node(gather, shard.nbytes * (self.local_size - 1))
 
     def _within_node(self, start: Callable[..., Any], sent: int) -> Phase:
-        return Phase(start, sent, within_node=True) if self.local_size > 1 else IDLE
+        return Phase(start if self.local_size > 1 else IDLE.start, sent, within_node=True)
 
     def _between_nodes(
         self,

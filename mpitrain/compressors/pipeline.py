@@ -96,6 +96,7 @@ class ExchangeWork:
         self.metered = metered  # whether it counts in `Traffic`
         self.phase = -1  # index of the last collective launched
         self.work: Any = None  # of that collective
+        self.within_node = False  # whether it stays there
         self.ended = False
         self._pipeline = pipeline
         self._steps = steps
@@ -160,7 +161,8 @@ class Pipeline:
 
     def next_phase(self, skip_newest: bool = False) -> None:
         """Wait for each exchange's current phase and start its next. All ranks must call it."""
-        for exchange in self._in_flight[: -1 if skip_newest else None]:
+        exchanges = self._in_flight[: -1 if skip_newest else None]
+        for exchange in sorted(exchanges, key=lambda each: each.within_node):  # feed the link first
             exchange.work.wait(block=True)
             self._launch_next(exchange)
 
@@ -191,6 +193,7 @@ class Pipeline:
         if exchange.metered:
             self._meter.message(request.sent, request.within_node, request.route)
         exchange.work = request.start(what=exchange.what)
+        exchange.within_node = request.within_node
         if request.blocking:
             exchange.work.wait(block=True)
             self._launch_next(exchange)
