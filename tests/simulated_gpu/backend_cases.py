@@ -108,7 +108,7 @@ def a_communicator_behind_a_stuck_one_is_aborted():
     second = comm.split(0, key=-RANK)
     second.all_reduce(ones()).cpu()
     with mock.patch.object(NcclCollectives, "all_reduce") if RANK == 1 else nullcontext():
-        second.all_reduce(ones())
+        second.all_reduce(ones(5))
         comm.all_reduce(ones())
     comm._engine.nccl.abort(Broken("rank 1 has launched nothing"))  # ends the process if it hangs
     torch.cuda.synchronize()
