@@ -145,7 +145,9 @@ def reduce(codec, part, rank, size):
     steps, reply = transport._reduce(codec, part), None
     with pytest.raises(StopIteration):
         while True:
-            reply = steps.send(reply).message.view(-1)
+            collective, reply, _ = steps.send(reply)
+            if collective == "all_gather" and not reply.is_meta:
+                reply = reply[rank].repeat(size)
 
 
 class Operations(TorchDispatchMode):
@@ -182,11 +184,11 @@ def test_an_int8_bucket_takes_four_kernels(width, size, dtype, monkeypatch):
 
 
 def test_a_bfloat16_bucket_gets_the_result_of_its_float32_copy():
-    (part,), (expected,) = (make_parts(Int8(), [(65, 65)], torch.bfloat16, "cpu") for _ in "ab")
+    (part,), (expected,) = (make_parts(Int8(), [(67, 68)], torch.bfloat16, "cpu") for _ in "ab")
     part.span.copy_(expected.span.copy_(normal(len(part.span))))
-    reduce(Int8(), expected, 0, 1)
+    reduce(Int8(), expected, 0, 3)
     with only_triton(Int8()):
-        reduce(Int8(), part, 0, 1)
+        reduce(Int8(), part, 0, 3)
     assert_same_bits(part.span, expected.span)
 
 
