@@ -107,9 +107,10 @@ def a_communicator_behind_a_stuck_one_is_aborted():
     comm = mt.init(device_backend="nccl")
     second = comm.split(0, key=-RANK)
     second.all_reduce(ones()).cpu()
+    x, y = ones(5), ones(6)  # new sizes: a repeated call is cached, and would miss the patch
     with mock.patch.object(NcclCollectives, "all_reduce") if RANK == 1 else nullcontext():
-        second.all_reduce(ones(5))
-        comm.all_reduce(ones())
+        second.all_reduce(x)
+        comm.all_reduce(y)
     comm._engine.nccl.abort(Broken("rank 1 has launched nothing"))  # ends the process if it hangs
     torch.cuda.synchronize()
 

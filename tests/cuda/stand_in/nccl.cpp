@@ -344,7 +344,7 @@ void run_kernel(void *data) {
     ncclComm_t comm = kernel->operations[0].comm;
     Lock lock(mutex);
     changed.wait(lock, [&] { return comm->aborted || comm->finished == kernel->index; });
-    if (comm->aborted) return;
+    if (comm->aborted) kernel->operations.clear();
     for (Operation &call : kernel->operations) {
         call.input_before = contents(call.input, call.input_nbytes());
         call.output_before = contents(call.output, call.output_nbytes());
