@@ -234,7 +234,7 @@ class Channel:
         (own, sizes), size = self._chunks(flat, bounds), self._size
         if len(set(sizes)) == 1:
             return self._all_gather_even(flat)
-        if not (self._nccl and flat.is_cuda):  # only NCCL gathers chunks of several lengths
+        if flat.is_cpu or not self._nccl:  # only NCCL gathers chunks of several lengths
             return self.all_to_all_into(flat, own.repeat(size), sizes, [own.nbytes] * size)
         chunks = list(_bytes(flat).split(sizes))
         work = dist.all_gather(chunks, chunks[self._rank], self._group_of(flat), async_op=True)

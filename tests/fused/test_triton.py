@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from mpitrain.comm import process_group
 from mpitrain.compressors import (
     QSGD,
     TABLE,
@@ -25,6 +27,9 @@ from mpitrain.compressors import (
     rows,
 )
 from mpitrain.compressors.exchange import two_step_as
+from mpitrain.compressors.hierarchical import Hierarchy
+from mpitrain.compressors.pipeline import run_whole
+from mpitrain.compressors.stats import Meter
 from mpitrain.gradients.arena import Arena
 from mpitrain.synchronizers.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
@@ -142,7 +147,7 @@ def reduce(codec, part, rank, size):
     """Run the exchange of a bucket, in which each collective returns what this rank gave it."""
     dense = SimpleNamespace(algorithm=None)
     transport = CompressedTransport(dense, None, RankContext(rank, size), None, None)
-    steps, reply = transport._reduce(codec, part), None
+    steps, reply = transport._reduce(codec, part.span, transport._state(codec, part), None), None
     with pytest.raises(StopIteration):
         while True:
             collective, reply, _ = steps.send(reply)
@@ -163,24 +168,53 @@ class Operations(TorchDispatchMode):
         return function(*args, **(kwargs or {}))
 
 
-@each_dtype
-@pytest.mark.parametrize("size", [2, 3, 8, 64, 100, 1000, 40_000])
-@pytest.mark.parametrize("width", [768, 777], ids=["gpt2", "padded"])
-def test_an_int8_bucket_takes_four_kernels(width, size, dtype, monkeypatch):
+def gpt2_matrices(width=768):
     layer = [(3 * width, width), (width, width), (4 * width, width), (width, 4 * width)]
-    shapes, operations = [(50257, width), (1024, width), *layer * 12], Operations()
+    return [(50257, width), (1024, width), *layer * 12]
+
+
+@pytest.fixture
+def operations(monkeypatch):
+    """Count the Triton launches for meta tensors too."""
+    operations = Operations()
     monkeypatch.setattr(fused, "DEVICE_TYPE", "meta")
     monkeypatch.setattr(fused, "is_usable", lambda *_: True)
     monkeypatch.setattr(
         fused.Kernels, "_launch", lambda _, name, *__: operations.names.append(name)
     )
+    return operations
+
+
+@each_dtype
+@pytest.mark.parametrize("size", [2, 3, 8, 64, 100, 1000, 40_000])
+@pytest.mark.parametrize("width", [768, 777], ids=["gpt2", "padded"])
+def test_an_int8_bucket_takes_four_kernels(width, size, dtype, operations):
     for codec, rank in (Int8(), 0), (Int8("stochastic"), size - 1):
-        parts = make_parts(codec, shapes, dtype, "meta")
+        parts = make_parts(codec, gpt2_matrices(width), dtype, "meta")
         operations.names.clear()
         with operations:
             for part in parts:
                 reduce(codec, part, rank, size)
         assert parts and operations.names == ["encode", "decode"] * 2 * len(parts)
+
+
+@pytest.mark.parametrize(("dtype", "kernels"), [(torch.float32, 5), (torch.bfloat16, 7)], ids=str)
+def test_the_kernels_and_bytes_of_int8_on_eight_nodes_of_eight(dtype, kernels, operations):
+    parts, meter = make_parts(codec := Int8(), gpt2_matrices(), dtype, "meta"), Meter(64)
+    for rank in range(8):  # of the first node
+        node, cross = (process_group.Channel(r, 8, id, "meta", nccl=True) for r in (rank, 0))
+        hierarchy = Hierarchy(0, 8, rank, 8, 8, node, node, [cross, cross])
+        dense = SimpleNamespace(algorithm=None)
+        transport = CompressedTransport(dense, None, RankContext(rank, 64), None, meter)
+        with operations, mock.patch.object(process_group, "dist"):
+            for part in parts:
+                steps = transport._reduce(
+                    codec, part.span, transport._state(codec, part), hierarchy
+                )
+                run_whole(steps, None, meter, "")
+    assert len(operations.names) == 8 * kernels * len(parts)
+    message = sum(part.span.numel() for part in parts) * (256 + 4) / 256
+    assert meter.off_node == pytest.approx(2 * 7 / 8 * message, rel=0.005)
 
 
 def test_a_bfloat16_bucket_gets_the_result_of_its_float32_copy():

@@ -193,7 +193,7 @@ def test_the_bytes_off_a_node_are_those_that_training_counts(method):
 
 
 def test_ddp_on_nodes_of_eight_gpus_is_told_what_leaves_a_node(capsys):
-    assert main("advise --ddp --ranks 64 --per-node 8 --methods bf16".split()) == 0
+    assert main(["advise", "--ddp", "--ranks", "64", "--per-node", "8", "--methods", "bf16"]) == 0
     header, dense, bf16 = capsys.readouterr().out.splitlines()[2:5]
     end = header.index("MB off a node") + len("MB off a node")
     share = float(bf16[:end].split()[-1]) / float(dense[:end].split()[-1])
