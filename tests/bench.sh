@@ -62,6 +62,8 @@ for layout in "1 1" "2 2"; do
     run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
         --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2
 done
+run "${NODES[@]}" --layout 2 2 --rate 250mbit --timeout 400 -- --model replay:resnet50 \
+    --schedule wait_free --bucket-bytes 8M --peers ddp_fp16,ddp_int8 --rounds 7 --steps 1
 run "${NODES[@]}" --layout 2 2 --rate 1gbit --program bench.py -- hsdp --layers 3 --width 2048
 run "${NODES[@]}" --layout 2 2 --rate 250mbit --program bench.py -- hsdp --layers 6
 run "${NODES[@]}" --layout 2 2 --rate 1gbit --timeout 600 --program bench.py -- hsdp --layers 3 \
