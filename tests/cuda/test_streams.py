@@ -69,7 +69,7 @@ def train(comm, model, optimizer, accumulate=False):
         loss.backward()
         losses.append(loss := loss.detach())
         optimizer.step()
-    return [x.detach().cpu() for x in (*losses, *model.parameters())]
+    return [x.detach().to("cpu", copy=True) for x in (*losses, *model.parameters())]
 
 
 def sgd(model):
