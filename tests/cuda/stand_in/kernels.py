@@ -10,12 +10,14 @@ Unlike on a GPU, the host waits for the stream in operations on sparse tensors, 
 with an operand on the device, which draw from the CPU's generator.
 """
 
+import atexit
 import ctypes
 import gc
 import itertools
 import runpy
 import sys
 import threading
+import time
 from functools import partial
 from pathlib import Path
 
@@ -273,6 +275,17 @@ def _call(number):
             _errors.append(error)
         finally:
             gc.set_threshold(*threshold)
+
+
+@atexit.register
+def _drain():
+    """A kernel that runs while Python shuts down aborts the process. A stream may be stuck."""
+    queued = 0
+    while _late and queued != len(_late):
+        queued = len(_late)
+        time.sleep(0.25)  # longer than a stall
+    with _running:
+        pass
 
 
 def _out(x, there, given):
