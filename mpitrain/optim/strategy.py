@@ -38,6 +38,7 @@ from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Comm
 
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
@@ -177,8 +178,9 @@ class Strategy:
         if comm.size > 1 and not self.between_nodes:
             self.transport = self._new_transport(self._loss_scale, self._hierarchy)
             self.state.register("gradients", self.transport.residuals)
-        if self._hierarchy is not None and not (lockstep or self._single_queue):
-            self._poll_in_backward()
+            polls = not (lockstep or self._single_queue or self.transport.side_stream)
+            if self._hierarchy is not None and polls:
+                self._poll_in_backward()
         if synchronizer is not None:
             tools = Tools(
                 comm=comm,
@@ -202,9 +204,15 @@ class Strategy:
         """
         if len({param.device for param in self._params}) > 1:  # hooks would run in several threads
             return
-        pipeline = self._pipeline
+        pipeline, streams = self._pipeline, SharedStreams()
+
+        def advance(param: Any) -> None:
+            streams.add(param.device)
+            with streams:  # an exchange may have begun on another one
+                pipeline.advance()
+
         for param in (param for param in self._params if param.requires_grad):
-            handle = param.register_post_accumulate_grad_hook(lambda _: pipeline.advance())
+            handle = param.register_post_accumulate_grad_hook(advance)
             self._cleanup.callback(handle.remove)
 
     def _open_channel(self, name: str, comm: Comm | None = None, **options: Any) -> Any:
