@@ -132,7 +132,7 @@ class Kernels(TorchDispatchMode):
 def _can_be_queued(func, tensors):
     return (
         torch.Tag.nondeterministic_seeded not in func.tags
-        and any(x.is_cuda for x in tensors)
+        and (not tensors or any(x.is_cuda for x in tensors))
         and all(x.layout is torch.strided and (x.is_cuda or not x.dim()) for x in tensors)
     )
 
