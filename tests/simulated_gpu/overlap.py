@@ -1,5 +1,6 @@
 """Checks which all-gathers the simulated GPU runs during backward while the host is ahead of it."""
 
+import ctypes
 import threading
 import time
 from unittest import mock
@@ -19,11 +20,17 @@ def layers():
     return torch.nn.Sequential(*linears).cuda()
 
 
+class Gate(threading.Event):
+    def hold_stream(self, *_):
+        """Make the current stream wait until this event is set."""
+        self._callback = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: self.wait(2 * SECONDS))
+        stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+        assert ctypes.CDLL(None).cudaLaunchHostFunc(stream, self._callback, None) == 0
+
+
 def assert_only_the_last_bucket_waits_for_backward(model):
     """The GPU begins backward when the host has ended it, and stops before the last gradient."""
-    from stand_in.kernels import _later
-
-    begin, end, gathered = threading.Event(), threading.Event(), []
+    begin, end, gathered = Gate(), Gate(), []
     x, all_gather = torch.ones(WIDTH, device="cuda"), Channel.all_gather
 
     def watched(*args, **kwargs):
@@ -35,9 +42,9 @@ def assert_only_the_last_bucket_waits_for_backward(model):
         model(x).sum().backward()
         model.zero_grad()
     loss, started = model(x).sum(), torch.cuda.Event()
-    _later(lambda: begin.wait(SECONDS))
+    begin.hold_stream()
     started.record()
-    next(model.parameters()).register_hook(lambda _: _later(lambda: end.wait(2 * SECONDS)))
+    next(model.parameters()).register_hook(end.hold_stream)
     with mock.patch.object(Channel, "all_gather", watched):
         loss.backward()
     assert not started.query(), "the host has waited for the GPU"
