@@ -15,6 +15,6 @@ sed -nE 's/^ +([a-z0-9-]+)>=([0-9.]+)$/\1==\2/p' setup.cfg |
 "$python" -m mpitrain launch -n 2 --timeout 600 --no-tag-output -m pytest -q --with-mpi \
     tests/mpi/test_{verbs,optimizer,checkpoint}.py -m "not long"
 "$python" -m mpitrain launch -n 4 --timeout 600 --no-tag-output -m pytest -q --with-mpi \
-    tests/mpi/test_fsdp.py -m "not gloo_mesh"
+    tests/mpi/test_{fsdp,ddp_nodes}.py -m "not gloo_mesh"
 "$python" -m pytest -q -o faulthandler_timeout=600 -m "not rare" \
     tests/system/test_{transformers,lightning_strategy,stalls}.py

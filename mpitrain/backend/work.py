@@ -212,10 +212,14 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
         except Exception as error:
             return self.fail(error)
         try:
-            if self._devices and compute:
-                torch_compat.extract_tensors(value)
+            for tensor in torch_compat.extract_tensors(value) if self._devices and compute else ():
+                if not tensor.is_sparse:
+                    tensor.untyped_storage()  # as torch does; CSR tensors have none
         except Exception:
-            self._unpicklable, value = value, _tensors_in(value)
+            self._unpicklable, value = (
+                value,
+                [x for x in _tensors_in(value) if x.layout == torch.strided],
+            )
         self.set_result(value)
 
     def wait(self) -> Any:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from mpitrain.comm import rendezvous
 from mpitrain.comm.nccl_collectives import DTYPES, NcclCollectives
 from mpitrain.comm.process_group import Channel
-from mpitrain.errors import Error, PeerFailed, UsageError
+from mpitrain.errors import Broken, Error, PeerFailed, UsageError
 from mpitrain.executors.devices.launch_order import LaunchOrder, NcclCall, NcclOperation
 from mpitrain.executors.engine.lane import failure
 from mpitrain.runtime import exit_hooks
@@ -79,7 +79,10 @@ class Nccl:
                 self._in_flight.popleft()
             self._in_flight.append((run_clock.now(), operation))
             operation.enqueue(self._group_of(operation.label.lane.ranks))
-        except RuntimeError as error:
+        except Exception as error:
+            if not isinstance(error, dist.DistError):  # a compressor's, or a lack of memory
+                cause = f"{type(error).__name__}: {error}"
+                raise Broken(f"{operation.label.what} on rank {self._rank}: {cause}") from error
             raise PeerFailed(
                 f"{operation.label.what}: NCCL failed on rank {self._rank}: {error}; set "
                 "NCCL_DEBUG=INFO for details, or use MPITRAIN_DEVICE_BACKEND=mpi"

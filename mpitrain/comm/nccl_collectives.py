@@ -4,7 +4,7 @@ Each is in place, and makes the current stream wait for its result; the host doe
 are where the ranks' chunks start, and None means `chunk_bounds`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Any
@@ -13,13 +13,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.comm.process_group import Channel
+from mpitrain.comm.process_group import MAX_PADDING, Channel
 
 Bounds = tuple[int, ...]
 DTYPES = {"float64", "float32", "float16", "bfloat16", "int64", "int32", "int8", "uint8"}
 # A mean divides first, so that 16 bits do not overflow. AVG would rule out NVLink SHARP.
 OPS = {"sum": "SUM", "mean": "SUM", "max": "MAX", "min": "MIN", "prod": "PRODUCT"}
-MAX_PADDING = 1.5  # padded length / length; beyond it each chunk is a collective of its own
 
 
 class NcclCollectives:
@@ -30,11 +29,13 @@ class NcclCollectives:
         self._channel = Channel(self._rank, self._size, lambda x: group, "cuda", nccl=True)
 
     def all_reduce(self, flat: Tensor, op: str) -> None:
-        dist.all_reduce(flat.div_(self._size) if op == "mean" else flat, _reduce_op(op), self.group)
+        if op == "mean":
+            flat.data.div_(self._size)  # like the collective, unseen by autograd
+        dist.all_reduce(flat, _reduce_op(op), self.group)
 
     def reduce(self, flat: Tensor, op: str, root: int = 0) -> None:
         if op == "mean":  # the other ranks keep their values
-            flat = flat.div_(self._size) if root == self._rank else flat / self._size
+            flat = flat.data.div_(self._size) if root == self._rank else flat / self._size
         dist.reduce(flat, None, _reduce_op(op), self.group, group_dst=root)
 
     def broadcast(self, flat: Tensor, root: int = 0) -> None:
@@ -45,6 +46,10 @@ class NcclCollectives:
 
     def swap(self, flat: Tensor, to: int, source: int) -> None:
         self._channel.swap(flat, to, source).complete()
+
+    def exchange(self, *tensors: Tensor, function: Callable[[], None]) -> None:
+        """Run several collectives on `tensors`, which `function` calls itself."""
+        function()
 
     def reduce_scatter(self, flat: Tensor, op: str, bounds: Bounds | None = None) -> None:
         bounds = bounds or chunk_bounds(flat.numel(), self._size)

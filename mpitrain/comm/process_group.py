@@ -35,6 +35,7 @@ from mpitrain.utils.user_code import warn
 T = TypeVar("T")
 Sizes = list[int] | None  # bytes for each rank; None if they are equal
 OPS = {"sum": "SUM", "mean": "SUM", "max": "MAX", "min": "MIN"}
+MAX_PADDING = 1.5  # padded length / length; beyond it each chunk is a collective of its own
 GLOO_CONNECT_SECONDS = 60.0
 _adapters: weakref.WeakKeyDictionary[Any, ProcessGroupComm] = weakref.WeakKeyDictionary()
 
@@ -82,7 +83,7 @@ class ProcessGroupComm:
         self._channel = Channel(self.rank, self.size, self._group_of, host, "nccl" in backends)
         self.device_backend = "nccl" if "nccl" in backends else backends
         # torch's MPI backend creates a group only if all ranks of the job ask for it.
-        self.can_split = dist.get_backend(group) != "mpi" or self.size == dist.get_world_size()
+        self.can_split = "cpu:mpi" not in backends.split(",") or self.size == dist.get_world_size()
         place = self.rank, self.size
         self.control = Control(self._channel, [], config.environment().run_dir, place)
 
@@ -216,11 +217,25 @@ class Channel:
     ) -> Work:
         """It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
         (own, sizes), size = self._chunks(flat, bounds), self._size
+        if bounds and _is_unbalanced(sizes):
+            work = self._for_each_chunk(dist.reduce, "group_dst", flat, bounds)
+            work.finish = lambda: own.div_({"sum": 1, "mean": size}[op])
+            return work
         rows = flat.new_empty(size, own.numel())
         work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
         work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
         work.value = flat
         return work
+
+    def _for_each_chunk(self, call: Any, root: str, flat: Tensor, bounds: Sequence[int]) -> Work:
+        """Start `call` in place on each chunk, with the chunk's rank as the argument `root`."""
+        x = self._stage(flat)
+        works = [
+            call(x[lo:hi], group=self._group_of(x), async_op=True, **{root: rank})
+            for rank, (lo, hi) in enumerate(pairwise(bounds))
+            if lo < hi
+        ]
+        return Work(self, SimpleNamespace(wait=lambda: [work.wait() for work in works]), x, flat)
 
     def _chunks(self, flat: Tensor, bounds: Bounds) -> tuple[Tensor, list[int]]:
         """Return this rank's chunk, and the bytes of each rank's."""
@@ -234,6 +249,8 @@ class Channel:
         (own, sizes), size = self._chunks(flat, bounds), self._size
         if len(set(sizes)) == 1:
             return self._all_gather_even(flat)
+        if bounds and _is_unbalanced(sizes):
+            return self._for_each_chunk(dist.broadcast, "group_src", flat, bounds)
         if flat.is_cpu or not self._nccl:  # only NCCL gathers chunks of several lengths
             return self.all_to_all_into(flat, own.repeat(size), sizes, [own.nbytes] * size)
         chunks = list(_bytes(flat).split(sizes))
@@ -274,6 +291,11 @@ class Channel:
     def _stage(self, x: Tensor) -> Tensor:
         """Return `x`, or a copy on the current GPU if the backend (NCCL) takes no CPU tensors."""
         return x.to(self._host) if x.is_cpu else x
+
+
+def _is_unbalanced(sizes: list[int]) -> bool:
+    """Return whether a row of the longest chunk for each rank would take too much memory."""
+    return max(sizes) * len(sizes) > MAX_PADDING * sum(sizes)
 
 
 @cache

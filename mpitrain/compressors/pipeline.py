@@ -66,12 +66,12 @@ def phase_of(request: Request, channel: Channel, size: int) -> Phase:
     return Phase(partial(start, message.view(-1)), to_others, route=route)
 
 
-def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str) -> None:
+def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str, inference: bool) -> None:
     """Enqueue all phases on the current stream. The channels must be `NcclChannel.direct` ones."""
     reply = None
-    # Any thread may get here, and its modes must change neither results nor compressor state.
+    # Any thread may get here, in any mode. `inference` is that of the one that began the exchange.
     no_autocast = torch.autocast("cuda", enabled=False)
-    with torch.inference_mode(False), torch.no_grad(), no_autocast, suppress(StopIteration):
+    with torch.inference_mode(inference), torch.no_grad(), no_autocast, suppress(StopIteration):
         while True:
             start = time.perf_counter()
             try:

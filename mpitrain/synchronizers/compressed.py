@@ -185,7 +185,8 @@ class CompressedTransport:
             return self._pipeline.begin(self._reduce(compressor, span, state, hierarchy), part.what)
         channel: NcclChannel = self._dense.lane
         steps = self._reduce(compressor, span, state, hierarchy and hierarchy.direct)
-        exchange = partial(run_whole, steps, channel.direct, self._meter, part.what)
+        inference = torch.is_inference_mode_enabled()
+        exchange = partial(run_whole, steps, channel.direct, self._meter, part.what, inference)
         return channel.enqueue(exchange, [span, *(state.spans or ())], part.what)
 
     def _state(self, compressor: Compressor, part: Part) -> BucketState:

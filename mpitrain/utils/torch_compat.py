@@ -6,6 +6,7 @@ depend on it, and uses `backend/c10d.py` instead. Those of FSDP2 are in `optim/f
 
 import contextlib
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from types import CodeType, FrameType, FunctionType
@@ -138,6 +139,7 @@ def not_compiling() -> Iterator[None]:
 ProcessGroup: Any = torch.distributed.ProcessGroup if torch.distributed.is_available() else object
 Work: Any = torch.distributed.Work if torch.distributed.is_available() else object
 profiler_enabled = torch.autograd._profiler_enabled
+_unlisted_stores: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by subgroup
 
 
 def had_process_group() -> bool:
@@ -150,9 +152,12 @@ def gloo_groups() -> dict[Any, Any]:
     """Return the store of each process group that uses gloo and has not been destroyed."""
     if not torch.distributed.is_available():
         return {}
-    world = torch.distributed.distributed_c10d._world
-    configs = world.pg_backend_config.items()
-    return {group: world.pg_map[group][1] for group, config in configs if "cpu:gloo" in config}
+    configs = torch.distributed.distributed_c10d._world.pg_backend_config.items()
+    return {group: _store_of(group) for group, config in configs if "cpu:gloo" in config}
+
+
+def _store_of(group: Any) -> Any:
+    return _unlisted_stores.get(group) or torch.distributed.distributed_c10d._world.pg_map[group][1]
 
 
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
@@ -177,7 +182,7 @@ def nccl_group(store: Any, rank: int, size: int, seconds: float) -> Any:
 def gloo_group(like: Any, connect_seconds: float) -> Any:
     """Return an unregistered gloo group with the ranks and timeout of an NCCL group. Collective."""
     dist = torch.distributed
-    store = dist.PrefixStore("mpitrain gloo", dist.distributed_c10d._get_process_group_store(like))
+    store = dist.PrefixStore("mpitrain gloo", _store_of(like))
     timeout = like._get_backend(torch.device("cuda")).options._timeout
     # In torch 2.8, collectives keep the timeout of the constructor.
     connect = timeout if torch.__version__ < "2.9" else timedelta(seconds=connect_seconds)
@@ -203,6 +208,13 @@ def subgroup(parent: Any, ranks: list[int], name: Any) -> Any:
     finally:
         world.bound_device_id = device
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
+    if parent.size() < world.size():
+        # torch derives some names from its number of groups, which must stay equal on all ranks.
+        # The default group's end then only frees this one.
+        del c10d._world.pg_names[group]
+        _, _unlisted_stores[group] = c10d._world.pg_map.pop(group)
+        for each in set(map(group._get_backend, group._device_types)):
+            weakref.finalize(group, each.shutdown).atexit = False
     return group
 
 

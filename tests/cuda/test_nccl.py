@@ -15,6 +15,7 @@ from device_methods import METHODS
 from device_training import KINDS, batch, model, train
 
 import mpitrain as mt
+from mpitrain.backend.work import Future
 from mpitrain.errors import UsageError
 from mpitrain.utils.torch_compat import storage_use_count
 
@@ -129,6 +130,29 @@ def test_a_mean_is_a_plain_sum_that_does_not_overflow(comm, device):
         comm.all_reduce(x, "mean")
     assert calls.call_args.args[1] == torch.distributed.ReduceOp.SUM
     assert (device.read(x) == 49152).all()
+
+
+def test_a_mean_of_the_loss_may_precede_backward(comm, device):
+    loss = (x := device.on(torch.tensor(9.0)).requires_grad_()).sqrt()
+    comm.all_reduce(loss.detach(), "mean")
+    loss.backward()
+    assert x.grad.item() == pytest.approx(1 / 6)
+
+
+def test_the_first_exchange_may_begin_in_inference_mode(comm, device):
+    net, options = model(device, width=64), {"compressor": "int4", "synchronizer": "local_sgd"}
+    optimizer = mt.DistributedOptimizer(KINDS["sgd"](net.parameters()), net, **options)
+    net(device.on(batch(0, comm.rank)[0])).mean().backward()
+    optimizer.step()
+    with torch.inference_mode():
+        optimizer.close()
+    assert all(torch.equal(flat(net), other) for other in comm.all_gather_object(flat(net)))
+
+
+def test_a_callback_may_return_a_tensor_without_storage(device):
+    future, value = Future(devices=[device.where]), torch.eye(2).to_sparse_csr()
+    future.resolve(lambda: value)
+    assert future.wait() is value
 
 
 def test_a_users_compressor_stays_in_the_threads_of_the_program(comm, device):

@@ -211,7 +211,7 @@ def test_the_kernels_and_bytes_of_int8_on_eight_nodes_of_eight(dtype, kernels, o
                 steps = transport._reduce(
                     codec, part.span, transport._state(codec, part), hierarchy
                 )
-                run_whole(steps, None, meter, "")
+                run_whole(steps, None, meter, "", inference=False)
     assert len(operations.names) == 8 * kernels * len(parts)
     message = sum(part.span.numel() for part in parts) * (256 + 4) / 256
     assert meter.off_node == pytest.approx(2 * 7 / 8 * message, rel=0.005)

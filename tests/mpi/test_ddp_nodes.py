@@ -130,6 +130,22 @@ def test_the_residuals_of_a_released_flat_exchange_are_all_applied(on_nodes):
     assert state.traffic.within_node and after.norm() < 0.3 * before.norm()
 
 
+def test_the_names_that_torch_derives_from_its_number_of_groups_still_agree(on_nodes):
+    group, names = on_nodes((0, 0, 1)), dist.distributed_c10d._world.pg_names
+    before = len(names)
+    if group is not None:
+        mt.register_compression(DistributedDataParallel(Model(), process_group=group), "int8")
+    assert len(names) == before
+
+
+def test_the_owner_of_a_whole_bucket_gets_no_copy_from_each_rank(on_nodes, monkeypatch):
+    if (group := on_nodes((0, 0, 0))) is not None:
+        channel, x = comm_of(group).lane(""), torch.full((8,), float(group.rank()))
+        monkeypatch.delattr(dist, "all_to_all_single")
+        channel.reduce_scatter(x, bounds=(0, 0, 7, 8)).wait()
+        assert (channel.all_gather(x, bounds=(0, 0, 7, 8)).result() == 1).all()
+
+
 def test_a_subgroup_has_the_timeout_of_its_parent(on_nodes):
     if (group := on_nodes((0, 0, 1))) is not None:
         backend = comm_of(group).split(0).group._get_backend(torch.device("cpu"))

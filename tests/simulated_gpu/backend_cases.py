@@ -91,6 +91,19 @@ def different_calls_never_reach_nccl():
         comm.all_reduce(ones(5 if RANK == 1 else 4))
 
 
+def a_codecs_error_is_not_blamed_on_nccl():
+    mt.init(device_backend="nccl")
+    model = overlap.layers()
+    plain = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = mt.DistributedOptimizer(plain, model, compressor="int8")
+    full = mock.patch.object(mt.Int8, "encode_rows", side_effect=torch.OutOfMemoryError("full"))
+    with mock.patch.object(exit_hooks, "fail") as fail:
+        with full, pytest.raises(Broken, match=f"on rank {RANK}: OutOfMemoryError: full"):
+            model(ones(overlap.WIDTH)).sum().backward()
+            optimizer.step()
+        wait_until(lambda: fail.called)
+
+
 def a_late_rank_is_named():
     comm, aborts = with_short_timeout()
     if RANK == 1:

@@ -19,6 +19,7 @@ CASES = [
     "host_staging_is_noted",
     "all_phases_overlap_backward",
     "different_calls_never_reach_nccl",
+    "a_codecs_error_is_not_blamed_on_nccl",
     "a_late_rank_is_named",
     "a_communicator_behind_a_stuck_one_is_aborted",
 ]

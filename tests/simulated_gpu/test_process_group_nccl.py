@@ -68,6 +68,7 @@ def test_over_nccl(launch, size, case):
     assert len(list(folder.glob(f"{case}.*.passed"))) == size, result.stderr
     if case == LAUNCHES[size][-1]:
         assert result.returncode == 0, result.stderr
+        assert "destroy_process_group() was not called" not in result.stderr
 
 
 def test_a_wrong_torch_program_is_aborted(launch):

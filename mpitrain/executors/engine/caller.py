@@ -17,7 +17,7 @@ from mpitrain.executors.devices import mapped, staging
 from mpitrain.executors.devices.aware import Aware
 from mpitrain.executors.devices.crossing import Crossing
 from mpitrain.executors.devices.gates import gates_of
-from mpitrain.executors.devices.launch_order import NcclCall, NcclOperation
+from mpitrain.executors.devices.launch_order import NcclOperation
 from mpitrain.executors.engine import all_to_all as blocks
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.compare import compare
@@ -221,7 +221,7 @@ class Caller:
     def enqueue(self, lane, function, spans, what):
         """Submit `function`, which calls NCCL, as one collective on `spans`; return its Work."""
         call = Call(f"compressed exchange {spans[0].dtype.name} x {spans[0].count}",
-                    nccl=NcclCall(lambda group, *tensors: function()))
+                    nccl=self.engine.nccl.call("exchange", function=function))
         work = Work(self.engine, lane, what, call=call.what)
         work.crossing = NcclOperation(self, work, call, *spans)
         self._launch(lane, work.crossing, call, blocking=False)
