@@ -179,7 +179,12 @@ class Channel:
     """
 
     def __init__(
-        self, rank: int, size: int, group_of: Callable[[Tensor], Any], host: str, nccl: bool
+        self,
+        rank: int,
+        size: int,
+        group_of: Callable[[Tensor], Any],
+        host: str = "cpu",
+        nccl: bool = False,
     ) -> None:
         self.lane = self.direct = self
         self.waited, self._nccl = 0.0, nccl

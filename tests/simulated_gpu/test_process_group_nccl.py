@@ -39,6 +39,7 @@ LAUNCHES = {  # by number of ranks
         "hsdp_resumes_and_matches_one_process",
         "hsdp_methods_resume_and_match_gloo",
         "all_phases_overlap_backward",
+        "shards_may_be_uneven_or_empty",
         "unequal_nodes_of_a_subgroup_match_gloo",
     ],
 }

@@ -135,6 +135,14 @@ def unequal_nodes_of_a_subgroup_match_gloo():
     dist.group.WORLD.bound_device_id = None
 
 
+def shards_may_be_uneven_or_empty():
+    channel, values = comm_of().lane("shards"), torch.arange(14.0)
+    for bounds in (0, 4, 8, 12, 14), (0, 5, 10, 14, 14), (0, 1, 1, 14, 14):
+        x = (values * RANK).cuda()
+        channel.reduce_scatter(x, bounds=bounds).wait()
+        assert channel.all_gather(x, bounds=bounds).result().cpu().equal(1.5 * values)
+
+
 def all_phases_overlap_backward():
     """Flat on 2 ranks, and between two nodes on 4."""
     group = dist.new_group()
