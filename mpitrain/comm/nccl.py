@@ -80,7 +80,8 @@ class Nccl:
             self._in_flight.append((run_clock.now(), operation))
             operation.enqueue(self._group_of(operation.label.lane.ranks))
         except Exception as error:
-            if not isinstance(error, dist.DistError):  # a compressor's, or a lack of memory
+            # torch's all-to-all reports NCCL's errors as a plain RuntimeError.
+            if not (isinstance(error, dist.DistError) or "NCCL" in str(error)):
                 cause = f"{type(error).__name__}: {error}"
                 raise Broken(f"{operation.label.what} on rank {self._rank}: {cause}") from error
             raise PeerFailed(
