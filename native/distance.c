@@ -23,6 +23,8 @@ static void forget(_Atomic uint64_t *line)
     _mm_clflush((void *)line);
     _mm_mfence();
 }
+
+int mt_streaming_pays(void) { return !__builtin_cpu_is("intel"); }
 #else
 static uint32_t timed(const _Atomic uint64_t *line, uint64_t *value)
 {
@@ -31,6 +33,8 @@ static uint32_t timed(const _Atomic uint64_t *line, uint64_t *value)
 }
 
 static void forget(_Atomic uint64_t *line) { (void)line; }
+
+int mt_streaming_pays(void) { return 0; }
 #endif
 
 uint32_t mt_ticks_of_memory(_Atomic uint64_t *line)

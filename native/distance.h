@@ -7,7 +7,9 @@
  * of the system's says so. So each rank changes a line of its own after each chunk, times how long
  * another's takes to read, and decides alone how it writes: nobody else needs to know.
  *
- * Where the clock or such stores are missing, everybody is near. */
+ * Where the clock or such stores are missing, everybody is near. So it is on Intel's processors:
+ * there a line from another core is as slow as from memory, yet stores past the cache take twice as
+ * long as ordinary ones. */
 #ifndef MT_DISTANCE_H
 #define MT_DISTANCE_H
 
@@ -20,6 +22,9 @@ struct mt_distance { /* of one other rank; all zero: not measured, near */
     uint32_t turn;
     int far;
 };
+
+/* Return whether stores past the cache can be the faster way to a far rank. */
+int mt_streaming_pays(void);
 
 /* Return how many ticks of the clock a line takes from memory. line: of this rank. */
 uint32_t mt_ticks_of_memory(_Atomic uint64_t *line);

@@ -37,6 +37,9 @@ struct offer {
     uint64_t call;
     struct mt_location location;
     int error; /* why the rank could not map the others' buffers, or 0 */
+    char *address;        /* in its own process, for a single copy */
+    atomic_int withdrawn; /* after a failure: the program may write to the buffer again */
+    int cannot_read;      /* whether a single copy has ever failed on this rank */
 };
 
 /* The head of the mapping: what each rank has given, done and offered. */
@@ -63,6 +66,7 @@ struct mt_slots {
     int64_t next, n_far;             /* who is measured next; how many are far */
     uint64_t offers, in_place;       /* offers made, and exchanges done in place so far */
     int map_error;                   /* why a rank could not map a buffer, or 0 */
+    int no_single_copy;              /* whether one has failed on any rank */
     atomic_int access;               /* enum access, of the buffer at `exposed` */
     char *exposed;
     int64_t exposed_nbytes;

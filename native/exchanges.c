@@ -17,10 +17,16 @@ static void copy_lines(const struct exchange *x, int64_t far, void *to, const vo
     (far ? mt_copy : x->run.engine->folds->copy)(to, from, nbytes);
 }
 
-/* Divide a 16-bit mean's contribution by the number of ranks, where the exchange asks for it. */
+/* Whether the sum itself scales the terms of a 16-bit mean. */
+static int fused(const struct exchange *x)
+{
+    return x->what->prescale && x->what->dtype == MT_BFLOAT16 && !x->what->tree;
+}
+
+/* Otherwise each term is scaled in a pass of its own. */
 static void scale(const struct exchange *x, char *at, int64_t nbytes)
 {
-    if (x->what->prescale)
+    if (x->what->prescale && !fused(x))
         x->run.engine->folds->scalers[x->what->dtype](at, nbytes / x->what->itemsize,
                                                       (double)x->what->prescale);
 }
@@ -36,7 +42,10 @@ static void fold(struct exchange *x, int64_t first, char *target, int64_t nbytes
     const int64_t *pair = x->what->tree;
     if (!pair) {
         for (int64_t j = first; j + 1 < s->size; j++) sources[j] = sources[j + 1];
-        folds->kernels[op][dtype](target, sources, s->size - 1, count, (double)s->size);
+        if (fused(x))
+            folds->scaled_sum_bf16(target, sources, s->size - 1, count, (double)x->what->prescale);
+        else
+            folds->kernels[op][dtype](target, sources, s->size - 1, count, (double)s->size);
         return;
     }
     /* Each rank's part of the slots is read by this rank alone: partial sums may lie there. */
@@ -55,10 +64,12 @@ void mt_reduce(struct exchange *x, int64_t first, int64_t at, int64_t end)
     const struct peer *peers = x->slots->peers;
     int64_t size = x->slots->size, in_place = x->step == mt_in_place_step;
     int to_all = what->collective == MT_ALL_REDUCE && (in_place || size == 2);
-    if (to_all && size == 2 && what->dtype == MT_FLOAT32
-        && (what->op == MT_SUM || what->op == MT_MEAN)) {
-        x->run.engine->folds->add_pair(peers[first].buffer + at, peers[1 - first].buffer + at,
-                                       (end - at) / 4, what->op == MT_MEAN ? 0.5f : 1.0f);
+    mt_pair *add_pair = x->run.engine->folds->add_pair[what->dtype];
+    if (to_all && size == 2 && add_pair && (what->op == MT_SUM || what->op == MT_MEAN)
+        && (fused(x) || !what->prescale)) {
+        float divisor = fused(x) ? (float)what->prescale : what->op == MT_MEAN ? 2 : 1;
+        add_pair(peers[first].buffer + at, peers[1 - first].buffer + at,
+                 (end - at) / what->itemsize, 1 / divisor);
         return;
     }
     for (; at < end; at += STRIP) {
@@ -116,10 +127,11 @@ int mt_all_reduce_step(struct exchange *x)
         for (int64_t j = 0; j < s->size; j++)
             s->peers[j].buffer = j == s->rank ? buffer : give(s, j, k);
         int64_t lo = part_at(s, length, s->rank), hi = part_at(s, length, s->rank + 1);
-        for (int64_t at = lo; at < hi; at += STRIP) {
+        if (pair) mt_reduce(x, s->rank, lo, hi);
+        for (int64_t at = lo; !pair && at < hi; at += STRIP) {
             int64_t strip = least(STRIP, hi - at);
             mt_reduce(x, s->rank, at, at + strip);
-            if (!pair) copy_lines(x, s->n_far, result(s, k) + at, buffer + at, strip);
+            copy_lines(x, s->n_far, result(s, k) + at, buffer + at, strip);
         }
         reach(&s->heads[s->rank].done, k + 1);
     }
@@ -142,8 +154,6 @@ int mt_brief_all_reduce_step(struct exchange *x)
     }
     for (; x->peer < s->size; x->peer++)
         if (!given(x, &brief(s, x->peer, s->brief)->counter, s->brief + 1)) return 0;
-    const struct mt_folds *folds = x->run.engine->folds;
-    int64_t op = x->what->op, dtype = x->what->dtype, count = x->what->count;
     for (int64_t j = 0; j < s->size; j++) x->run.sources[j] = brief(s, j, s->brief)->data;
     if (x->what->tree) {
         /* Partial sums may not lie in slots that others read: each rank takes its own copy. */
@@ -152,11 +162,10 @@ int mt_brief_all_reduce_step(struct exchange *x)
             copy(x, own, x->run.sources[j], nbytes);
             x->run.sources[j] = own;
         }
-        fold(x, s->rank, buffer, nbytes);
     } else {
         copy(x, buffer, x->run.sources[0], nbytes);
-        folds->kernels[op][dtype](buffer, x->run.sources + 1, s->size - 1, count, (double)s->size);
     }
+    fold(x, 0, buffer, nbytes);
     s->brief++;
     x->k++;
     return 1;
@@ -191,10 +200,11 @@ int mt_reduce_scatter_step(struct exchange *x)
     if (x->phase == GIVE) {
         for (int64_t j = 0; j < s->size; j++) {
             int64_t length = strip_of(x, j, width, &at);
-            scale(x, x->run.buffer + at, length);
-            if (j != s->rank)
-                copy_lines(x, s->peers[j].distance.far, give(s, s->rank, k) + j * width,
-                           x->run.buffer + at, length);
+            char *slot = give(s, s->rank, k) + j * width;
+            if (j == s->rank) continue;
+            int rereads = x->what->prescale && !fused(x);
+            copy_lines(x, s->peers[j].distance.far && !rereads, slot, x->run.buffer + at, length);
+            scale(x, slot, length);
         }
         publish(x, &s->heads[s->rank].given, k + 1);
         x->phase = FOLD;
@@ -203,9 +213,12 @@ int mt_reduce_scatter_step(struct exchange *x)
     for (; x->peer < s->size; x->peer++)
         if (!given(x, &s->heads[x->peer].given, k + 1)) return 0;
     int64_t length = strip_of(x, s->rank, width, &at);
+    char *target = x->what->output ? x->what->output + x->k * width : x->run.buffer + at;
+    if (x->what->output) copy(x, target, x->run.buffer + at, length);
+    scale(x, target, length);
     for (int64_t j = 0; j < s->size; j++)
-        x->run.sources[j] = j == s->rank ? x->run.buffer + at : give(s, j, k) + s->rank * width;
-    if (length) fold(x, s->rank, x->run.buffer + at, length);
+        x->run.sources[j] = j == s->rank ? target : give(s, j, k) + s->rank * width;
+    if (length) fold(x, s->rank, target, length);
     x->phase = GIVE;
     x->peer = 0;
     x->k++;

@@ -15,6 +15,15 @@
 #endif
 
 #define BLOCK 2048 /* elements */
+#define AHEAD 2048 /* bytes: the hardware does not prefetch far enough from another core's cache */
+
+#if defined(__AVX512F__)
+#define VECTOR 64 /* bytes */
+#elif defined(__AVX2__)
+#define VECTOR 32
+#elif !defined(VECTOR) /* tests emulate the wider builds with it */
+#define VECTOR 16
+#endif
 
 #define JOIN_(a, b) a##b
 #define JOIN(a, b) JOIN_(a, b)
@@ -240,11 +249,146 @@ HALF_KERNEL(prod_f16, widen_f16, narrow_f16, a *b)
 HALF_KERNEL(max_f16, widen_f16, narrow_f16, largest_f32(a, b))
 HALF_KERNEL(min_f16, widen_f16, narrow_f16, smallest_f32(a, b))
 HALF_SCALER(scale_f16, widen_f16, narrow_f16)
-HALF_KERNEL(sum_bf16, widen_bf16, narrow_bf16, a + b)
 HALF_KERNEL(prod_bf16, widen_bf16, narrow_bf16, a *b)
 HALF_KERNEL(max_bf16, widen_bf16, narrow_bf16, largest_f32(a, b))
 HALF_KERNEL(min_bf16, widen_bf16, narrow_bf16, smallest_f32(a, b))
 HALF_SCALER(scale_bf16, widen_bf16, narrow_bf16)
+
+/* ---- sums of bfloat16: two to a 32-bit word, so that no vector is shuffled ------------------- */
+
+/* Round to bfloat16. A NaN that comes from bfloat16 values has no low bits, so it stays one. */
+MT_INLINE uint32_t rounded(float value)
+{
+    uint32_t bits = bits_of(value);
+    return (bits + 0x7fff + ((bits >> 16) & 1)) & 0xffff0000;
+}
+
+/* The upper half of `word`, as scale_bf16 would leave it. */
+MT_INLINE float term(uint32_t word, float factor)
+{
+    float value = float_of(word & 0xffff0000);
+    return factor == 1 ? value : float_of(rounded(value * factor));
+}
+
+MT_INLINE uint32_t packed(float low, float high) { return rounded(low) >> 16 | rounded(high); }
+
+MT_INLINE void add_bf16(void *target, const void *const *sources, int64_t n, int64_t count,
+                        float factor)
+{
+    float low[BLOCK / 2], high[BLOCK / 2];
+    for (int64_t start = 0; start < count / 2; start += BLOCK / 2) {
+        int64_t length = least(BLOCK / 2, count / 2 - start);
+        u32 *into = (u32 *)target + start;
+        for (int64_t i = 0; i < length; i++) {
+            low[i] = term(into[i] << 16, factor);
+            high[i] = term(into[i], factor);
+        }
+        for (int64_t k = 0; k < n; k++) {
+            const u32 *from = (const u32 *)sources[k] + start;
+            for (int64_t i = 0; i < length; i++) {
+                low[i] += term(from[i] << 16, factor);
+                high[i] += term(from[i], factor);
+            }
+        }
+        for (int64_t i = 0; i < length; i++) into[i] = packed(low[i], high[i]);
+    }
+    if (count % 2) {
+        u16 *last = (u16 *)target + count - 1;
+        float total = term((uint32_t)*last << 16, factor);
+        for (int64_t k = 0; k < n; k++)
+            total += term((uint32_t)((const u16 *)sources[k])[count - 1] << 16, factor);
+        *last = (uint16_t)(rounded(total) >> 16);
+    }
+}
+
+static void sum_bf16(void *target, const void *const *sources, int64_t n, int64_t count,
+                     double divisor)
+{
+    (void)divisor;
+    add_bf16(target, sources, n, count, 1);
+}
+
+static void scaled_sum_bf16(void *target, const void *const *sources, int64_t n, int64_t count,
+                            double divisor)
+{
+    add_bf16(target, sources, n, count, 1.0f / (float)divisor);
+}
+
+/* ---- the passes of two ranks, and copies ----------------------------------------------------- */
+
+typedef float floats __attribute__((vector_size(VECTOR))) LOOSE;
+typedef uint32_t words __attribute__((vector_size(VECTOR))) LOOSE;
+typedef uint16_t halves __attribute__((vector_size(VECTOR))) LOOSE;
+
+MT_INLINE void prefetch(const char *at, int64_t left)
+{
+    if (left > AHEAD) __builtin_prefetch(at + AHEAD, 0, 2);
+}
+
+MT_INLINE int any(halves flags)
+{
+#if defined(__AVX512F__)
+    return _mm512_test_epi32_mask((__m512i)flags, (__m512i)flags) != 0;
+#elif defined(__AVX2__)
+    return !_mm256_testz_si256((__m256i)flags, (__m256i)flags);
+#else
+    return memcmp(&flags, &(halves){0}, VECTOR) != 0;
+#endif
+}
+
+static void add_pair_f32(void *first, void *second, int64_t count, float factor)
+{
+    char *a = first, *b = second;
+    for (; count >= 16; count -= 16) {
+        prefetch(a, 4 * count);
+        prefetch(b, 4 * count);
+        for (int k = 0; k < 64; k += VECTOR, a += VECTOR, b += VECTOR)
+            *(floats *)a = *(floats *)b = (*(floats *)a + *(floats *)b) * factor;
+    }
+    for (; count > 0; count--, a += 4, b += 4)
+        *(f32 *)a = *(f32 *)b = (*(f32 *)a + *(f32 *)b) * factor;
+}
+
+/* Do add_pair_bf16 with a factor of 1 or 1/2, up to the first vector where that is not exact, and
+ * return the elements done. A sum between 2^-63 and 2^65 has not overflowed, and no rounding of a
+ * subnormal term could change it. So one less in its exponent gives the sum of the halved terms. */
+MT_INLINE int64_t add_vectors_bf16(char *a, char *b, int64_t count, int halve)
+{
+    int64_t left = count;
+    for (; left >= VECTOR / 2; left -= VECTOR / 2, a += VECTOR, b += VECTOR) {
+        prefetch(a, 2 * left);
+        prefetch(b, 2 * left);
+        words x = *(words *)a, y = *(words *)b;
+        words low = (words)((floats)(x << 16) + (floats)(y << 16));
+        words high = (words)((floats)(x & 0xffff0000) + (floats)(y & 0xffff0000));
+        halves sum = (halves)(low >> 16 | (high & 0xffff0000));
+        halves lost = (halves)((low & 0xffff) | high << 16);
+        sum -= (halves)((lost | (sum & 1)) > 0x8000); /* to nearest even; true is -1 */
+        if (halve) {
+            halves magnitude = sum + sum, in_range = (halves)(magnitude - 0x4000 < 0x8000);
+            if (any(magnitude & ~in_range)) break;
+            sum -= in_range & 0x80;
+        }
+        *(halves *)a = *(halves *)b = sum;
+    }
+    return count - left;
+}
+
+static void add_pair_bf16(void *first, void *second, int64_t count, float factor)
+{
+    char *a = first, *b = second;
+    while (count > 0) {
+        int64_t done = factor == 1 ? add_vectors_bf16(a, b, count, 0)
+                     : factor == 0.5f ? add_vectors_bf16(a, b, count, 1) : 0;
+        if (!done) {
+            const void *source = b;
+            done = least(count, BLOCK / 4);
+            add_bf16(a, &source, 1, done, factor);
+            memcpy(b, a, 2 * (size_t)done);
+        }
+        a += 2 * done, b += 2 * done, count -= done;
+    }
+}
 
 /* Copy, by no string instruction: on an AMD Zen 3 that, and the memcpy that takes it, is ten times
  * as slow where the target begins 1 to 31 bytes after the source, modulo 4096. Slots begin with a
@@ -253,21 +397,13 @@ static void copy(void *target, const void *source, int64_t nbytes)
 {
     char *to = target;
     const char *from = source;
-#if defined(__AVX512F__)
-    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64)
-        _mm512_storeu_si512(to, _mm512_loadu_si512(from));
-#elif defined(__AVX2__)
-    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64)
-        for (int k = 0; k < 64; k += 32)
-            _mm256_storeu_si256((void *)(to + k), _mm256_loadu_si256((const void *)(from + k)));
+#if defined(__AVX2__)
+    for (; nbytes >= 64; to += 64, from += 64, nbytes -= 64) {
+        prefetch(from, nbytes);
+        for (int k = 0; k < 64; k += VECTOR) *(words *)(to + k) = *(const words *)(from + k);
+    }
 #endif
     memcpy(to, from, (size_t)nbytes);
-}
-
-static void add_pair(void *restrict first, void *restrict second, int64_t count, float factor)
-{
-    f32 *a = first, *b = second;
-    for (int64_t i = 0; i < count; i++) a[i] = b[i] = (a[i] + b[i]) * factor;
 }
 
 /* The rows are ops, the columns the dtypes in the order of enum mt_dtype. */
@@ -288,5 +424,6 @@ const struct mt_folds JOIN(mt_folds_, MT_VARIANT) = {
     },
     .scalers = {[MT_FLOAT16] = scale_f16, [MT_BFLOAT16] = scale_bf16},
     .copy = copy,
-    .add_pair = add_pair,
+    .add_pair = {[MT_FLOAT32] = add_pair_f32, [MT_BFLOAT16] = add_pair_bf16},
+    .scaled_sum_bf16 = scaled_sum_bf16,
 };

@@ -24,17 +24,23 @@ typedef void mt_kernel(void *target, const void *const *sources, int64_t n, int6
 /* Multiply `count` 16-bit floats by 1/divisor in float32 and round each once. */
 typedef void mt_scaler(void *target, int64_t count, double divisor);
 
+/* Set two arrays to their sum times `factor`, in one pass. bfloat16 scales each term. */
+typedef void mt_pair(void *first, void *second, int64_t count, float factor);
+
 /* One build of the kernels, for one kind of processor. */
 struct mt_folds {
     const char *name;                             /* avx512, avx2, plain */
     mt_kernel *kernels[MT_OPS][MT_DTYPES];        /* NULL where the dtype has no such op */
     mt_scaler *scalers[MT_DTYPES];                /* NULL for all but the 16-bit floats */
     void (*copy)(void *target, const void *source, int64_t nbytes); /* by vector stores */
-    /* Set two arrays of float32 to their sum times `factor`, in one pass. */
-    void (*add_pair)(void *first, void *second, int64_t count, float factor);
+    mt_pair *add_pair[MT_DTYPES];                 /* float32 and bfloat16 only */
+    mt_kernel *scaled_sum_bf16;                   /* the scaler on each term, then the sum */
 };
 
-/* The fastest build that this processor can run. Never NULL. */
+/* The builds that this processor can run, narrowest first; NULL after the last. */
+const struct mt_folds *mt_variant(int64_t number);
+
+/* The fastest kernels of these builds, by a measurement at the first call. Never NULL. */
 const struct mt_folds *mt_folds(void);
 
 #endif

@@ -10,14 +10,22 @@
  * In a reduce-scatter it reduces its chunk, and in an all-gather it copies the others' chunks.
  *
  * If a rank's buffer is ordinary memory, or a mapping fails, all ranks use the slots. A rank with
- * ordinary memory knows that at once, so it does not wait. Both ways give the same bits. */
+ * ordinary memory knows that at once, so it does not wait. Both ways give the same bits.
+ *
+ * The exception is a large all-gather of two ranks, in which the slots double the bytes copied.
+ * There the kernel copies from the peer's ordinary memory (CMA), unless ptrace is restricted. */
 #include "exchange.h"
 
 #include <errno.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/uio.h>
 
 #define PIECE (1 << 20) /* bytes of all buffers that one step handles; then other runs advance */
+#define READ (4 << 20) /* the same for a single copy */
+#define SINGLE_COPY (64 << 10) /* bytes from which an all-gather is worth system calls */
+
+int mt_single_copy = 1;
 
 static void enter(struct exchange *x, enum stage stage)
 {
@@ -126,6 +134,7 @@ static int change_access(struct mt_slots *s, int from, int to)
 
 void mt_slots_abandon(struct mt_slots *s)
 {
+    atomic_store(&s->heads[s->rank].offer.withdrawn, 1);
     if (atomic_exchange(&s->access, ABANDONED) == OPEN)
         mt_region_detach(s->exposed, s->exposed_nbytes);
 }
@@ -137,6 +146,49 @@ static int use_slots(struct exchange *x)
     return x->step(x);
 }
 
+static int finish(struct exchange *x)
+{
+    x->slots->in_place++;
+    x->chunks = 0; /* none went through the slots */
+    x->k = 1;
+    return 1;
+}
+
+static int suits_single_copy(const struct exchange *x)
+{
+    return x->what->collective == MT_ALL_GATHER && x->slots->size == 2
+           && x->what->count * x->what->itemsize >= SINGLE_COPY && !x->slots->no_single_copy;
+}
+
+/* Copy `nbytes` at offset `at` of the peer's buffer to this rank's; return whether that worked. */
+static int read_peer(struct exchange *x, struct rank_head *peer, int64_t at, int64_t nbytes)
+{
+#ifdef __linux__
+    struct iovec to = {x->run.buffer + at, nbytes}, from = {peer->offer.address + at, nbytes};
+    return process_vm_readv((pid_t)peer->process.value, &to, 1, &from, 1, 0) == nbytes;
+#else
+    (void)x, (void)peer, (void)at, (void)nbytes;
+    return 0;
+#endif
+}
+
+static int single_copy_step(struct exchange *x)
+{
+    struct mt_slots *s = x->slots;
+    struct rank_head *own = s->heads + s->rank, *peer = s->heads + 1 - s->rank;
+    if (x->stage == OFFERED) {
+        int64_t done = x->piece++ * READ, at, left = mt_chunk_of(x, 1 - s->rank, &at) - done;
+        int copied = mt_single_copy && read_peer(x, peer, at + done, least(READ, left));
+        atomic_thread_fence(memory_order_acquire);
+        if (!copied || peer->offer.withdrawn) own->offer.cannot_read = 1;
+        if (own->offer.cannot_read || left <= READ) enter(x, FINISHED);
+        return 1;
+    }
+    if (!all_entered(x)) return 0;
+    s->no_single_copy = own->offer.cannot_read || peer->offer.cannot_read;
+    return s->no_single_copy ? use_slots(x) : finish(x);
+}
+
 int mt_in_place_step(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
@@ -146,14 +198,21 @@ int mt_in_place_step(struct exchange *x)
         s->exposed = x->run.buffer;
         s->exposed_nbytes = x->what->count * x->what->itemsize;
         own->location = mt_region_locate(s->exposed, s->exposed_nbytes);
+        if (x->what->output) own->location.nbytes = 0; /* no rank may write to an input */
         own->call = x->call;
+        own->address = x->run.buffer;
         s->offers++;
         enter(x, OFFERED);
-        if (!own->location.nbytes) return use_slots(x);
+        if (!own->location.nbytes && !suits_single_copy(x)) return use_slots(x);
     }
     if (x->stage == OFFERED) {
         if (!all_entered(x)) return 0;
-        if (!all_offer_regions(x)) return use_slots(x);
+        if (!all_offer_regions(x)) {
+            if (!suits_single_copy(x) || s->heads[1 - s->rank].offer.call != x->call)
+                return use_slots(x);
+            x->step = single_copy_step;
+            return x->step(x);
+        }
         if (!change_access(s, CLOSED, OPEN)) return 0;
         own->error = map_buffers(x);
         enter(x, MAPPED);
@@ -164,9 +223,5 @@ int mt_in_place_step(struct exchange *x)
         if (!do_piece(x)) enter(x, FINISHED);
         return 1;
     }
-    if (!all_entered(x) || !change_access(s, OPEN, CLOSED)) return 0;
-    s->in_place++;
-    x->chunks = 0; /* none went through the slots */
-    x->k = 1;
-    return 1;
+    return all_entered(x) && change_access(s, OPEN, CLOSED) && finish(x);
 }

@@ -1,14 +1,15 @@
 /* The state machine of one run, and the loop that advances all of them. See runner.h. */
 #include "runner.h"
 
-#include "run.h"
-#include "slots.h"
+#include "exchange.h"
 
 #include <stdlib.h>
 #include <string.h>
 
 #define UNTIMED_POLLS 50 /* a microsecond or two */
 #define MOMENT 20e-6 /* seconds: more than a short exchange takes where its peer is there */
+#define BYTE_TIME 4e-10 /* seconds more for each byte of an exchange, */
+#define MEDIUM (1 << 20) /* up to so many */
 #define PREEMPTED 50 /* times the shortest poll that copies: in a longer one others had the core */
 
 typedef int post_narrow(void *, int, int, int, int, int, void *);
@@ -300,7 +301,12 @@ struct mt_run *mt_begin(struct mt_call *call)
 
 struct mt_run *mt_briefly(struct mt_call *call)
 {
-    return advance(call, MOMENT, MOMENT);
+    /* Going on in Python takes microseconds, in which the other ranks wait too. But the caller
+     * holds the engine's lock, so stay only for an exchange that should end soon. */
+    int64_t nbytes = call->exchange ? call->exchange->count * call->exchange->itemsize : 0;
+    int medium = nbytes > SHORT && nbytes <= MEDIUM && call->engine->sleep.polite > 0;
+    double seconds = MOMENT + (medium ? BYTE_TIME * (double)nbytes : 0);
+    return advance(call, seconds, seconds);
 }
 
 void mt_wake(struct mt_engine *engine)

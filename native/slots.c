@@ -52,6 +52,7 @@ static void check_peer(struct exchange *x)
 /* Let the others measure how far this rank is, and measure one of them. */
 static void measure(struct mt_slots *s)
 {
+    if (!mt_streaming_pays()) return;
     _Atomic uint64_t *mine = &s->heads[s->rank].line.value;
     atomic_store_explicit(mine, atomic_load_explicit(mine, memory_order_relaxed) + 1,
                           memory_order_relaxed);

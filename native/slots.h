@@ -18,12 +18,15 @@ struct mt_exchange {
     int64_t prescale;       /* contributions are divided by it before they fold; 0: they are not */
     const int64_t *bounds;  /* size + 1 offsets in elements of the ranks' chunks; NULL: none */
     const int64_t *tree;    /* pairs (into, from) of ranks, in order; NULL: in the order of ranks */
+    char *output;           /* of a reduce-scatter that only reads the buffer; NULL: in place */
 };
 
 /* Why an exchange failed, in the place of an MPI error code. */
 enum { MT_GONE = -1, MT_OTHER_CALL = -2 };
 
 struct mt_slots;
+
+extern int mt_single_copy; /* whether this process may read a peer's ordinary memory */
 
 int64_t mt_slots_nbytes(int64_t size, int64_t chunk); /* of the mapping */
 struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t chunk);
@@ -50,6 +53,6 @@ struct mt_call {
  * NULL if it has ended well, else the run: it goes on, or it has failed and is not advanced. */
 struct mt_run *mt_again(struct mt_call *call);
 struct mt_run *mt_begin(struct mt_call *call);   /* the same, as far as it goes at once */
-struct mt_run *mt_briefly(struct mt_call *call); /* the same, for some microseconds at most */
+struct mt_run *mt_briefly(struct mt_call *call); /* the same, for as long as it should take */
 
 #endif

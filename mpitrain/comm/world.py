@@ -310,6 +310,8 @@ def _engine(MPI, comm, nodes, timeout, environment):
             raise UsageError(f"MPITRAIN_EXECUTOR='native': {native.reason()}; run `make native`, "
                              "or leave it out for the Python executor")
     slots = runner.library if runner is not None and environment.executor == "auto" else None
+    if slots is not None:
+        node.allow_single_copy(slots, environment.mapped_buffers)
     made = engine.Engine(runner or python.PythonRunner(), timeout,
                          background=MPI.Query_thread() >= MPI.THREAD_SERIALIZED,
                          spin=0.0002, idle_spin=0.0 if crowded > 0.5 else 0.00005, slots=slots,

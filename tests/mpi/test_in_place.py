@@ -200,7 +200,8 @@ def test_training_is_in_place_with_the_same_bits_and_own_parameters(comm, monkey
     mapped, calls = train(comm, options, halve)
     monkeypatch.setattr(regions._allocator, "library", None)
     private, no_calls = train(comm, options, halve)
-    assert torch.equal(mapped, private) and calls > no_calls == 0
+    assert torch.equal(mapped, private) and calls > no_calls
+    assert not no_calls or options == {"schedule": "dear"}  # it gathers with a single copy
 
 
 @pytest.mark.mpi(min_size=3)

@@ -41,6 +41,7 @@ def native() -> dict[str, Any]:
     return {
         "native": native.reason() if library is None else "",
         "again": library is None or library.again is not None,
+        "variant": library.mt_folds()[0].decode() if library else "",
         "kernels": device_folds.load()[1],
         "gpu_files": pointers.gpu_files(),
         "compiler": shutil.which("cc") or shutil.which("gcc") or "",

@@ -66,6 +66,7 @@ class Facts:
     mpiexec_error: str = ""
     native: str = ""          # why there is no native part, '' if there is one
     again: bool = True        # whether the native part has its extension module
+    variant: str = ""         # which build of its kernels it chose
     compiler: str = ""        # its path
     gpus: int = 0             # that torch sees
     gpu_files: int = 0        # GPUs for which there is a file in /dev
@@ -200,7 +201,7 @@ def check_native(facts):
         without = "" if facts.again else (
             " without its extension module, so short calls take 4 us more: that is compiled where "
             "there is Python 3.11 or later with its headers (python3-dev)")
-        return "PASS", f"the native library is loaded{without}", ""
+        return "PASS", f"the native library is loaded{without}; CPU kernels: {facts.variant}", ""
     if facts.mpi_error:
         return "WARN", f"not known: {facts.native}", "see the check 'mpi library'"
     remedy = "check that the C compiler works" if facts.compiler else "install a C compiler"

@@ -24,7 +24,7 @@ from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
 from mpitrain.utils.native import BUILT, load_library
 
-ABI = 14      # MT_ABI of native/runner.h
+ABI = 15      # MT_ABI of native/runner.h
 SHORT = -3    # MT_SHORT of native/runner.h
 MOST = 64     # runs that one advance can report as ended
 POLITE = 20e-6
@@ -289,6 +289,7 @@ def _signatures():
     pointer = c_void_p
     return (
             ("mt_open", pointer, [pointer, pointer, c_int64, c_double, c_double]),
+            ("mt_folds", POINTER(ctypes.c_char_p), []),  # the struct begins with its name
             ("mt_close", None, [pointer]),
             ("mt_start", pointer, [pointer, pointer, pointer, pointer, c_int]),
             ("mt_watch", pointer, [pointer, pointer]),

@@ -11,6 +11,7 @@ other ranks see the same memory: in containers they may not.
 """
 
 import contextlib
+import copy
 import ctypes
 import mmap
 import os
@@ -65,14 +66,22 @@ class Exchange:
         self.team = team
         scaled = op == "mean" and dtype.kind == "half"
         self._bounds = _bounds(collective, size, count, bounds, root)
-        self._tree = _pairs(fixed_tree(size)) if reproducible and op else None
+        ordered = reproducible and op and size != 2  # two terms commute
+        self._tree = _pairs(fixed_tree(size)) if ordered else None
         self.rests = (collective == "all_reduce"
                       and count * dtype.itemsize <= min(BRIEF, BRIEFS // size))
-        self._what = (ctypes.c_int64 * 9)(
+        self._what = (ctypes.c_int64 * 10)(
             COLLECTIVES[collective], dtype.code, OPS[op or "sum"], dtype.itemsize, count, root,
             (scale or size) if scaled else 0, _address(self._bounds), _address(self._tree))
         self.address = ctypes.addressof(self._what)
         self.rounds = range(max(1, -(-count * dtype.itemsize // CHUNK)))  # about: see slots.c
+
+    def with_output(self, address):
+        """Return this reduce-scatter out of place: it writes only the chunk at `address`."""
+        other = copy.copy(self)
+        other._what = type(self._what)(*self._what[:-1], address)
+        other.address = ctypes.addressof(other._what)
+        return other
 
 
 def _bounds(collective, size, count, bounds, root):
@@ -119,7 +128,7 @@ class Slots:
 
     @property
     def in_place(self):
-        """How many collectives skipped the slots, because all ranks' buffers were mapped."""
+        """How many collectives skipped the slots, by mapped buffers or a single copy."""
         return self._library.mt_slots_in_place(self.address)
 
     def abandon(self):
@@ -141,6 +150,11 @@ class Offer(NamedTuple):
     token: bytes = b""   # that lies in it
     processes: str = ""  # by whose numbers it knows processes: see status.process_space
     reason: str = ""     # why it cannot take part
+
+
+def allow_single_copy(library, allowed):
+    """Set whether the kernel may copy from a peer's memory; see native/in_place.c. Local."""
+    ctypes.c_int.in_dll(library, "mt_single_copy").value = allowed
 
 
 def open_sets(library, share, rank, nodes, window, chunk=CHUNK):

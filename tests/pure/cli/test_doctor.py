@@ -1,9 +1,11 @@
 """Each check of the doctor is shown to fail on a staged fault, and to pass without one."""
 
 import dataclasses
+import re
 
 import pytest
 
+from mpitrain.cli.doctor import installation
 from mpitrain.cli.doctor import main as doctor
 from mpitrain.cli.launcher import jobs
 from mpitrain.errors import UsageError
@@ -40,6 +42,11 @@ FAULTS = {
 
 def test_a_sound_environment_passes_every_check():
     assert {f.verdict for f in doctor.examine(SOUND)} == {"PASS"}
+
+
+def test_the_chosen_kernels_are_named():
+    _, text, _ = doctor.check_native(dataclasses.replace(SOUND, **installation.native()))
+    assert re.search("^no native library|CPU kernels: (plain|avx2|avx512)", text)
 
 
 def test_every_check_has_a_staged_fault():

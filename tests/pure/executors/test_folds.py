@@ -2,7 +2,9 @@
 
 import ctypes
 import runpy
-from ctypes import Structure, c_char_p, c_double, c_int64, c_void_p
+import subprocess
+import time
+from ctypes import Structure, c_char_p, c_double, c_float, c_int64, c_void_p
 from pathlib import Path
 
 import numpy as np
@@ -11,8 +13,9 @@ import pytest
 from mpitrain.executors.runners.dtypes import DTYPES, OPS, check_op
 from mpitrain.executors.runners.folds import fold, narrow, scale, widen
 
-BUILT = runpy.run_path(str(Path(__file__).parents[3] / "native" / "build.py"))["OUTPUT"]
-VARIANTS = ["plain", "avx2", "avx512"]  # each processor runs those up to its own
+BUILD = runpy.run_path(str(Path(__file__).parents[3] / "native" / "build.py"))
+BUILT = BUILD["OUTPUT"]
+VARIANTS = ["plain", "avx2", "avx512"]  # with vectors of 16, 32 and 64 bytes
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
 PAIRS = [
     (op, name)
@@ -133,24 +136,100 @@ def test_scaled_halves_have_a_mean_where_their_sum_overflows():
 class Folds(Structure):
     """struct mt_folds."""
 
-    _fields_ = [("name", c_char_p), ("kernels", c_void_p * 12 * 5), ("scalers", c_void_p * 12)]
+    _fields_ = [
+        ("name", c_char_p),
+        ("kernels", c_void_p * 12 * 5),
+        ("scalers", c_void_p * 12),
+        ("copy", c_void_p),
+        ("add_pair", c_void_p * 12),
+        ("scaled_sum_bf16", c_void_p),
+    ]
 
 
 KERNEL = ctypes.CFUNCTYPE(None, c_void_p, c_void_p, c_int64, c_int64, c_double)
 SCALER = ctypes.CFUNCTYPE(None, c_void_p, c_int64, c_double)
+COPY = ctypes.CFUNCTYPE(None, c_void_p, c_void_p, c_int64)
+ADD_PAIR = ctypes.CFUNCTYPE(None, c_void_p, c_void_p, c_int64, c_float)
 
 
-@pytest.fixture(scope="module", params=VARIANTS)
-def kernels(request):
-    """One build of the native kernels, where this processor can run it."""
+@pytest.fixture(scope="module")
+def library():
     if not BUILT.exists():
         pytest.skip("the native part is not built: make native")
     library = ctypes.CDLL(str(BUILT))
-    library.mt_folds.restype = ctypes.POINTER(Folds)
-    best = library.mt_folds().contents.name.decode()
-    if request.param not in VARIANTS[: VARIANTS.index(best) + 1]:
-        pytest.skip(f"this processor cannot run {request.param}: its best is {best}")
-    return Folds.in_dll(library, f"mt_folds_{request.param}")
+    library.mt_variant.restype = library.mt_faster.restype = ctypes.POINTER(Folds)
+    return library
+
+
+@pytest.fixture(scope="module", params=VARIANTS)
+def kernels(request, library, tmp_path_factory):
+    """One build of the kernels. If the processor lacks it, the compiler emulates its vectors."""
+    number = VARIANTS.index(request.param)
+    if variant := library.mt_variant(c_int64(number)):
+        assert variant.contents.name.decode() == request.param
+        return variant.contents
+    path = tmp_path_factory.mktemp("emulated") / "folds.so"
+    flags = [*BUILD["FLAGS"], "-O1", "-shared", f"-DVECTOR={16 << number}", "-DMT_VARIANT=emulated"]
+    command = [*BUILD["compiler"](), *flags, BUILD["HERE"] / "folds.c", "-o", path]
+    subprocess.run(command, check=True, timeout=120)
+    return Folds.in_dll(ctypes.CDLL(str(path)), "mt_folds_emulated")
+
+
+@pytest.mark.parametrize("name, winner", [("float32", b"narrow"), ("bfloat16", b"wide")])
+def test_the_faster_build_is_chosen_for_each_dtype(library, name, winner):
+    slow, builds = ADD_PAIR(lambda *_: time.sleep(0.05)), []
+    for label, weakness in (b"narrow", "bfloat16"), (b"wide", "float32"):
+        build = Folds.from_buffer_copy(library.mt_variant(c_int64(0)).contents)
+        build.name = label
+        build.add_pair[DTYPES[weakness].code] = ctypes.cast(slow, c_void_p)
+        builds.append(ctypes.pointer(build))
+    assert library.mt_faster(*builds, c_int64(DTYPES[name].code)).contents.name == winner
+
+
+def test_a_copy_writes_exactly_its_bytes(kernels):
+    source = samples(DTYPES["uint8"], 5000, 0) | 1
+    for nbytes in (0, 63, 64, 4099):
+        target = np.zeros_like(source)
+        COPY(kernels.copy)(target.ctypes.data + 3, source.ctypes.data + 1, nbytes)
+        assert np.array_equal(target[3:][:nbytes], source[1:][:nbytes])
+        assert np.count_nonzero(target) == nbytes
+
+
+def mean_in_passes(dtype, parts, divisor):
+    parts = [part.copy() for part in parts]
+    for part in parts if dtype.kind == "half" else ():
+        scale(dtype, part, divisor)
+    fold("mean", dtype, parts[0], parts[1:], None if dtype.kind == "half" else divisor)
+    return bits(dtype, parts[0])
+
+
+def check_pair(kernels, dtype, parts, divisor):
+    want = mean_in_passes(dtype, parts, divisor)
+    a, b = (np.pad(part, 1, constant_values=value) for value, part in enumerate(parts))
+    add_pair = ADD_PAIR(kernels.add_pair[dtype.code])
+    add_pair(a[1:].ctypes.data, b[1:].ctypes.data, len(want), 1 / divisor)
+    for value, got in enumerate((a, b)):
+        assert np.array_equal(bits(dtype, got[1:-1]), want) and got[0] == got[-1] == value
+
+
+@pytest.mark.parametrize("name", ["float32", "bfloat16"])
+@pytest.mark.parametrize("divisor", [1, 2])
+def test_the_sum_of_a_pair_has_the_bits_of_separate_passes(kernels, name, divisor):
+    for count in (0, 1, 31, 5001):
+        parts = [samples(DTYPES[name], count, seed) for seed in (0, 1)]
+        check_pair(kernels, DTYPES[name], parts, divisor)
+
+
+@pytest.mark.parametrize("divisor", [1, 2, 3])
+def test_fused_bfloat16_sums_have_the_bits_of_separate_passes(kernels, divisor):
+    dtype, every = DTYPES["bfloat16"], np.arange(65537).astype(np.uint16)
+    # Neighbors give ties and overflows, their negatives cancel, and 1 is the least subnormal.
+    others = [every + np.uint16(step) for step in (0, 1, 0x183, 0x400, 0x8000, 0x8001)]
+    for other in (*others, np.ones_like(every)):
+        check_pair(kernels, dtype, [every, other], divisor)
+    got, sources = every.copy(), (c_void_p * 3)(*(other.ctypes.data for other in others[1:4]))
+    KERNEL(kernels.scaled_sum_bf16)(got.ctypes.data, sources, 3, len(got), divisor)
+    assert np.array_equal(bits(dtype, got), mean_in_passes(dtype, [every, *others[1:4]], divisor))
 
 
 def native_fold(kernels, op, dtype, target, sources, divisor=1):

@@ -1,5 +1,6 @@
 """The native slots with up to 256 ranks, which one thread advances in turn, in a seeded order."""
 
+import ctypes
 import mmap
 import random
 
@@ -11,7 +12,7 @@ from mpitrain.collectives.recursive import fixed_tree
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.executors.runners import native, regions
 from mpitrain.executors.runners.dtypes import DTYPES, dtype_of
-from mpitrain.executors.runners.node import Exchange, Slots
+from mpitrain.executors.runners.node import Exchange, Slots, allow_single_copy
 from mpitrain.utils import shared_memory
 
 
@@ -73,7 +74,7 @@ def mapping(library, monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "size, count, dtype",
-    [(2, 300_007, "float32"), (8, 70_001, "float32"), (8, 70_001, "bfloat16")]
+    [(*case, name) for case in ((2, 300_007), (8, 70_001)) for name in ("float32", "bfloat16")]
     + [(3, 300_007, name) for name in ("float32", "float64", "bfloat16", "float16", "complex64")]
     + [(65, 20_011, "float32"), (65, 20_011, "float16")],
 )
@@ -125,6 +126,55 @@ def test_a_stopped_peer_that_continues_leaves_an_abandoned_buffer_alone(library,
         ranks.runners[1].advance(0, 0)
     assert torch.equal(own, before)
     assert (runs[1].state == "done") == bool((other == 3).all()) == (turns > 1)
+
+
+@pytest.mark.parametrize("cut", [0, 5, 700_001])
+@pytest.mark.parametrize("refused", ["", "by the kernel", "by the user"])
+def test_two_ranks_gather_with_a_single_copy_unless_that_is_refused(request, library, cut, refused):
+    ranks, rows = Node(library, 2), numbers(2, 1_200_003)
+    allow_single_copy(library, refused != "by the user")
+    request.addfinalizer(lambda: allow_single_copy(library, True))
+    if refused == "by the kernel":  # clear rank 0's process id, in struct rank_head
+        ranks.slots[0]._memory[512:520] = bytes(8)
+    for _ in range(2):
+        gathered = ranks.run("all_gather", rows, bounds=(0, cut, rows.shape[1]))
+        assert (gathered == np.concatenate([rows[0, :cut], rows[1, cut:]])).all()
+    if cut and single_copy_is_allowed():
+        assert {slots.in_place for slots in ranks.slots} == {0 if refused else 2}
+
+
+def single_copy_is_allowed():
+    return ctypes.CDLL(None).process_vm_readv(*[ctypes.c_long(0)] * 6) == 0  # not under seccomp
+
+
+def test_a_single_copy_from_an_abandoned_buffer_does_not_succeed(library):
+    ranks, rows = Node(library, 2), numbers(2, 100_000)
+    runs = ranks.start("all_gather", [row.ctypes.data for row in rows], rows[0], None)
+    for rank in (1, 0):
+        ranks.runners[rank].advance(0, 0)
+    ranks.slots[0].abandon()
+    for _ in range(10):
+        ranks.runners[1].advance(0, 0)
+    assert runs[1].state == "active" and runs[1].peer == 0
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("reproducible", [False, True])
+def test_a_reduce_scatter_with_an_output_only_reads_its_input(
+    library, mapping, dtype, reproducible
+):
+    ranks, rows = Node(library, 3), torch.randn(3, 3 * 50_001, dtype=dtype)
+    want = run_tensors(ranks, "reduce_scatter", rows, range(3), "mean", reproducible=reproducible)
+    inputs = regions.zeros(rows.numel(), dtype).view_as(rows).copy_(rows)
+    outputs, runs = rows.new_empty(3, 50_001), []
+    for rank, x in enumerate(inputs):
+        plan = Exchange(
+            "reduce_scatter", rank, 3, len(x), dtype_of(x), "mean", None, 0, reproducible
+        )
+        plan = plan.with_output(outputs[rank].data_ptr())
+        runs.append(ranks.runners[rank].start(plan, x.data_ptr(), ranks.slots[rank], 0))
+    ranks.finish(runs)
+    assert torch.equal(inputs, rows) and torch.equal(outputs, want.view(9, -1)[::4])
 
 
 def numbers(size, count):
