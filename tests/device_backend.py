@@ -81,3 +81,10 @@ def test_the_engines_collectives_take_device_tensors(comm, device, group):
     dist.reduce_scatter_tensor(own, computed_late(device, comm.rank, 4 * comm.size))
     dist.broadcast(copy, 1)
     assert values_of(device, [summed, own, copy]) == [total, total, 1]
+
+
+@pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning")
+def test_reduce_scatter_leaves_a_device_input_alone(comm, device, group):
+    source, output = computed_late(device, comm.rank + 1, 4 * comm.size), computed_late(device, -2)
+    dist.reduce_scatter_tensor(output, source)
+    assert values_of(device, [output, source]) == [sum(range(comm.size + 1)), comm.rank + 1]

@@ -64,6 +64,21 @@ class Context:
         call = self.caller.call_of(channel, collective, span, op, "auto", root, bounds)
         return self.caller.launch(channel, call, span, None, blocking=self._blocks(opts))
 
+    def reduce_scatter_into(
+        self, opts: Any, output: torch.Tensor, flat: torch.Tensor, op: str
+    ) -> Work | None:
+        """Launch a reduce-scatter that only reads `flat`, or return None if it needs a copy.
+
+        An asynchronous call needs one: as with gloo, the program may then reuse its input at once.
+        """
+        if opts.asyncOp or type(output) is not torch.Tensor or output.device != flat.device:
+            return None
+        overlap = -output.nbytes < output.data_ptr() - flat.data_ptr() < flat.nbytes
+        if overlap or not output.is_contiguous() or output.is_conj() or output.is_neg():
+            return None
+        source, target = span_of(flat, "reduce_scatter"), span_of(output, "reduce_scatter")
+        return self.caller.reduce_scatter_into(self.channel, source, target, op, self._blocks(opts))
+
     def wrap(self, opts: Any, work: Work, tensors: list[Any], finish: Finish = None) -> AsyncWork:
         """Return `work` as torch's, or DONE: an AsyncWork costs more than a short operation."""
         if opts.asyncOp or not work.ended:

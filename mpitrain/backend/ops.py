@@ -198,6 +198,8 @@ def _reduce_scatter(
         return _bitwise_reduce(ctx, output, flat, chunk, how.op, opts)
     operand = how.operand(flat)
     if operand is flat and not bounds:
+        if how.plain and (work := ctx.reduce_scatter_into(opts, output, flat, how.op)):
+            return ctx.wrap(opts, work, [output])
         operand = flat.clone()
     work = ctx.start(opts, "reduce_scatter", operand, how.op, bounds=bounds)
     return ctx.wrap(opts, work, [output], lambda: how.store(operand[chunk], output))

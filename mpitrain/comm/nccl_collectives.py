@@ -51,7 +51,10 @@ class NcclCollectives:
         """Run several collectives on `tensors`, which `function` calls itself."""
         function()
 
-    def reduce_scatter(self, flat: Tensor, op: str, bounds: Bounds | None = None) -> None:
+    def reduce_scatter(
+        self, flat: Tensor, out: Tensor | None = None, *, op: str, bounds: Bounds | None = None
+    ) -> None:
+        """Reduce in place, or into `out`, which needs equal chunks."""
         bounds = bounds or chunk_bounds(flat.numel(), self._size)
         if (rows := self._rows(flat, bounds)) is None:
             for root, chunk in _chunks(flat, bounds):
@@ -62,7 +65,8 @@ class NcclCollectives:
             copies.copy_(chunks)
         scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
         terms = rows / self._size if op == "mean" else rows
-        scatter(rows[self._rank], terms.view(-1), _reduce_op(op), self.group)
+        out = rows[self._rank] if out is None else out
+        scatter(out, terms.view(-1), _reduce_op(op), self.group)
         if padded:
             own = flat[bounds[self._rank] : bounds[self._rank + 1]]
             own.copy_(rows[self._rank, : own.numel()])

@@ -3,6 +3,7 @@
 import itertools
 import time
 from datetime import timedelta
+from unittest import mock
 
 import numpy
 import pytest
@@ -168,6 +169,24 @@ def test_reduce_scatter_leaves_its_input_alone(rank, size, op):
     }[op]
     assert torch.equal(source, before)
     numpy.testing.assert_allclose(output.numpy(), expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize("case", ["plain", "strided", "overlapping", "asynchronous"])
+def test_reduce_scatter_copies_its_input_only_if_it_must(comm, rank, size, case):
+    count, case = 70_001, case if rank == 0 else "plain"
+    values = torch.arange(count * size, dtype=torch.float64)
+    source = values + rank
+    special = {"strided": values.new_empty(2 * count)[::2], "overlapping": source[-count:]}
+    output = special.get(case, values.new_empty(count))
+    clone = mock.Mock(side_effect=torch.clone)
+    with mock.patch.object(torch.Tensor, "clone", lambda x: clone(x)):
+        work = dist.reduce_scatter_tensor(output, source, async_op=case == "asynchronous")
+    if work is not None:
+        source.zero_()
+        work.wait()
+    assert torch.equal(output, size * values.chunk(size)[rank] + sum(range(size)))
+    if comm._engine.slots is not None and comm.node_count == 1 < size:
+        assert clone.called == (case != "plain")
 
 
 def test_reduce_scatter_of_a_list(rank, size):

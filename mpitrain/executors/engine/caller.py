@@ -182,6 +182,23 @@ class Caller:
             return inner.operation(work, Span(address, segment.count, span.dtype, keep), keep)
         return work.crossing.fill(make)
 
+    def reduce_scatter_into(self, lane, source, target, op, blocking):
+        """Submit a reduce-scatter of equal chunks that only reads `source`; return its Work.
+
+        Return None if it can only be done in place. Other ranks may do the same call in place.
+        """
+        call = self.call_of(lane, "reduce_scatter", source, op, "auto")
+        work = Work(self.engine, lane, call.what)
+        if call.nccl is not None:
+            operation = work.crossing = NcclOperation(self, work, call, source, target)
+        elif isinstance(call.plan, Exchange):
+            operation = Operation(work, call.plan.with_output(target.address), source.address,
+                                  keep=(source.owner, target.owner))
+        else:
+            return None
+        self._launch(lane, operation, call, blocking)
+        return work
+
     def all_to_all(self, lane, source, target, value, blocking, what=None):
         """Submit an all-to-all from span `source` to `target`; return its Work."""
         call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
