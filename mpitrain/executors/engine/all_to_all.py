@@ -30,7 +30,7 @@ MIN_BLOCK = 64 << 10  # bytes; smaller blocks gain nothing, and two plans take l
 def beats_library(nodes: Sequence[int], block: int = MIN_BLOCK) -> bool:
     """Return whether `Direct` is faster. Pass `block`, in bytes, only if all ranks know it."""
     fits = 2 < len(nodes) <= MAX_RANKS and len(set(nodes)) > 1 and block >= MIN_BLOCK
-    return fits and MPI.get_vendor()[0] == "MPICH"  # unlike Open MPI, it staggers its sends
+    return fits and MPI.get_vendor()[0] in ("MPICH", "Open MPI")  # the others were not measured
 
 
 class Blocks(NamedTuple):
