@@ -1,9 +1,12 @@
-"""All of one size in one interleaved run: A B C, A B C, ... so that what drifts, drifts for all.
+"""All of one size in one interleaved run: A B C, C A B, ... so that what drifts, drifts for all.
 
+The order is shuffled in each round, because a contender's time depends on which ran before it.
 Each sample is the mean of as many calls as last half a millisecond, or ten between nodes, after one
 call more and a barrier; the slowest rank counts. Every contender is checked before its first sample
 and after its last.
 """
+
+import random
 
 import numpy
 
@@ -29,8 +32,9 @@ def interleaved(comm, contenders, pairs, gauges=()):
     calls = [_calls(comm, runner) for runner in runners]
     samples = numpy.zeros((len(runners), pairs))
     for pair in range(pairs):
-        for place, runner in enumerate(runners):
-            samples[place, pair] = runner.seconds(calls[place])
+        order = random.Random(pair).sample(range(len(contenders)), len(contenders))
+        for place in (*order, *range(len(contenders), len(runners))):
+            samples[place, pair] = runners[place].seconds(calls[place])
     comm.all_reduce(samples, "max")
     for contender in contenders:
         check(comm, contender)
