@@ -18,6 +18,7 @@ from mpitrain.utils.user_code import warn
 
 BENCHMARK_STEP = 8  # the buckets are planned by then
 NBYTES = 1 << 20  # of the benchmark's message
+SHORT_NBYTES, SLOW_SECONDS = 32 << 10, 1e-3  # on so slow a link, long messages take seconds
 WARMUP_STEPS = 80  # bucket autotuning is over by then
 TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
 MIN_SPEEDUP = 1.03  # less than this is noise
@@ -40,11 +41,14 @@ class CompressionBenchmark:
         self.steps += 1
         if self.steps != BENCHMARK_STEP:
             return
-        dense, compressed = (
-            prices.measured(start, self.all_reduce_max, NBYTES, (NBYTES,), device=self.device)
-            for start in (self.dense, self.compressed)
-        )
-        self.gain = dense(NBYTES) / compressed(NBYTES)
+        for nbytes in (SHORT_NBYTES, NBYTES):
+            dense, compressed = (
+                prices.measured(start, self.all_reduce_max, nbytes, (nbytes,), device=self.device)
+                for start in (self.dense, self.compressed)
+            )
+            self.gain = dense(nbytes) / compressed(nbytes)
+            if self.gain > 1 and dense(nbytes) > SLOW_SECONDS:  # a longer one would gain more
+                break
         if self.gain < 1 and warns:
             warn(
                 f"compressor={self.name} does not pay here: gradients take {1 / self.gain:.1f} "

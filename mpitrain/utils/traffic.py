@@ -23,6 +23,7 @@ class Traffic(NamedTuple):
         drift: Distance of this rank's last parameter delta from the average delta, relative to the
             average's norm. With gossip, the distance to the peer's model relative to its norm.
         gain: Measured speedup of a compressed 1 MiB exchange over a dense one; 0 if unknown.
+            Below about 250 Mbit/s only 32 KiB are timed, which understates the gain.
         late: Number of this rank's gradients that were too late for their step.
         within_node: The part of `sent` that hierarchical compression kept inside the node, where
             it is not compressed.

@@ -54,7 +54,7 @@ def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, 
             assert bool(sent) == (step >= BENCHMARK_STEP - 1)
     assert found.gain == pytest.approx(dense / coded)
     assert [name for name, _ in sent].count("dense") == len(sent) / 2
-    assert {nbytes for _, nbytes in sent} == {1 << 20}
+    assert {nbytes for _, nbytes in sent} == ({32 << 10} if pays else {32 << 10, 1 << 20})
     assert [str(one.message) for one in told if "leave it out" in str(one.message)] == [
         str(one.message) for one in told
     ]
