@@ -14,6 +14,7 @@ TEXT = " ".join(f"the square of {n} is {n * n}." for n in range(300))
 SETTINGS = {"steps": 8, "batch": 2, "context": 32, "held_out": 4, "seed": 1, "lr": 0.01}
 EXACT = ["gloo:dense", "hook:dense", "optimizer:dense"]
 LOSSY = ["gloo:fp16", "gloo:power_sgd(rank=4)", "hook:int8", "hook:local_sgd(every=4)+int8"]
+LOCAL = ["gloo:local_sgd(every=2,start=1)", "optimizer:local_sgd(every=2,start=1)", "none"]
 
 
 def tiny_model(folder):
@@ -45,20 +46,23 @@ def reference_losses(model, tokens, ranks):
 
 
 @pytest.mark.long
-@pytest.mark.rare
 def test_contenders_train_alike_and_stop_at_the_target(environ, tmp_path):
     model, tokens = tiny_model(tmp_path / "model")
     losses = reference_losses(model, tokens, 3)
     (tmp_path / "text").write_text(TEXT)
     options = SETTINGS | {"model": tmp_path / "model", "data": tmp_path / "text"}
     options |= {"target": (losses[2] + losses[4]) / 2, "eval_from": 2, "eval_every": 2}
-    options |= {"contenders": ",".join(EXACT + LOSSY), "json": tmp_path / "results.json"}
+    options |= {"contenders": ",".join(EXACT + LOSSY + LOCAL), "json": tmp_path / "results.json"}
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
 
-    ended = mpitrain("bench", "finetune", "-n", 3, *flags, environ=environ, code=0)
+    ended = mpitrain("bench", "finetune", "-n", 3, "--interleave", *flags, environ=environ, code=0)
 
     rows = {row["contender"]: row for row in json.loads(options["json"].read_text())["rows"]}
-    assert [line.split()[-1] for line in ended.stdout.splitlines()[4:]] == EXACT + LOSSY
+    assert [line.split()[-1] for line in ended.stdout.splitlines()[4:]] == list(rows)
+    assert rows.keys() == {*EXACT, *LOSSY, *LOCAL}
+    torchs, ours, alone = (rows[name]["evaluations"][1]["loss"] for name in LOCAL)
+    assert torchs == pytest.approx(ours, abs=1e-4)
+    assert min(abs(ours - losses[4]), abs(alone - losses[4])) > 1e-3
     assert all(row["reached"] for row in rows.values())
     expected = pytest.approx({2: losses[2], 4: losses[4]}, abs=1e-4)
     for name, row in rows.items():

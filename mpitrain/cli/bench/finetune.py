@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from mpitrain.cli.bench.finetune_loop import Result
 
 CONTENDERS = "hook:power_sgd(rank=16,warmup=0),gloo:power_sgd(rank=16),gloo:fp16,gloo:dense"
+TORCH_METHODS = "dense", "fp16", "power_sgd", "local_sgd"
 COLUMNS = "{:>11} {:>5} {:>8} {:>7} {:>7} {:>13} {:>9} {:>12}  {}"
 HEADER = "target", "steps", "seconds", "loss", "step s", "quartiles", "sent MB", "interface MB"
 
@@ -34,8 +35,9 @@ def check(argv: list[str]) -> Namespace:
     add(
         "--contenders",
         CONTENDERS,
-        "gloo:METHOD is DDP over gloo, with dense, fp16 or power_sgd(rank=R) for torch's hooks; "
-        "hook:METHOD is DDP with any method of mpitrain; optimizer:METHOD is DistributedOptimizer",
+        "gloo:METHOD is DDP over gloo: dense, or torch's hooks fp16, power_sgd(rank=R) and "
+        "local_sgd(every=H,start=S); hook:METHOD is DDP with any method of mpitrain; "
+        "optimizer:METHOD is DistributedOptimizer; with none, the ranks do not communicate",
     )
     add("--model", "distilbert/distilgpt2", "name or folder of a causal language model")
     add("--data", "", "a text or JSON Lines file; by default Python's language reference")
@@ -50,6 +52,11 @@ def check(argv: list[str]) -> Namespace:
     add("--eval-every", 1, "steps between evaluations")
     add("--seed", 1, "of the data order and dropout")
     add("--json", "", "file for the results, rewritten after each contender")
+    parser.add_argument(
+        "--interleave",
+        action="store_true",
+        help="take turns between evaluations, which cancels drift but keeps all models in memory",
+    )
     options = parser.parse(argv)
     _check_values(options)
     options.contenders = _parse_contenders(options.contenders)
@@ -74,17 +81,22 @@ def _parse_contenders(text: str) -> list[str]:
 
     contenders = method_spec.split(text)
     for contender in contenders or [""]:
+        if contender == "none":
+            continue
         kind, _, method = contender.partition(":")
         if kind not in ("gloo", "hook", "optimizer") or not method:
             raise UsageError(
-                f"contender {contender!r}: write gloo:METHOD, hook:METHOD or optimizer:METHOD"
+                f"contender {contender!r}: write gloo:METHOD, hook:METHOD, optimizer:METHOD or none"
             )
         method_spec.options(method)
         if kind == "gloo":
             name = "+".join(method_spec.part_names(method))
-            config.check_choice("the method of gloo", name, ("dense", "fp16", "power_sgd"))
-            if "warmup" in method:
+            config.check_choice("the method of gloo", name, TORCH_METHODS)
+            args, keywords = method_spec.arguments(method)
+            if "warmup" in keywords:
                 raise UsageError(f"contender {contender!r}: it starts at step 3; give only a rank")
+            if name == "local_sgd" and (len(args) > 2 or keywords.keys() - {"every", "start"}):
+                raise UsageError(f"contender {contender!r}: give only every and start")
     return contenders
 
 
@@ -109,8 +121,7 @@ def main(argv: list[str]) -> int:
         print(f"held-out loss {finetune.first_loss:.4f} at the start, target {options.target}")
         print(COLUMNS.format(*HEADER, "contender"), flush=True)
     rows = []
-    for contender in options.contenders:
-        result = finetune.run(contender)
+    for result in finetune.run(options.contenders):
         rows.append(result._asdict())
         if comm.rank == 0:
             print(format_row(result), flush=True)

@@ -10,13 +10,19 @@ import gc
 import re
 import time
 from argparse import Namespace
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import (
+    default_hooks,
+    post_localSGD_hook,
+    powerSGD_hook,
+)
+from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
@@ -53,19 +59,30 @@ class FineTune:
         _loss(self._model, self._batches[0]).backward()
         self._model.zero_grad()
 
-    def run(self, contender: str) -> Result:
-        """Train a copy of the model until it reaches the target, or for all steps."""
+    def run(self, contenders: list[str]) -> Iterator[Result]:
+        """Yield the results as they finish. With `interleave`, whichever is behind trains next."""
+        runs = {self._train(contender): 0 for contender in contenders}
+        while runs:
+            run = min(runs, key=runs.__getitem__) if self._options.interleave else next(iter(runs))
+            try:
+                runs[run] = next(run)
+            except StopIteration as end:
+                del runs[run]
+                yield end.value
+
+    def _train(self, contender: str) -> Generator[int, None, Result]:
+        """Train a copy of the model to the target or the last step; yield each evaluated step."""
         gc.collect()  # the last contender's model and buffers
         options, model = self._options, copy.deepcopy(self._model)
         kind, _, method = contender.partition(":")
-        chosen = method_spec.options(method)
+        chosen = method_spec.options(method or method_spec.DENSE)
         period = getattr(chosen.get("synchronizer"), "every", 1)
         forward, optimizer, state = self._distribute(model, kind, chosen)
         torch.manual_seed(options.seed * self._comm.size + self._comm.rank)
         evaluations: list[dict[str, float]] = []
         step_seconds = []
         self._comm.barrier()
-        before = transmitted_bytes()
+        before, interface = transmitted_bytes(), 0
         for step, batch in enumerate(self._batches, 1):
             due = step >= options.eval_from and (step - options.eval_from) % options.eval_every == 0
             evaluate = (due and step % period == 0) or step == options.steps
@@ -82,33 +99,42 @@ class FineTune:
             if evaluate:
                 loss = self._evaluate(model)
                 evaluations.append({"step": step, "seconds": sum(step_seconds), "loss": loss})
+                interface += (transmitted_bytes() or 0) - (before or 0)
                 if loss <= options.target:
                     break
-        after = transmitted_bytes()
-        interface = None if before is None or after is None else after - before
-        sent = None if state is None else state.traffic.sent
+                generator_state = torch.get_rng_state()
+                yield step
+                torch.set_rng_state(generator_state)
+                before = transmitted_bytes()
+        counted = None if before is None else interface
+        sent = None if state is None or kind == "gloo" else state.traffic.sent
         if isinstance(optimizer, mpitrain.DistributedOptimizer):
             optimizer.close()
-        return Result(contender, loss <= options.target, evaluations, step_seconds, sent, interface)
+        return Result(contender, loss <= options.target, evaluations, step_seconds, sent, counted)
 
     def _distribute(
         self, model: torch.nn.Module, kind: str, chosen: method_spec.Options
     ) -> tuple[Any, Any, Any]:
-        """Return the module to call, the optimizer, and the object that has `traffic`, if any."""
+        """Return the module to call, the optimizer, and the object to synchronize, if any."""
         optimizer = torch.optim.AdamW(
             model.parameters(), self._options.lr, weight_decay=0.0, fused=True
         )
+        if kind == "none":
+            return model, optimizer, None
         if kind == "optimizer":  # on DDP's schedule; "auto" would spend these few steps tuning
             wrapper = mpitrain.DistributedOptimizer(
-                optimizer, model, schedule="wait_free", **chosen
+                optimizer, model, schedule="wait_free", buffers="local", **chosen
             )
             return model, wrapper, wrapper
         group = self._gloo if kind == "gloo" else None
         ddp = DistributedDataParallel(  # all ranks loaded the same weights, so none are broadcast
             model, process_group=group, gradient_as_bucket_view=True, init_sync=False
         )
-        state = None
-        if kind == "gloo":
+        ddp.broadcast_buffers = False  # those of a language model are constant
+        state: Any = None
+        if kind == "gloo" and "synchronizer" in chosen:
+            state = _PostLocalSGD(ddp, optimizer, chosen["synchronizer"])
+        elif kind == "gloo":
             _register_torch_hook(ddp, group, chosen.get("compressor"))
         elif "synchronizer" in chosen:
             state = mpitrain.register_synchronizer(ddp, optimizer, **chosen)
@@ -146,6 +172,29 @@ def _register_torch_hook(ddp: DistributedDataParallel, group: Any, compressor: o
         ddp.register_comm_hook(state, hook)
     elif compressor is not None:
         ddp.register_comm_hook(group, default_hooks.fp16_compress_hook)
+
+
+class _PostLocalSGD:
+    """Torch's post-local-SGD hook and model averaging, with the rounds of our `LocalSGD`."""
+
+    def __init__(self, ddp: DistributedDataParallel, optimizer: Any, rounds: Any) -> None:
+        self._ddp, self._every, self._local_steps = ddp, rounds.every, -rounds.start
+        state = post_localSGD_hook.PostLocalSGDState(
+            ddp.process_group, None, rounds.start, post_local_gradient_allreduce=False
+        )
+        ddp.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
+        optimizer.register_step_post_hook(self._after_step)
+
+    def _after_step(self, *_: object) -> None:
+        self._local_steps += 1
+        if self._local_steps == self._every:
+            self.synchronize()
+
+    def synchronize(self) -> None:
+        """End the round, if one has begun."""
+        if self._local_steps > 0:
+            average_parameters(self._ddp.parameters(), self._ddp.process_group)
+            self._local_steps = 0
 
 
 def _load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:

@@ -19,6 +19,7 @@ from mpitrain.errors import UsageError
         ("--contenders=hook:int9", "did you mean"),
         ("--contenders=gloo:int8", "the method of gloo"),
         ("--contenders=gloo:power_sgd(warmup=9)", "give only a rank"),
+        ("--contenders=gloo:local_sgd(grow=2)", "give only every and start"),
         ("--eval-every=0", "--eval-every=0: give at least 1"),
         ("--lr=nan", "--lr=nan"),
         ("--data=missing.txt", "no such file"),
