@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make bench`: every figure of docs/performance.md. Run it on an otherwise idle machine.
+# `make bench`: the figures of docs/performance.md. Run it on an otherwise idle machine.
 # The part on emulated nodes needs root and Debian; without them it is left out.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -11,29 +11,32 @@ run() {
 }
 
 # With `mapped`, each call is timed by itself, which is too coarse for the shortest messages.
-all_reduce() {
-    run "$@" --peers mpi --sizes 8,1K --algorithms auto
-    run "$@" --peers mpi --sizes 64K,1M,16M,64M --algorithms auto,mapped
+on_a_node() {
+    run "$@" all_reduce --peers mpi --sizes 8,1K --algorithms auto
+    run "$@" all_reduce --peers mpi --sizes 64K,256K,1M,16M,64M --algorithms auto,mapped
+    run "$@" all_gather --peers mpi --sizes 16M --pairs 100
 }
 
 # The MPI libraries at their fastest: malloc keeps their temporary buffers.
 MALLOC=GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=10737418240
-all_reduce env $MALLOC .venv/bin/mpitrain bench all_reduce -n 2
+on_a_node env $MALLOC .venv/bin/mpitrain bench
 # Whether Open MPI's single-copy transfers (CMA) help depends on the size and host.
 for copies in "" OMPI_MCA_smsc=^cma; do
-    all_reduce env $MALLOC $copies .venv-openmpi/bin/mpitrain bench all_reduce -n 2
+    on_a_node env $MALLOC $copies .venv-openmpi/bin/mpitrain bench
 done
 if [ "$(uname -m)" = x86_64 ]; then
     INTEL=$PWD/build/intel-mpi
     [ -x "$INTEL/bin/mpiexec" ] ||
         .venv/bin/python -m pip install --quiet --no-deps -c constraints.txt --prefix "$INTEL" impi-rt
-    all_reduce env $MALLOC I_MPI_ROOT="$INTEL" I_MPI_FABRICS=shm PATH="$INTEL/bin:$PATH" \
+    on_a_node env $MALLOC I_MPI_ROOT="$INTEL" I_MPI_FABRICS=shm PATH="$INTEL/bin:$PATH" \
         MPI4PY_LIBMPI="$INTEL/lib/libmpi.so.12" OMP_NUM_THREADS=1 \
-        mpiexec -n 2 .venv/bin/mpitrain bench all_reduce
+        mpiexec -n 2 .venv/bin/mpitrain bench
 else
     echo "not x86-64: Intel MPI is left out"
 fi
-run .venv/bin/mpitrain bench all_gather -n 2 --sizes 16M --algorithms auto --pairs 16 --peers mpi
+for dtype in float32 bfloat16; do
+    run .venv/bin/mpitrain bench all_reduce -n 2 --sizes 1M,16M,64M --algorithms mapped --dtype $dtype
+done
 for model in mlp resnet50; do
     run .venv/bin/mpitrain bench step -n 2 --model $model --optimizer adamw --schedule auto,dear \
         --peers ddp,ddp_mpitrain --rounds 20 --steps 2
@@ -56,7 +59,7 @@ for venv in .venv .venv-openmpi; do
     for layout in "1 1" "2 2" "1 1 1 1"; do
         run "${FAST[@]}" --layout $layout -- all_reduce --sizes 64K..64M --peers mpi,gloo --pairs 8
     done
-    run "${FAST[@]}" --layout 1 1 1 1 -- all_to_all --sizes 8M --peers mpi,gloo --pairs 20
+    run "${FAST[@]}" --layout 1 1 1 1 -- all_to_all --sizes 8M --peers mpi,gloo --pairs 100
 done
 for layout in "1 1" "2 2"; do
     run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \

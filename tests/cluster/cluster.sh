@@ -12,6 +12,7 @@
 # namespace of its own joins them, so nothing is added to the machine's own network. Rates are kept
 # by tc's token bucket, delays by `delay` (see delay.c), for few kernels have netem. Root only.
 # MPITRAIN_CLUSTER names the cluster (default mt): two names are two clusters side by side.
+# A third argument of `shape` replaces the token bucket's size and queue, in tc's words.
 set -eu
 name=${MPITRAIN_CLUSTER:-mt}
 home=${TMPDIR:-/tmp}/mpitrain-cluster-$name
@@ -71,15 +72,14 @@ stop_delay() {
 }
 
 shape() {
-    local rate=$1 delay=${2:-0} node space
+    local rate=$1 delay=${2:-0} bucket=${3:-burst 256kb latency 20ms} node space
     stop_delay
     for node in $(nodes); do
         space=$name-$node
         ip netns exec "$space" tc qdisc del dev eth0 root 2>/dev/null || true
         ip netns exec "$space" iptables-legacy -F OUTPUT 2>/dev/null || true
         if [ "$rate" != none ]; then
-            ip netns exec "$space" tc qdisc add dev eth0 root \
-                tbf rate "$rate" burst 256kb latency 20ms
+            ip netns exec "$space" tc qdisc add dev eth0 root tbf rate "$rate" $bucket
         fi
         if [ "$delay" != 0 ]; then
             ip netns exec "$space" iptables-legacy -A OUTPUT -o eth0 \
@@ -122,7 +122,7 @@ down() {
 
 case ${1:-} in
     up) up "${2:-2}" ;;
-    shape) shape "${2:-none}" "${3:-0}" ;;
+    shape) shape "${2:-none}" "${3:-0}" "${4:-}" ;;
     exec) shift; enter "$@" ;;
     link) ip -n "$name-switch" link set "port$2" "$3" ;;
     kill) kill_node "$2" ;;

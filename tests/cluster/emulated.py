@@ -38,9 +38,9 @@ class Cluster:
     def __exit__(self, *_):
         self._script("down")
 
-    def shape(self, rate, delay_us=0):
+    def shape(self, rate, delay_us=0, bucket=""):
         """Limit every node's way out to `rate` (tc's words, or none) and delay it."""
-        self._script("shape", rate, delay_us)
+        self._script("shape", rate, delay_us, bucket)
 
     def sent(self, node):
         """Return the bytes that node (from 1) has sent so far, by the counter of its interface."""
