@@ -60,6 +60,7 @@ def open_world(seconds: float | None) -> RankSet:
     comm = world.renew(timeout, debug=dist.get_debug_level() == dist.DebugLevel.DETAIL)
     if comm not in _worlds:
         _worlds[comm] = RankSet(comm, comm.lane("torch").lane, comm.lane("callbacks").lane)
+        comm.control.apart(_worlds[comm].callback_channel)  # async_save keeps no pace with steps
         _worlds[comm].only_torch = comm is not previous
     elif timeout is not None and _worlds[comm].only_torch:
         comm._engine.timeout = timeout
