@@ -127,8 +127,8 @@ class Checkpoints:
             step: The number of completed steps.
             model: A module, wrapped or not. DTensors, as of FSDP2, are stored as whole tensors,
                 which no rank has to hold. Other tensors are saved per rank if the ranks differ.
-            optimizer: The model's torch optimizer or `DistributedOptimizer`.
-            scheduler: Any object with `state_dict` and `load_state_dict`. Taken from rank 0.
+            optimizer: The model's torch optimizer or `DistributedOptimizer`, or a list of them.
+            scheduler: Any object with `state_dict` and `load_state_dict`, from rank 0, or a list.
             scaler: A GradScaler. Taken from rank 0.
             data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
@@ -148,9 +148,9 @@ class Checkpoints:
         """
         _check_step(step)
         steps.note_step(step)
-        per_rank.check_objects(state)
+        scheduler, state = per_rank.with_schedulers(scheduler, state)
         self._prepare(model, state)
-        optimizer = names.unwrapped_optimizer(optimizer)
+        optimizer = names.as_one_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
         if self._directory.read_only:
@@ -197,10 +197,10 @@ class Checkpoints:
                              "local='/dev/shm', or call save()")
         _check_step(step)
         steps.note_step(step)
-        per_rank.check_objects(state)
+        scheduler, state = per_rank.with_schedulers(scheduler, state)
         self._prepare(model, state)
         path = self._snapshots.take(step, {
-            "model": model, "optimizer": names.unwrapped_optimizer(optimizer),
+            "model": model, "optimizer": names.as_one_optimizer(optimizer),
             "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
             "streams": self._streams, "differing": self._differing})
         if self._snapshots.newest_step == step:  # it was not dropped
@@ -241,10 +241,10 @@ class Checkpoints:
                 nothing, unless an object's own load logic has refused the state.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading.
         """
-        optimizer = names.unwrapped_optimizer(optimizer)
+        optimizer = names.as_one_optimizer(optimizer)
+        scheduler, state = per_rank.with_schedulers(scheduler, state)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
-        per_rank.check_objects(state)
         self._prepare(model, state)
         self._finish()
         self.skipped = []

@@ -67,7 +67,8 @@ The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they
 leave, each with its parameters, their places in the order in which gradients become ready, its
 bytes with padding, and the algorithm of each collective. It was that of the ranks that saved;
-where ranks, nodes, options and parameters are the same, a run that continues begins with it.
+where ranks, nodes, options and parameters are the same, a run that continues begins with it. A list
+of optimizers is stored as one, of a class such as "Muon + AdamW", with plans by position in it.
 
 **Blocks.** The logical bytes of every dataset are cut into blocks of block_bytes, the last one
 shorter; the rows of a per-rank dataset (/rng, "rows") are cut each for itself (row_nbytes;

@@ -258,7 +258,7 @@ def _apply(comm, reader, parts, own):
 
 def _read_optimizer(reader, optimizer, model):
     """Return the saved optimizer; of the state of a DTensor parameter, only this rank's shard."""
-    document, targets = reader.document("optimizer"), {}
+    document, targets, state = reader.document("optimizer"), {}, optimizer.state
     for group, called in zip(optimizer.param_groups, names.group_names(optimizer, model),
                              strict=True):
         for param, name in zip(group["params"], called, strict=True):
@@ -266,7 +266,7 @@ def _read_optimizer(reader, optimizer, model):
             for slot, value in slots.items():
                 if isinstance(value, dict) and (path := value.get("$tensor")):
                     targets[path] = dtensors.empty_slot(param, slot, reader.outline(path),
-                                                        optimizer.state.get(param, {}).get(slot))
+                                                        state.get(param, {}).get(slot))
     return _read_into(reader, document, targets)
 
 

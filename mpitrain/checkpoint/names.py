@@ -10,8 +10,10 @@ from collections import OrderedDict
 import torch
 
 from mpitrain.checkpoint.directory import LOG
+from mpitrain.checkpoint.optimizers import SavedOptimizers, whole_state_dict
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.optimizer_list import is_zero, members_of
 
 
 def unwrapped(model):
@@ -38,6 +40,12 @@ def unwrapped_optimizer(optimizer):
     while accelerate is not None and isinstance(optimizer, accelerate.AcceleratedOptimizer):
         optimizer = optimizer.optimizer
     return optimizer
+
+
+def as_one_optimizer(optimizer):
+    """Return the argument `optimizer` of Checkpoints, which may be a list, as one optimizer."""
+    members = [unwrapped_optimizer(member) for member in members_of(optimizer)]
+    return members[0] if len(members) == 1 else SavedOptimizers(members)
 
 
 def wrapper_buffers(model):
@@ -72,8 +80,7 @@ def group_names(optimizer, model):
         raise UsageError("optimizer= needs model=: its state is saved under the model's parameter "
                          "names")
     if not hasattr(optimizer, "param_groups"):
-        raise UsageError(f"optimizer={optimizer!r:.60}: give one torch optimizer; save another one "
-                         "in a Checkpoints of its own directory")
+        raise UsageError(f"optimizer={optimizer!r:.60}: give a torch optimizer, or a list of them")
     names = {id(parameter): clean(name) for name, parameter in unwrapped(model).named_parameters()}
     groups = []
     for number, group in enumerate(optimizer.param_groups):
@@ -97,7 +104,7 @@ def optimizer_state(optimizer, model):
     Where the ranks hold a part of the state each, every rank gets all of it for as long as the
     save takes. Functions among the options are left out: a program has them anyway.
     """
-    state = getattr(optimizer, "full_state_dict", getattr(optimizer, "state_dict", dict))()
+    state = whole_state_dict(optimizer)
     names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
         LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
@@ -111,7 +118,7 @@ def optimizer_state(optimizer, model):
     if unknown:
         raise UsageError(f"the optimizer keeps state under {unknown[0]!r}, which is not a "
                          "parameter")
-    return {"class": _class_of(optimizer), "groups": groups,
+    return {"class": _class_of(optimizer, inside_zero=True), "groups": groups,
             # in the order of the parameters: that of the updates may differ from rank to rank
             "state": {name: dict(state["state"][key]) for key, name in names.items()
                       if key in state["state"]}}
@@ -126,8 +133,10 @@ def check_optimizer(saved, optimizer, model):
         if options := (has - had - {"differentiable"}) or ({"adapt"} & had) - has:
             raise Mismatch(f"the optimizer was not {_class_of(optimizer)}: only one of the two has "
                            f"{min(options)!r}")
-    elif saved["class"] not in (_class_of(optimizer), "AcceleratedOptimizer"):  # of older files
-        raise Mismatch(f"the optimizer was {saved['class']} and is {_class_of(optimizer)}")
+    elif saved["class"] not in (_class_of(optimizer, inside_zero=True), _class_of(optimizer),
+                                "AcceleratedOptimizer"):  # the last two in older files
+        raise Mismatch(f"the optimizer was {saved['class']} and is "
+                       f"{_class_of(optimizer, inside_zero=True)}")
     if len(saved["groups"]) != len(mine):
         raise Mismatch(f"the optimizer had {len(saved['groups'])} parameter groups and has "
                        f"{len(mine)}")
@@ -165,8 +174,9 @@ def load_optimizer(saved, optimizer, model):
                                          for name, slots in saved["state"].items()},
                                "param_groups": groups})
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    state = optimizer.state
     for name, slots in saved["state"].items():
-        held = optimizer.state.get(parameters[numbers[name]], {})  # not there: in pieces elsewhere
+        held = state.get(parameters[numbers[name]]) or {}  # not there: in pieces elsewhere
         for slot, value in slots.items():
             if isinstance(held.get(slot), torch.Tensor) and held[slot].dtype != value.dtype:
                 held[slot] = value.to(held[slot].device)
@@ -208,8 +218,12 @@ def _owner_class(item, by_layout):
     return name + (chained and f"({chained})")
 
 
-def _class_of(optimizer):
+def _class_of(optimizer, inside_zero=False):
     """Return the name of the torch optimizer behind `optimizer`."""
+    if isinstance(optimizer, SavedOptimizers):
+        return " + ".join(_class_of(member, inside_zero) for member in optimizer.members)
+    if inside_zero and is_zero(optimizer):
+        optimizer = optimizer.optim
     inner = getattr(optimizer, "inner", optimizer)
     return next(kind.__name__ for kind in type(inner).__mro__
                 if not kind.__module__.startswith("mpitrain.horovod"))

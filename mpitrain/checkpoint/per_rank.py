@@ -18,10 +18,12 @@ from mpitrain.checkpoint.dtypes import DTYPES, dtype_name
 from mpitrain.checkpoint.layout import quoted
 from mpitrain.checkpoint.names import settle
 from mpitrain.checkpoint.opening import Index
+from mpitrain.checkpoint.optimizers import whole_state_dict
 from mpitrain.checkpoint.rawbytes import bytes_of, check_plain, empty, fill
 from mpitrain.checkpoint.reader import Reader
 from mpitrain.checkpoint.tree import Tensors, decode, encode
 from mpitrain.errors import UsageError
+from mpitrain.utils.optimizer_list import is_zero
 
 FOLDER = "/per_rank/"
 DATA = FOLDER + "data"
@@ -53,6 +55,16 @@ def check_objects(objects: object) -> None:
             )
 
 
+def with_schedulers(scheduler: Any, objects: Any) -> tuple[Any, Any]:
+    """Return the arguments `scheduler` and `state`, with all but one scheduler in `state`."""
+    check_objects(objects)
+    if not isinstance(scheduler, list | tuple) or hasattr(scheduler, "state_dict"):
+        return scheduler, objects
+    others = {f"scheduler[{number}]": each for number, each in enumerate(scheduler) if number}
+    check_objects(others)
+    return next(iter(scheduler), None), {**others, **(objects or {})}
+
+
 def is_collective(item: object) -> bool:
     """Return whether all ranks must call `item.full_state_dict()`, which is then equal on all."""
     return bool(getattr(item, "collective_state", False)) and hasattr(item, "full_state_dict")
@@ -63,6 +75,8 @@ def get_state(item: Any) -> Any:
     if hasattr(item, "full_state_dict"):
         settle(item)
         return item.full_state_dict()
+    if is_zero(item):
+        return whole_state_dict(item)
     return item.state_dict() if hasattr(item, "state_dict") else dict(item)
 
 

@@ -13,7 +13,8 @@ def check_plain(tensor, path):
     """Raise UsageError unless `tensor` is dense data in memory."""
     if is_dtensor(tensor):
         raise UsageError(f"{path} is a DTensor, which only model= and optimizer= may hold; give "
-                         "several sharded models as one torch.nn.ModuleDict")
+                         "several sharded models as one torch.nn.ModuleDict, and several "
+                         "optimizers as a list in optimizer=")
     if isinstance(tensor, torch.Tensor) and (tensor.layout != torch.strided or tensor.is_quantized
                                              or tensor.is_meta):
         what = "on the meta device" if tensor.is_meta else f"of layout {tensor.layout}"

@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint import per_rank, rng
+from mpitrain.utils.optimizer_list import members_of
 
 
 class TrainingState:
@@ -25,10 +26,11 @@ class TrainingState:
         self._schedulers = [scheduler, *schedulers]
         self._objects = [x for x in objects if x is not None and not isinstance(x, Optimizer)]
         self._restore_loaded: Callable[[], None] | None = None
-        self._companions = getattr(optimizer, "companions", None)
-        if self._companions is not None:
-            attached = [s for s in schedulers if s.optimizer.param_groups is optimizer.param_groups]
-            self._companions.add([scheduler, scaler, *attached])
+        self._companions = []
+        for member in (each for each in members_of(optimizer) if hasattr(each, "companions")):
+            attached = [s for s in schedulers if s.optimizer.param_groups is member.param_groups]
+            member.companions.add([scheduler, scaler, *attached])
+            self._companions.append(member.companions)
 
     def loaded(self) -> None:
         """Remember the random state that a checkpoint has just restored."""
@@ -36,8 +38,8 @@ class TrainingState:
 
     def start(self) -> None:
         """Undo what the program has drawn from the random generators since the load."""
-        if self._companions is not None:
-            self._companions.complete = True
+        for companions in self._companions:
+            companions.complete = True
         if self._restore_loaded is not None:
             self._restore_loaded()
             self._restore_loaded = None

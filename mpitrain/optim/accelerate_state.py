@@ -17,6 +17,7 @@ from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.optim.ddp import DDPState
 from mpitrain.optim.registered import RegisteredMethod
+from mpitrain.utils.optimizer_list import members_of
 
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
 
@@ -29,6 +30,8 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
         return
     if not getattr(accelerator, "is_fsdp2", False):
         raise UsageError("this Accelerator has not sharded the model: save with mt.Checkpoints")
+    if len(members_of(state._optimizer)) > 1:
+        raise UsageError("Accelerate saves one optimizer per FSDP2 model: save with mt.Checkpoints")
     number = _counts[accelerator] = _counts.get(accelerator, 0) + 1
     name = "mpitrain_{}_shard_{}_of_{}.pt".format(number, *state._place)
 
@@ -37,7 +40,7 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
         if state._strategy.rounds.local:
             _save_again(accelerator, models, state._optimizer, folder)
         if state.comm.rank == 0:
-            torch.save(state.state_dict(), Path(folder, name))
+            torch.save(state._own_state(), Path(folder, name))
         accelerator.wait_for_everyone()
 
     def load(models: object, folder: str) -> None:

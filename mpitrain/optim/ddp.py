@@ -6,6 +6,7 @@ DDP keeps its own loop, and `ddp_hook` receives its gradient buckets.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ def register_compression(
     model: torch.nn.Module,
     compressor: Any,
     *,
-    optimizer: Optimizer | None = None,
+    optimizer: Optimizer | Sequence[Optimizer] | None = None,
     scaler: torch.amp.GradScaler | None = None,
     replicas: dist.ProcessGroup | None = None,
 ) -> RegisteredMethod:
@@ -46,9 +47,9 @@ def register_compression(
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
         compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
             name, as for `DistributedOptimizer`. Small tensors are sent dense.
-        optimizer: If given, residuals are updated when it steps. By default they are updated after
-            each backward outside `no_sync` whose gradients are finite, and rolled back for
-            parameters whose gradients are cleared without a step.
+        optimizer: If given, residuals are updated when it steps. By default, and for a list of
+            optimizers, they are updated after each backward outside `no_sync` whose gradients are
+            finite, and rolled back for parameters whose gradients are cleared without a step.
         scaler: The GradScaler, if there is one. Residuals are stored unscaled.
         replicas: For FSDP2 on a 1-D mesh, the process group of the ranks with the same shard.
 
@@ -70,7 +71,7 @@ def register_compression(
 
 def register_synchronizer(
     model: torch.nn.Module,
-    optimizer: Optimizer,
+    optimizer: Optimizer | Sequence[Optimizer],
     synchronizer: Any,
     *,
     compressor: Any = None,
@@ -86,7 +87,8 @@ def register_synchronizer(
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
-        optimizer: Its torch optimizer. Step hooks are added; keep using it as before.
+        optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
+            such as of Muon and AdamW, a step is complete when each of them has stepped.
         synchronizer: "local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip" or "bsp", or
             an object such as `LocalSGD(every=16)`.
         compressor: Compresses what is sent; see `register_compression`.

@@ -17,6 +17,7 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.errors import UsageError
 from mpitrain.optim import fsdp_checkpoint
+from mpitrain.optim.dcp_state import pack_shard, unpack, unpack_shard
 from mpitrain.optim.fsdp_hook import ShardReducer
 from mpitrain.optim.fsdp_internals import checked_units, count_hooks
 from mpitrain.optim.registered import Parameters, RegisteredMethod
@@ -103,12 +104,10 @@ class FSDPState(RegisteredMethod):
                 self._shards[name].data = shard
             self._shards[name].requires_grad = param.requires_grad
 
-    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
-        has_gradients = self._awaits_step or any([*args[1:], *kwargs.values()])  # or a closure
-        if has_gradients or any(group.get("lr", 1) for group in optimizer.param_groups):
-            self._follow_shards()
-            super()._before_step(optimizer, args, kwargs)
+    def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._is_averaged = False
+        self._follow_shards()
+        super()._begin_step(args, kwargs)
 
     def _step(self) -> None:
         self._is_averaged = False
@@ -139,7 +138,10 @@ class FSDPState(RegisteredMethod):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, with plain tensors. It loads on the same shard only. Local."""
-        return {**super().state_dict(), "shard": self._place}
+        return pack_shard(self._own_state(), self._place)
+
+    def _own_state(self) -> dict[str, Any]:
+        return {**super()._own_state(), "shard": self._place}
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that loads on any mesh. Its per-parameter state is in DTensors.
@@ -152,12 +154,15 @@ class FSDPState(RegisteredMethod):
         else:
             super().full_state_dict()
             self._is_averaged = True
-        return fsdp_checkpoint.join(super().state_dict(), self._dtensors, self._shard_comm)
+        return fsdp_checkpoint.join(self._own_state(), self._dtensors, self._shard_comm)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks."""
+        warns = self.comm.rank == self._shard_comm.rank == 0
+        state_dict = unpack_shard(state_dict, self._place, warns)
         self._check_state_dict(state_dict)
         if "shard" not in state_dict:
+            state_dict = unpack(state_dict, warns)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         self._is_averaged = False
         super().load_state_dict(state_dict)

@@ -77,7 +77,8 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
         )
     for kind in kept.keys() | own["kept"].keys() - {REPLICA}:
         kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))
-    replica = {name: {"replaces": x, "values": weights[name]} for name, x in own["digests"].items()}
+    names = own["digests"].keys() & weights.keys()  # torch.distributed.checkpoint reads no weights
+    replica = {name: {"replaces": own["digests"][name], "values": weights[name]} for name in names}
     common = {"names": state["names"], "owner": state["owner"], "rounds": own["rounds"]}
     return {**common, "kept": kept, "replica": replica}
 

@@ -9,10 +9,12 @@ from collections.abc import Callable, Sequence
 from math import hypot
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.optim.dcp_state import USE_STATEFUL, Template
 from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import (
@@ -28,6 +30,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
+from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
@@ -47,6 +50,7 @@ class MethodState:
         self.parts: list[tuple[str, Any]] = []  # (kind, per-parameter state)
         self.averaged = True  # whether all ranks hold the same state
         self._loaded: State = {}  # for parts that the synchronizer creates later
+        self.template: Template = {}
 
     def register(self, kind: str, part: NamedState) -> None:
         part.load_state_dict(self._names, self._loaded.get(kind, {}))
@@ -62,6 +66,24 @@ class MethodState:
     ) -> None:
         self._rounds, self._transport = rounds, transport
         self._codecs, self._model_average = codecs, model_average
+
+    def set_template(self, params: Sequence[Tensor], compressor: Any) -> None:
+        """List the state with a value per weight, regardless of the step and the rank count."""
+        traits, template = self._traits, {}
+        local = self._options["synchronizer"] is not None and not traits.sends_gradients
+        kinds = ["moves"] if local else []
+        if traits.start or not local:
+            kinds.append("gradients")
+        codecs = compressors.assign_compressors(compressor, params, self._names)
+        for index, (name, param) in enumerate(zip(self._names, params, strict=True)):
+            codec = codecs.get(index)
+            keys = [(kind, name) for kind in kinds if codec and codec.feedback]
+            if outer_momentum.KIND in traits.state_kinds:
+                keys.append((outer_momentum.KIND, name))
+            if codec and compressors.traits_of(codec).momentum and is_dtensor(param):
+                keys.append(("gradients", f":momentum:{name}"))
+            template.update(dict.fromkeys(keys if param.requires_grad else (), param))
+        self.template = template
 
     def release_loaded(self, params: Sequence[Tensor]) -> None:
         """Drop what the synchronizer's parts have taken, by its first local step."""
@@ -116,7 +138,7 @@ class MethodState:
                 self._carryover.add(kind, unused.pop((kind, ""), {}))
         return describe_unused(unused)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, optimizer: Any) -> dict[str, Any]:
         """Return `collect` with the parameter names, and with its owner if it is rank-specific."""
         if not self._rounds.resumable:
             warn(
@@ -125,7 +147,11 @@ class MethodState:
             )
         state, rank, size = self.collect(), self._comm.rank, self._comm.size
         residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
-        own = size > 1 and not self.averaged and (residuals or not self._rounds.level)
+        for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
+            # DCP then loads the count into a new state, for `_warn_if_incomplete`.
+            state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
+        moments = self._rounds.local and any(optimizer.state.values())
+        own = size > 1 and not self.averaged and (residuals or moments or not self._rounds.level)
         own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
@@ -137,14 +163,34 @@ class MethodState:
         self.averaged = owner is None
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
+        if rank == 0:
+            self._warn_if_incomplete(state)
         if owner not in (None, [rank, size]) and rank < 2:
             sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
             lost = "local steps and outer momentum" if sharded else "residuals and local steps"
             warn(
                 f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
-                f"so the {lost} of the other ranks are lost: save one on each rank, or call "
-                "full_state_dict() on all ranks and save that"
+                f"so the {lost} of the other ranks are lost, with any optimizer state of their "
+                "own: save one on each rank, or call full_state_dict() on all ranks and save that; "
+                f"{USE_STATEFUL}"
             )
+
+    def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
+        rounds, kept = state.get("rounds", {}), state["kept"]
+        progress = rounds.get("way", {})
+        for kind in sorted({kind for kind, _ in self.template}):
+            tensors = kept.get(kind, {})
+            if kind == outer_momentum.KIND:
+                ended = rounds.get("steps", 0) > self._traits.start and "age" not in progress
+                counts, what = ended or progress.get("rounds"), kind
+            else:
+                used = any(self._uses(kind, "", index) for index in self._codecs)
+                counts, what = used and tensors.get(STEPS_KEY), "residuals"
+            if counts and not tensors.keys() - {STEPS_KEY}:
+                warn(
+                    f"the loaded state counts finished rounds but has no {what}, so zeros are "
+                    f"used. That is right only after a change of method; {USE_STATEFUL}"
+                )
 
     def _uses(self, kind: str, note: str, index: int) -> bool:
         """Say whether saved state of this kind is of use for parameter number `index`."""

@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
+from weakref import WeakSet
 
 import numpy
 import torch
@@ -28,6 +29,7 @@ from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
 Named = Mapping[str, Tensor]
+_instances: "WeakSet[ModelAverage]" = WeakSet()  # a model may have several optimizers
 
 
 class ModelAverage:
@@ -52,6 +54,7 @@ class ModelAverage:
         self._replica: Named = {}  # their own values
         self._digests: dict[str, int] = {}  # of the mean
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
+        _instances.add(self)
 
     @property
     def active(self) -> bool:
@@ -93,12 +96,18 @@ class ModelAverage:
 
     def synchronize(self) -> None:
         """End the round, and average the weights that the method has left apart. Collective."""
-        with self._training_mode():
-            mean = _copies(self._tensors)
-            _write(self._tensors, self._replica)
+        with self.on_replica():
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
                 average_tensors(list(self._apart().values()), self._comm)
+
+    @contextmanager
+    def on_replica(self) -> Iterator[None]:
+        """Let the block work on this rank's own weights, also within `temporarily`."""
+        with self._training_mode():
+            mean = _copies(self._tensors)
+            _write(self._tensors, self._replica)
+            yield
             self._replica = _copies(self._tensors)
             _write(self._tensors, mean)
 
@@ -166,12 +175,13 @@ class ModelAverage:
         digests = {name: digest(param) for name, param in self._params.items()}
         names = differing(digests, self._comm)
         per_rank = differing(self._initial or digests, self._comm) if names else []
+        trained_by_any = {id(x) for each in _instances for x in each._trained.values()}
         apart = {}
         for name in names:
             param = self._params[name]
             if name in self._trained or not (name in per_rank or param.requires_grad):
                 apart[name] = param
-            elif name not in per_rank and param.grad is None:
+            elif name not in per_rank and param.grad is None and id(param) not in trained_by_any:
                 self._warn(
                     f"parameter {name!r} differs between ranks, and this optimizer does not train "
                     "it: if it is a moving average, set requires_grad=False to have it averaged"

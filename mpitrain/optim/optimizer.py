@@ -25,6 +25,7 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
+from mpitrain.optim.dcp_state import USE_STATEFUL, Stateful, pack, unpack
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
@@ -32,6 +33,8 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import to_cpu
+from mpitrain.utils.user_code import warn
 
 _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
 
@@ -459,7 +462,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             UsageError: The state is sharded; use `full_state_dict`.
         """
-        return self._with_strategy(self._update.state_dict())
+        return self._packed(self._with_strategy(self._update.state_dict()))
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, which must all call it.
@@ -474,6 +477,37 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
 
+    def stateful(self) -> Stateful:
+        """Return an object for `torch.distributed.checkpoint`, to save beside the model.
+
+        Each save calls `full_state_dict`, so it resumes exactly and loads on any number of ranks.
+        The state is stored as one value, which each rank copies to host memory.
+        """
+
+        def state_dict() -> dict[str, Any]:
+            self.synchronize(gradients=False)
+            self._pin_buckets()
+            return {"state": (to_cpu(self.full_state_dict()), self.communication_plan())}
+
+        def load_state_dict(saved: dict[str, Any]) -> None:
+            state, plan = saved["state"]
+            self.load_state_dict(state)
+            self.resume_plan(plan)
+
+        return Stateful(state_dict, load_state_dict)
+
+    def _packed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Let DCP load into a new optimizer, whose "state" is empty; see `dcp_state`."""
+        if extra := state_dict.get("mpitrain"):
+            inner, strategy = state_dict.get("state", {}), self._parts.strategy
+            # A copy on the host would double the size of a file of torch.save.
+            more = {"inner": None if inner and strategy.on_device else inner}
+            extra["method"] = pack(extra["method"], strategy.state.template, **more)
+            extra["plan"]["buckets"] = tuple(extra["plan"]["buckets"])
+            if not inner:
+                extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
+        return state_dict
+
     def _pin_buckets(self) -> None:
         """`Checkpoints` calls it before it stores the buckets. Collective."""
         self._parts.pin_buckets()
@@ -483,7 +517,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return state_dict
         extra = {
             "plan": self.communication_plan(),
-            "method": self._parts.strategy.state.state_dict(),
+            "method": self._parts.strategy.state.state_dict(self.inner),
         }
         return {**state_dict, "mpitrain": extra}
 
@@ -494,10 +528,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         parts, plain = self._refresh(), dict(state_dict)
         extra = plain.pop("mpitrain", None)
+        method = extra and unpack(extra["method"], warns=self.comm.rank == 0)
+        inner = method.pop("inner", {}) if method else {}
+        if extra and "new" in extra and not plain.get("state"):
+            plain["state"] = inner or {}
+            if inner is None:
+                warn(f"the wrapped optimizer's state was saved, but is not loaded: {USE_STATEFUL}")
         parts.update.load_state_dict(plain)
+        keys = (key for group in plain.get("param_groups", ()) for key in group["params"])
         if extra is not None:
             self.resume_plan(extra["plan"])
-            parts.strategy.state.load_state_dict(extra["method"])
+            parts.strategy.state.load_state_dict(method)
+        elif parts.strategy.stateful and isinstance(next(keys, 0), str):  # torch's own are numbers
+            warn(f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}")
 
     def register_state(self, *objects: Any) -> None:
         """Register the schedulers and the GradScaler, in the same order on all ranks.

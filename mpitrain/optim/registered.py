@@ -7,6 +7,7 @@ a step has happened.
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import cache
@@ -22,6 +23,7 @@ from mpitrain.comm import replicas
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.optim.consistency import Sample
+from mpitrain.optim.dcp_state import Stateful, pack, unpack
 from mpitrain.optim.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
@@ -31,9 +33,11 @@ from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
+from mpitrain.utils.optimizer_list import OptimizerList, members_of, parameters_of
 from mpitrain.utils.user_code import warn
 
 _states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()  # those with step hooks
+UNMATCHED_STEPS = 100  # of one optimizer while another rests; a GAN's critic takes fewer
 Parameters = dict[str, torch.nn.Parameter]
 
 
@@ -70,6 +74,10 @@ class RegisteredMethod:
         compressors.assign_compressors(options["compressor"], self._params, self._names)
         if options["synchronizer"] is not None:
             _check_optimizer(groups, trained)
+        elif isinstance(groups, OptimizerList):
+            self._optimizer = None  # `DiscardedGradients` follows each parameter's optimizer
+        self._stepped: Counter[int] = Counter()  # by id, until all optimizers have stepped
+        self._overflowed = False  # the last backward, so that a GradScaler skips the step
         self._scaler = scaler
         self._sample: Sample | None = None  # from the end of the last round of local steps
         self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
@@ -128,8 +136,9 @@ class RegisteredMethod:
         self._discarded: DiscardedGradients | None = None
         if self._optimizer is not None:
             _states.add(self)
-            handles.append(self._optimizer.register_step_pre_hook(self._before_step))
-            handles.append(self._optimizer.register_step_post_hook(self._after_step))
+            for member in members_of(self._optimizer):
+                handles.append(member.register_step_pre_hook(self._before_step))
+                handles.append(member.register_step_post_hook(self._after_step))
         else:
             _without_optimizer().add(self)
             if strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
@@ -165,6 +174,9 @@ class RegisteredMethod:
             if not finite and strategy.needs_scale:
                 self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
         self._reducer.accumulating = self._awaits_step = finite
+        scales = self._scaler is not None and self._scaler.is_enabled()
+        if scales and isinstance(self._optimizer, OptimizerList):
+            self._overflowed = not self._finite_on_all_ranks(gradients)
         if not finite:
             strategy.zero_grad()
         elif self._optimizer is None:
@@ -209,24 +221,46 @@ class RegisteredMethod:
             self._strategy.drift.sample(optimizer)
             self._strategy.drift.expect_message(optimizer)
 
-    def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
+        has_gradients = self._awaits_step or any([*args[1:], *kwargs.values()])  # or a closure
+        has_rate = has_gradients or any(group.get("lr", 1) for group in optimizer.param_groups)
+        if has_rate or not all_cleared(parameters_of(optimizer)):
+            self._begin_step(args, kwargs)
+
+    def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         given = kwargs.get("closure")  # Lightning's; a positional one may be something else
-        closure = self._strategy.before_step(given, lambda: self._awaits_step and len(args) == 1)
+        closure = self._strategy.before_step(
+            given, lambda: self._awaits_step and len(args) == 1, first=not self._stepped
+        )
         if given is not None:
             kwargs["closure"] = closure
-        if not (self._stepping or self._strategy.rounds.local):
+        if not (self._stepping or self._stepped or self._strategy.rounds.local):
             self._strategy.drift.expect_message(self._optimizer)
         self._stepping = True
         self._strategy.rounds.begin()
 
-    def _after_step(self, *_: object) -> None:
-        if self._stepping:  # the hooks run twice if a subclass's step() calls its parent's
-            self._stepping = False
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        # The hooks run twice if a subclass's step() calls its parent's. After an overflow, a
+        # GradScaler may skip only some of the optimizers.
+        stepping, self._stepping = self._stepping, False
+        if not stepping or self._overflowed:
+            return
+        self._stepped[id(optimizer)] += 1
+        resting = (x for x in members_of(self._optimizer) if id(x) not in self._stepped)
+        if (other := next(resting, None)) is None:
             self._step()
+        elif self._stepped[id(optimizer)] == UNMATCHED_STEPS and self.comm.rank == 0:
+            warn(
+                f"{type(optimizer).__name__} has stepped {UNMATCHED_STEPS} times and "
+                f"{type(other).__name__} not once, so no round ends and the replicas drift: call "
+                "step() of every optimizer, if need be without gradients"
+            )
 
     @torch.no_grad()
     def _step(self) -> None:
         strategy = self._strategy
+        self._stepped.clear()
         self._reducer.accumulating = self._awaits_step = False
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
@@ -254,7 +288,8 @@ class RegisteredMethod:
     def in_sync(self) -> bool:
         """False within a round of local steps, and after a warning that the replicas differ."""
         drift = self._strategy.drift
-        return self._strategy.level and not (drift.fired or drift.in_doubt)
+        within_step = self._stepped and not self._strategy.model_average.active
+        return self._strategy.level and not (within_step or drift.fired or drift.in_doubt)
 
     def averaged_model(self) -> AbstractContextManager[None]:
         """Return a context for evaluation, which changes no bit of the training that follows.
@@ -265,16 +300,21 @@ class RegisteredMethod:
 
     def synchronize(self) -> None:
         """End the round of local steps, so that all ranks have the same model. Collective."""
-        self._open().drain()
+        self._end_step().drain()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's residuals, outer momentum and position in the round. Local.
 
         As in torch, tensors may be references. Save one state dict per rank.
         """
+        return pack(self._own_state(), self._strategy.state.template)
+
+    def _own_state(self) -> dict[str, Any]:
         if self._discarded is not None:
             self._discarded.roll_back()
-        return self._strategy.state.state_dict()
+        if self._stepped:
+            warn("state_dict() lacks a step of only some optimizers: call synchronize() first")
+        return self._strategy.state.state_dict(self._optimizer)
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, and loads on any number of them.
@@ -284,8 +324,16 @@ class RegisteredMethod:
         """
         if self._discarded is not None:
             self._discarded.roll_back(for_save=True)
-        self._open().average()
-        return self.state_dict()
+        self._end_step().average()
+        return self._own_state()
+
+    def stateful(self) -> Stateful:
+        """Return an object for `torch.distributed.checkpoint`, to save beside model and optimizer.
+
+        Each save calls `full_state_dict`, so it resumes exactly and loads on other ranks or meshes.
+        """
+        template = self._strategy.state.template
+        return Stateful(lambda: pack(self.full_state_dict(), template), self.load_state_dict)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks.
@@ -293,7 +341,8 @@ class RegisteredMethod:
         It warns of state that this method does not use.
         """
         self._check_state_dict(state_dict)
-        self._open().state.load_state_dict(state_dict)
+        self._open().state.load_state_dict(unpack(state_dict, warns=self.comm.rank == 0))
+        self._stepped.clear()
         if self._discarded is not None:
             self._discarded.forget()
 
@@ -319,7 +368,7 @@ class RegisteredMethod:
         """
         if self._release.alive:
             try:
-                self._strategy.average()
+                self._end_step().average()
             finally:
                 self._detach()
 
@@ -327,6 +376,14 @@ class RegisteredMethod:
         _states.discard(self)
         self._release()
         self._reducer.release()
+
+    def _end_step(self) -> Strategy:
+        """Count a step that only some optimizers have taken, before a synchronization."""
+        strategy = self._open()
+        if self._stepped:
+            with strategy.model_average.on_replica():
+                self._step()
+        return strategy
 
     def _open(self) -> Strategy:
         if not self._release.alive:
@@ -354,7 +411,13 @@ def _all_finite(gradients: list[torch.Tensor]) -> bool:
     return not sums or bool(torch.stack([x.to(sums[0].device) for x in sums]).isfinite().all())
 
 
-def torch_optimizer(optimizer: Any) -> Optimizer:
+def torch_optimizer(optimizer: Any) -> Optimizer | OptimizerList:
+    """Return the argument `optimizer`, which may be a list, as one optimizer."""
+    members = list(dict.fromkeys(map(_unwrapped, members_of(optimizer) or [optimizer])))
+    return members[0] if len(members) == 1 else OptimizerList(members)
+
+
+def _unwrapped(optimizer: Any) -> Optimizer:
     """Return `optimizer` without the wrappers of Accelerate and Lightning."""
     while isinstance(getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = optimizer.optimizer
@@ -373,7 +436,7 @@ def _replaces_step(method: object) -> UsageError:
 
 def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
     """Raise UsageError unless `optimizer` can take local steps for exactly these parameters."""
-    if hasattr(optimizer, "consolidate_state_dict"):
+    if any(hasattr(member, "consolidate_state_dict") for member in members_of(optimizer)):
         raise UsageError(
             "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
             "local steps: use a plain torch optimizer"
@@ -383,8 +446,8 @@ def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
     }
     for name in (name for name, param in named.items() if id(param) not in stepped):
         raise UsageError(
-            f"the optimizer lacks parameter {name!r}, and a synchronizer needs one optimizer for "
-            "the whole model: use parameter groups, or freeze it before you wrap the model"
+            f"the optimizer lacks parameter {name!r}, and a synchronizer needs the whole model: "
+            "pass a list of all its optimizers, or freeze it before you wrap the model"
         )
     if stepped - set(map(id, named.values())):
         raise UsageError(

@@ -102,6 +102,7 @@ class Strategy:
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
+            self.state.set_template(dtensors or params, compressor_of(options))
         self._configure_compression(dense)
         self._add_model_average(model, others)
         self._add_checks(others)
@@ -282,11 +283,12 @@ class Strategy:
         if self.stateful and self._single_queue:
             self._pipeline.next_phase(skip_newest=True)
 
-    def before_step(self, closure: Any, reduced: Callable[[], bool]) -> Any:
+    def before_step(self, closure: Any, reduced: Callable[[], bool], first: bool = True) -> Any:
         """Prepare for the update, and return the closure to step with. Local.
 
         A gradient that is None although they are `reduced()` was discarded by the program. That
-        cannot be seen after the step, in which some optimizers clear all gradients.
+        cannot be seen after the step, in which some optimizers clear all gradients. `first` is
+        false if another optimizer of the model has stepped, and may have cleared its own.
         """
         self.model_average.before_step()
         self._idle.restart(stepping=True)
@@ -294,10 +296,11 @@ class Strategy:
             self.drift.sample(self._optimizer)
         if not self.sees_discards:
             return closure
+        indices = self.codecs if first else self._discarded
 
         def note_discarded(loss: Any = None) -> Any:
             params = self._dtensors or self._params
-            self._discarded = [i for i in self.codecs if params[i].grad is None and reduced()]
+            self._discarded = [i for i in indices if params[i].grad is None and reduced()]
             return loss
 
         note_discarded()

@@ -12,6 +12,7 @@ from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
+from mpitrain.utils.optimizer_list import members_of, parameters_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
@@ -22,7 +23,11 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
     State that some ranks lack, or that has no mean (lists, integer tables), is copied from the
     first rank that has it. Collective.
     """
-    params = [param for group in optimizer.param_groups for param in group["params"]]
+    return sum(_average_state(member, comm) for member in members_of(optimizer))
+
+
+def _average_state(optimizer: Optimizer, comm: Comm) -> int:
+    params = parameters_of(optimizer)
     states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
     states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
     layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})

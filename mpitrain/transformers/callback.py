@@ -204,7 +204,7 @@ class Callback(TrainerCallback):
             self._warn("the compressor and synchronizer are not used in a single process")
         elif model is self._model and self.hook is not None:
             # The weights may have been replaced, as by the best model. That is no local update.
-            self.hook.load_state_dict(self.hook.state_dict())
+            self.hook.load_state_dict(self.hook._own_state())
         else:
             self._model, scaler = model, trainer.accelerator.scaler
             self.hook = register_synchronizer(
@@ -273,7 +273,7 @@ class Callback(TrainerCallback):
     def _collect_method_state(self, state: TrainerState) -> None:
         if self.hook is not None:
             again = self._averaged_at == state.global_step  # a second mean may round differently
-            self._unsaved = self.hook.state_dict() if again else self.hook.full_state_dict()
+            self._unsaved = self.hook._own_state() if again else self.hook.full_state_dict()
             self._averaged_at = state.global_step
 
     def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:

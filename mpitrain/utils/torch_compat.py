@@ -243,6 +243,11 @@ def active_ddp() -> Any:
     return torch.nn.parallel.DistributedDataParallel._get_active_ddp_module()
 
 
+def to_cpu(tree: Any) -> Any:
+    """Return nested dicts, lists and tuples with their tensors on the CPU."""
+    return tree_map(lambda x: x.cpu() if torch.is_tensor(x) else x, tree)
+
+
 def has_noop_hook(ddp: Any) -> bool:
     """Return whether torch's `noop_hook` has replaced the all-reduce of a DDP wrapper."""
     from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook

@@ -148,7 +148,7 @@ def test_what_cannot_be_saved_is_named(tmp_path, monkeypatch):
     run.optimizer.state["count"] = {}
     for step, parts, words in [
         (-1, {}, "step=-1"),
-        (1, {"optimizer": [run.optimizer]}, "give one torch optimizer"),
+        (1, {"optimizer": run.model}, "give a torch optimizer"),
         (1, {"optimizer": Run().optimizer}, "is not a parameter of the model"),
         (1, {"optimizer": run.optimizer}, "keeps state under 'count'"),
         (1, {"extra": {"x": numpy.zeros(1, "M8[s]")}}, "datetime64"),

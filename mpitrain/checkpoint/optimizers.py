@@ -1,0 +1,97 @@
+"""Lets a checkpoint store several optimizers, or a ZeroRedundancyOptimizer, as one plain one."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch.distributed as dist
+
+from mpitrain.errors import UsageError
+from mpitrain.utils.optimizer_list import OptimizerList, is_zero, parameters_of
+from mpitrain.utils.torch_compat import to_cpu
+
+StateDict = dict[str, Any]
+
+
+def whole_state_dict(optimizer: Any) -> StateDict:
+    """Return torch's state dict with the state of all parameters. Collective if it is sharded."""
+    if is_zero(optimizer):
+        return _gather_zero(optimizer)
+    state: Any = getattr(optimizer, "full_state_dict", getattr(optimizer, "state_dict", dict))()
+    if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
+        raise UsageError(
+            f"optimizer={optimizer!r:.60} has no state dict like torch's: give a torch optimizer, "
+            "or a list of them"
+        )
+    return state
+
+
+def _gather_zero(optimizer: Any) -> StateDict:
+    """`consolidate_state_dict` would send all shards again for each rank that needs them."""
+    numbers = {param: number for number, param in enumerate(parameters_of(optimizer))}
+    own = {numbers[param]: slots for param, slots in optimizer.optim.state.items()}
+    shards: list[Any] = [None] * optimizer.world_size
+    dist.all_gather_object(shards, to_cpu(own), optimizer.process_group)
+    groups = [{**x, "params": [numbers[p] for p in x["params"]]} for x in optimizer.param_groups]
+    return {"state": {k: x for shard in shards for k, x in shard.items()}, "param_groups": groups}
+
+
+class SavedOptimizers(OptimizerList):
+    """Has those methods of `DistributedOptimizer` that `names` and `communication` call."""
+
+    def __init__(self, members: Iterable[Any]) -> None:
+        super().__init__(members)
+        if not self.members or not all(hasattr(each, "param_groups") for each in self.members):
+            raise UsageError(f"optimizer={self.members!r:.60}: give a list of torch optimizers")
+        count = sum(len(set(parameters_of(each))) for each in self.members)
+        if shared := count - len(set(parameters_of(self))):
+            raise UsageError(
+                f"the optimizers share {shared} parameters, whose state is stored by name: pass "
+                "one of them in state=, as in state={'second': optimizer}"
+            )
+        self._distributed = {
+            str(number): member
+            for number, member in enumerate(self.members)
+            if hasattr(member, "_pin_buckets")
+        }
+        self.asynchronous = any(member.asynchronous for member in self._distributed.values())
+
+    def synchronize(self, gradients: bool) -> None:
+        for member in self._distributed.values():
+            member.synchronize(gradients)
+
+    def _pin_buckets(self) -> None:
+        for member in self._distributed.values():
+            member._pin_buckets()
+
+    def full_state_dict(self) -> StateDict:
+        """Return one state dict, in which a parameter is (the member's number, its own number)."""
+        state, groups = {}, []
+        for number, own in enumerate(map(whole_state_dict, self.members)):
+            state.update({(number, key): slots for key, slots in own["state"].items()})
+            for group in own["param_groups"]:
+                groups.append({**group, "params": [(number, key) for key in group["params"]]})
+        return {"state": state, "param_groups": groups}
+
+    def load_state_dict(self, saved: StateDict) -> None:
+        remaining = iter(saved["param_groups"])
+        for member in self.members:
+            groups = [next(remaining) for _ in member.param_groups]
+            keys = [key for group in groups for key in group["params"]]
+            numbers = {key: number for number, key in enumerate(keys)}
+            state = {numbers[key]: saved["state"][key] for key in keys if key in saved["state"]}
+            groups = [{**x, "params": [numbers[key] for key in x["params"]]} for x in groups]
+            member.load_state_dict({"state": state, "param_groups": groups})
+
+    def communication_state(self) -> StateDict:
+        plans = {key: x.communication_state()["plan"] for key, x in self._distributed.items()}
+        return {"plan": plans, "rows": {}}
+
+    def load_communication_state(self, state: StateDict) -> list[str]:
+        dropped = []
+        for number, plan in state["plan"].items():
+            if member := self._distributed.get(number):
+                member.resume_plan(plan)
+                dropped += member.load_communication_state({"plan": plan})
+            elif any(plan["method"]["kept"].values()):
+                dropped.append(f"the compressor and synchronizer state of optimizer {number}")
+        return dropped

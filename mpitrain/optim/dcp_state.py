@@ -1,0 +1,100 @@
+"""Gives a method's state dict a form that `torch.distributed.checkpoint` (DCP) loads completely.
+
+DCP reads only the keys that the loading program's `state_dict()` already has, and a new method has
+no tensors. `pack` therefore adds zeros for the large tensors, which DCP can then reshard. All else
+that a new state lacks goes into a tuple, which DCP stores as one value. That tuple is the last item
+of "names", because DCP would refuse older checkpoints for lacking a new key. Its tensors are on
+the CPU, or all ranks would load them on the GPU of the rank that wrote them.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from mpitrain.synchronizers.replica import wide_dtype
+from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.torch_compat import to_cpu, tree_map
+from mpitrain.utils.user_code import warn
+
+USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
+SHARD_KEYS = 64  # so many are always stored, because DCP refuses to load more keys than it has
+StateDict = dict[str, Any]
+Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
+
+
+@dataclass(frozen=True)
+class Stateful:
+    """The result of `stateful()`: DCP's protocol, as two functions that all ranks must call."""
+
+    state_dict: Callable[[], StateDict]
+    load_state_dict: Callable[[StateDict], None]
+
+
+def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
+    """Return `state` with all keys of `template`. `unpack` also returns the entries of `more`."""
+    tensors = _tensors(state)
+    others = {key: x for key, x in tensors.items() if key not in template and not is_dtensor(x)}
+    entries = {key: state[key] for key in ("rounds", "replica", "per_shard") if key in state}
+    record = {"keys": list(tensors), "tensors": to_cpu(others), "entries": entries | more}
+    # async_save cannot copy a DTensor that starts in the middle of a buffer.
+    kept = tree_map(
+        lambda x: x.clone() if is_dtensor(x) and x.storage_offset() else x, state["kept"]
+    )
+    for (kind, key), param in template.items():
+        if (kind, key) not in tensors:
+            device = param.device if is_dtensor(param) else "cpu"
+            zeros = torch.zeros_like(param, dtype=wide_dtype(param), device=device)
+            kept.setdefault(kind, {})[key] = zeros.contiguous()
+    names = [*state["names"], (record,)]
+    return {"names": names, "owner": state["owner"], "rounds": state["rounds"], "kept": kept}
+
+
+def unpack(state: StateDict, warns: bool) -> StateDict:
+    """Return what `pack` was given, and any other state dict as it is."""
+    if not state["names"] or isinstance(state["names"][-1], str):
+        return state
+    *names, (record,) = state["names"]
+    tensors = record["tensors"] | _tensors(state)
+    kept: StateDict = {}
+    lost = {}
+    for kind, key in record["keys"]:
+        if (kind, key) in tensors:
+            kept.setdefault(kind, {})[key] = tensors[kind, key]
+        else:
+            lost[kind] = f"{kind!r} of {key!r}"
+    if lost and warns:
+        warn(
+            f"load_state_dict drops saved state that was not read, as {', '.join(lost.values())}: "
+            "load it with the method that saved it, and save outside averaged_model()"
+        )
+    return {**state, **record["entries"], "names": names, "kept": kept}
+
+
+def pack_shard(state: StateDict, place: Sequence[int]) -> StateDict:
+    """Add the whole `state` of shard `place`, [rank, size], under a key of that shard's own."""
+    return {**state, "shards": {**dict.fromkeys(_shard_keys(*place)), str(place[0]): (state,)}}
+
+
+def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
+    """Return the state that was saved for `place`, unless `state` is from another shard's file."""
+    if not isinstance(state, dict) or list(state.get("shards", ())) != _shard_keys(*place):
+        return state
+    if (own := state["shards"][str(place[0])]) and own[0]["shard"] == place:
+        return own[0] if state["shard"][1] == place[1] else state
+    if warns:
+        warn(
+            f"the state was saved on {state['shard'][1]} shards and loads on {place[1]}, so "
+            f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
+        )
+    return {**state, "kept": {}, "owner": None, "shard": place}
+
+
+def _shard_keys(rank: int, size: int) -> list[str]:
+    return [str(number) for number in range(rank, max(SHARD_KEYS, size), size)]
+
+
+def _tensors(state: StateDict) -> dict[tuple[str, str], Tensor]:
+    return {(kind, key): x for kind, each in state["kept"].items() for key, x in each.items()}

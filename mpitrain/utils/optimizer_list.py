@@ -1,0 +1,41 @@
+"""Presents the optimizers of one model, such as Muon and AdamW, as a single one."""
+
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+
+class OptimizerList:
+    """A read-only view of the parameter groups and the state of all `members`."""
+
+    def __init__(self, members: Iterable[Any]) -> None:
+        self.members = list(members)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for member in self.members for group in member.param_groups]
+
+    @property
+    def state(self) -> dict[Any, Any]:
+        return {param: slots for member in self.members for param, slots in member.state.items()}
+
+
+def members_of(optimizer: Any) -> list[Any]:
+    """Return the optimizers in a list, tuple, dict or `OptimizerList`, or else [optimizer]."""
+    if isinstance(optimizer, OptimizerList):
+        return optimizer.members
+    if hasattr(optimizer, "param_groups") or not isinstance(optimizer, list | tuple | dict):
+        return [optimizer]
+    return list(optimizer.values() if isinstance(optimizer, dict) else optimizer)
+
+
+def parameters_of(optimizer: Any) -> list[Any]:
+    """Return the parameters in the order in which a state dict numbers them."""
+    return [param for group in optimizer.param_groups for param in group["params"]]
+
+
+def is_zero(optimizer: Any) -> bool:
+    """Return whether it is torch's ZeroRedundancyOptimizer, whose `optim` has this rank's shard."""
+    module = sys.modules.get("torch.distributed.optim")  # slow to import
+    is_instance = module is not None and isinstance(optimizer, module.ZeroRedundancyOptimizer)
+    return is_instance and hasattr(getattr(optimizer, "optim", None), "param_groups")

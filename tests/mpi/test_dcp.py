@@ -1,0 +1,240 @@
+"""A method's state in torch.distributed.checkpoint, against a run that saved and went on."""
+
+import io
+import warnings
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import mpitrain as mt
+
+pytestmark = [pytest.mark.mpi, pytest.mark.long]
+SHARDED = [pytest.mark.fsdp, pytest.mark.four_ranks]
+FSDP, DDP = pytest.param("fsdp", marks=SHARDED), pytest.param("ddp", marks=pytest.mark.many_ranks)
+ALL_ENTRY_POINTS = pytest.mark.parametrize("entry", [DDP, FSDP, "optimizer"])
+DILOCO, LOW_RANK = mt.DiLoCo(every=2), mt.PowerSGD(warmup=0)
+GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "dcp-f4c27bb"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def process_group(comm):
+    dist.init_process_group("mpitrain")
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def folder(shared_path):
+    return Path(shared_path)
+
+
+@contextmanager
+def warned(comm, text):
+    """Expect a warning with `text` on any rank, or with None no warning of ours."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield
+    ours = [str(each.message) for each in caught if each.filename == __file__]
+    messages = " ".join(sum(comm.all_gather_object(ours), []))
+    assert text in messages if text else not messages
+
+
+class Run:
+    """As a Stateful, it holds the model and the torch optimizer."""
+
+    def __init__(self, entry, compressor=None, synchronizer="bsp", shards=None, **options):
+        torch.manual_seed(0)
+        self.entry, self.group = entry, options.pop("group", None)
+        self.model = nn.Sequential(nn.Linear(9, 257), nn.Tanh(), nn.Linear(257, 1))
+        if entry == "fsdp":  # the last layer has an empty shard
+            shards = shards or 2 - dist.get_world_size() % 2
+            shape = dist.get_world_size() // shards, shards
+            mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
+            fully_shard(self.model, mesh=mesh)
+        elif entry == "ddp":
+            self.model = DistributedDataParallel(self.model, process_group=self.group)
+        kind = options.pop("kind", torch.optim.SGD if compressor == "dgc" else torch.optim.AdamW)
+        self.optimizer = kind(self.model.parameters(), 0.01)
+        options |= {"compressor": compressor, "synchronizer": synchronizer}
+        if entry == "optimizer":
+            self.method = mt.DistributedOptimizer(self.optimizer, self.model, **options)
+            self.optimizer = self.method
+        else:
+            self.method = mt.register_synchronizer(self.model, self.optimizer, **options)
+
+    def state_dict(self):
+        return dict(zip("mo", get_state_dict(self.model, self.optimizer), strict=True))
+
+    def load_state_dict(self, state):
+        saved = {"model_state_dict": state["m"], "optim_state_dict": state["o"]}
+        set_state_dict(self.model, self.optimizer, **saved)
+
+    def parts(self, direct=False):
+        model = self.model if self.entry == "optimizer" else self
+        return {"model": model, "method": self.method if direct else self.method.stateful()}
+
+    def train(self, *steps):
+        for step in range(*steps):
+            generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
+            x = torch.randn(4, 9, generator=generator)
+            (self.model(x) - x[:, :1]).square().mean().backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+        return self
+
+    def weights(self):
+        self.method.synchronize()
+        return [whole(x).tolist() for x in self.model.state_dict().values()]
+
+    def stored(self, kind):
+        return whole(self.method.full_state_dict()["kept"][kind]["0.weight"]).clone()
+
+
+def whole(tensor):
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+@ALL_ENTRY_POINTS
+@pytest.mark.parametrize(
+    "compressor, synchronizer, direct",
+    [
+        ("top_k", DILOCO, False),
+        (LOW_RANK, "bsp", True),
+        ("dgc", "bsp", False),
+        ("ef_sign", mt.DiLoCo(every=2, start=4), True),
+        (None, mt.DiLoCo(every=2, shard_state=True), True),
+    ],
+)
+def test_a_background_save_resumes_exactly(comm, folder, entry, compressor, synchronizer, direct):
+    first = Run(entry, compressor, synchronizer).train(3)
+    if direct:
+        first.method.full_state_dict()
+    saving = dcp.async_save(first.parts(direct), checkpoint_id=folder)
+    first.train(3, 8)
+    saving.result()
+    second = Run(entry, compressor, synchronizer)
+    with warned(comm, None):
+        dcp.load(second.parts(direct), checkpoint_id=folder)
+    assert second.train(3, 8).weights() == first.weights()
+
+
+@ALL_ENTRY_POINTS
+def test_the_end_of_a_round_needs_no_synchronization(comm, folder, entry):
+    """Without momentum, each get_state_dict takes a step with lr=0, which must not count."""
+    first, second, unsaved = (Run(entry, None, DILOCO, kind=torch.optim.SGD) for _ in range(3))
+    dcp.save(first.train(2).parts(direct=True), checkpoint_id=folder)
+    with warned(comm, None):
+        dcp.load(second.parts(direct=True), checkpoint_id=folder)
+    assert second.train(2, 6).weights() == first.train(2, 6).weights() == unsaved.train(6).weights()
+
+
+@pytest.mark.parametrize("schedule", ["auto", "dear"])
+def test_a_running_optimizer_without_a_method_rolls_back(comm, folder, schedule):
+    run = Run("optimizer", schedule=schedule).train(3)
+    dcp.save(run.parts(), checkpoint_id=folder)
+    expected = run.train(3, 6).weights()
+    for each in run, Run("optimizer", schedule=schedule):
+        dcp.load(each.parts(), checkpoint_id=folder)
+        rounding = 1e-6 if schedule == "dear" and comm.size > 2 else 0
+        torch.testing.assert_close(each.train(3, 6).weights(), expected, rtol=0, atol=rounding)
+
+
+@pytest.mark.mpi(min_size=2)
+@ALL_ENTRY_POINTS
+@pytest.mark.parametrize(
+    "method, steps", [(["top_k"], 2), ([None, DILOCO], 2), ([None, DILOCO], 3)]
+)
+def test_a_save_that_mixes_the_ranks_is_reported(comm, folder, entry, method, steps):
+    shards = 2 if comm.size == 4 else 1
+    first, second = (Run(entry, *method, shards=shards) for _ in range(2))
+    dcp.save(first.train(steps).parts(direct=True), checkpoint_id=folder)
+    with warned(comm, "the result of stateful()"):
+        dcp.load(second.parts(direct=True), checkpoint_id=folder)
+    assert comm.all_gather_object(second.train(3).weights()) == [second.weights()] * comm.size
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("method, lost", [(["top_k"], "residuals"), ([None, DILOCO], "outer")])
+def test_a_state_without_its_tensors_is_reported(comm, folder, method, lost):
+    dcp.save(Run("ddp", *method).train(2).method.full_state_dict(), checkpoint_id=folder)
+    new = Run("ddp", *method).method
+    dcp.load(state := new.full_state_dict(), checkpoint_id=folder)
+    with warned(comm, f"counts finished rounds but has no {lost}"):
+        new.load_state_dict(state)
+
+
+def test_get_state_dict_of_a_distributed_optimizer_is_reported(comm):
+    run = Run("optimizer", None, DILOCO).train(2)
+    with warned(comm, "get_state_dict() drops"):
+        run.load_state_dict(run.state_dict())
+
+
+def test_moments_that_the_program_has_removed_stay_removed():
+    optimizer = Run("optimizer", "int8").train(1).optimizer
+    optimizer.load_state_dict({**optimizer.state_dict(), "state": {}})
+    assert not optimizer.state
+
+
+def test_another_method_says_what_it_drops(comm, folder):
+    dcp.save(Run("ddp", None, DILOCO).train(2).parts(), checkpoint_id=folder)
+    with warned(comm, "not read, as 'outer momentum'"):
+        dcp.load(Run("ddp", None, "local_sgd").parts(), checkpoint_id=folder)
+
+
+def test_a_save_of_one_rank_loads_on_more(comm, folder):
+    alone = dist.new_subgroups(1)[0]
+    first = Run("ddp", "top_k", DILOCO, group=alone).train(2)
+    dcp.save(first.parts(), checkpoint_id=folder / str(comm.rank), no_dist=True)
+    momentum = comm.broadcast_object(first.stored("outer momentum"))
+    second = Run("ddp", "top_k", DILOCO)
+    dcp.load(second.parts(), checkpoint_id=folder / "0")
+    assert momentum.any() and second.stored("outer momentum").equal(momentum)
+
+
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.parametrize("entry", [FSDP])
+def test_another_mesh_gets_all_but_the_factors(comm, folder, entry):
+    first = Run(entry, LOW_RANK, DILOCO, shards=1).train(4)
+    dcp.save(first.parts(), checkpoint_id=folder)
+    second = Run(entry, LOW_RANK, DILOCO)
+    with warned(comm, None if comm.size % 2 else "low-rank factors start anew"):
+        dcp.load(second.parts(), checkpoint_id=folder)
+    for kind in "outer momentum", "moves":
+        assert first.stored(kind).any() and second.stored(kind).equal(first.stored(kind))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("entry", [FSDP])
+def test_plain_shards_say_what_more_shards_drop(comm, folder, entry):
+    dcp.save(Run(entry, None, DILOCO, shards=1).train(2).parts(direct=True), checkpoint_id=folder)
+    second = Run(entry, None, DILOCO, shards=comm.size)
+    with warned(comm, "outer momentum are dropped"):
+        dcp.load(second.parts(direct=True), checkpoint_id=folder)
+    assert second.method.state_dict()["rounds"]["steps"] == 2
+
+
+@pytest.mark.parametrize("entry", [DDP, FSDP])
+def test_each_rank_can_still_save_its_own_state_within_a_round(entry):
+    first, second = Run(entry, LOW_RANK, DILOCO).train(3), Run(entry, LOW_RANK, DILOCO)
+    torch.save([first.state_dict(), first.method.state_dict()], file := io.BytesIO())
+    states = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    second.load_state_dict(states[0])
+    second.method.load_state_dict(states[1])
+    assert second.train(3, 6).weights() == first.train(3, 6).weights()
+
+
+def test_a_checkpoint_of_f4c27bb_gives_its_momentum(comm):
+    """It was saved on one rank, after two steps of SGD(lr=1) with a gradient of ones."""
+    model = DistributedDataParallel(nn.Linear(2, 1, bias=False))
+    method = mt.register_synchronizer(model, torch.optim.SGD(model.parameters(), 1), DILOCO)
+    with warned(comm, None):
+        dcp.load({"method": method}, checkpoint_id=GOLDEN)
+    assert method.state_dict()["kept"]["outer momentum"]["weight"].tolist() == [[-2, -2]]

@@ -1,0 +1,211 @@
+"""Several optimizers on one model, against one process that simulates the replicas."""
+
+import math
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim import SGD, AdamW
+from torch.testing import assert_close
+
+import mpitrain as mt
+from mpitrain.errors import Mismatch, UsageError
+from mpitrain.optim import registered
+
+pytestmark = [pytest.mark.mpi, pytest.mark.long]
+FSDP = pytest.param("fsdp", marks=[pytest.mark.fsdp, pytest.mark.four_ranks])
+DILOCO = mt.DiLoCo(every=2)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def process_group(comm):
+    dist.init_process_group("mpitrain")
+    yield
+    dist.destroy_process_group()
+
+
+def network(entry=None):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(24, 33), nn.Tanh(), nn.Linear(33, 24)).double()
+    if entry == "fsdp":
+        shape = dist.get_world_size() // shards(entry), shards(entry)
+        names = "replicate", "shard"
+        fully_shard(model, mesh=dist.init_device_mesh("cpu", shape, mesh_dim_names=names))
+    return DDP(model) if entry == "ddp" else model
+
+
+def shards(entry):
+    return 2 if entry == "fsdp" and dist.get_world_size() % 2 == 0 else 1
+
+
+def pair(model, **options):
+    matrices, rest = ([p for p in model.parameters() if p.dim() == dim] for dim in (2, 1))
+    return [SGD(matrices, 0.3, momentum=0.5), AdamW(rest, 0.01, **options)]
+
+
+def loss_of(model, step, rank=None):
+    seed = 100 * step + (dist.get_rank() if rank is None else rank)
+    x = torch.randn(4, 24, generator=torch.Generator().manual_seed(seed)).double()
+    return (model(x) - x).square().mean()
+
+
+def train(model, optimizers, steps, ranks=(None,), schedulers=()):
+    for step in steps:
+        model.zero_grad()
+        (sum(loss_of(model, step, rank) for rank in ranks) / len(ranks)).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+        for scheduler in schedulers:
+            scheduler.step()
+
+
+def weights(model):
+    return [
+        x.full_tensor() if hasattr(x, "full_tensor") else x for x in model.state_dict().values()
+    ]
+
+
+def simulate(rounds, entry="ddp"):
+    """Return the weights after DiLoCo. A round lists (step, numbers of its optimizers)."""
+    replicas = torch.arange(dist.get_world_size()).view(-1, shards(entry)).tolist()
+    center, models = network(), [network() for _ in replicas]
+    outer, pairs = SGD(center.parameters(), 0.7, 0.9, nesterov=True), list(map(pair, models))
+    for steps in rounds:
+        for model, optimizers, ranks in zip(models, pairs, replicas, strict=True):
+            model.load_state_dict(center.state_dict())
+            for step, numbers in steps:
+                train(model, [optimizers[number] for number in numbers], [step], ranks)
+        for param, *copies in zip(center.parameters(), *map(weights, models), strict=True):
+            param.grad = param.detach() - torch.stack(copies).mean(0)
+        outer.step()
+    return weights(center)
+
+
+@pytest.mark.parametrize("entry", [pytest.param("ddp", marks=pytest.mark.many_ranks), FSDP])
+def test_a_step_is_complete_when_all_have_stepped(entry):
+    together = [(0, [0, 1]), (1, [1, 0])]
+    in_turns = [(2, [0]), (3, [0]), (4, [1]), (5, [0]), (6, [1])]
+    incomplete = [(7, [0])]
+    optimizers = pair(model := network(entry))
+    method = mt.register_synchronizer(model, optimizers, DILOCO)
+    for step, numbers in together + in_turns + incomplete:
+        train(model, [optimizers[number] for number in numbers], [step])
+        assert method.in_sync == (step in (1, 6))
+    with pytest.warns(UserWarning, match="only some optimizers"):
+        method.state_dict()
+    method.synchronize()
+    assert_close(weights(model), simulate([together, in_turns, incomplete], entry))
+
+
+def test_an_overflow_counts_for_none_although_a_fused_optimizer_is_called(comm):
+    optimizers = pair(model := network("ddp"), fused=True)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4)
+    mt.register_synchronizer(model, optimizers, DILOCO, scaler=scaler)
+    for step in range(3):
+        model.zero_grad()
+        scaler.scale(
+            loss_of(model, step) * (math.inf if (step, comm.rank) == (1, 0) else 1)
+        ).backward()
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+        scaler.update()
+    assert_close(weights(model), simulate([[(0, [0, 1]), (2, [0, 1])]]))
+
+
+@pytest.mark.parametrize("synchronizer", ["bsp", mt.LocalSGD(every=2, start=3)])
+def test_residuals_are_those_of_a_single_optimizer(synchronizer):
+    one, many = network("ddp"), network("ddp")
+    for model, groups in (one, [one.parameters()]), (many, [[p] for p in many.parameters()]):
+        optimizers = [SGD(group, 0.3) for group in groups]
+        if synchronizer == "bsp":
+            mt.register_compression(model, "top_k", optimizer=optimizers)
+        else:
+            mt.register_synchronizer(model, optimizers, synchronizer, compressor="top_k")
+        train(model, optimizers, range(5))
+    assert_close(weights(many), weights(one), rtol=0, atol=0)
+
+
+def test_an_optimizer_that_never_steps_is_reported(comm, monkeypatch, recwarn):
+    monkeypatch.setattr(registered, "UNMATCHED_STEPS", 3)
+    optimizers = pair(model := network("ddp"))
+    mt.register_synchronizer(model, optimizers, DILOCO)
+    train(model, optimizers[:1], range(3))
+    assert any("AdamW not once" in str(each.message) for each in recwarn) == (comm.rank == 0)
+
+
+@pytest.mark.filterwarnings("error:.*differs between ranks")
+@pytest.mark.parametrize("entry", ["ddp", FSDP, "wrappers"])
+def test_checkpoints_resume_a_list_exactly(shared_path, entry, caplog):
+    results = []
+    for _ in range(2):
+        optimizers, state = pair(model := network(entry)), {}
+        method = {"synchronizer": DILOCO, "compressor": "top_k"}
+        if entry == "wrappers":
+            optimizers = [mt.DistributedOptimizer(each, model, **method) for each in optimizers]
+        else:
+            state["method"] = mt.register_synchronizer(model, optimizers, **method)
+        schedulers = [torch.optim.lr_scheduler.StepLR(each, 2, 0.5) for each in optimizers]
+        with mt.Checkpoints(shared_path) as checkpoints:
+            if not checkpoints.load(model, optimizers, schedulers, state=state):
+                train(model, optimizers, range(3), schedulers=schedulers)
+                checkpoints.save(3, model, optimizers, schedulers, state=state)
+        train(model, optimizers, range(3, 7), schedulers=schedulers)
+        results.append(weights(model))
+    assert_close(*results, rtol=0, atol=0)
+    assert "differ" not in caplog.text
+
+
+@pytest.mark.many_ranks
+@pytest.mark.parametrize("in_state", [False, True])
+def test_zero_resumes_as_a_plain_optimizer_and_back(comm, shared_path, in_state):
+    for last in 2, 4, 6:
+        model = network("ddp")
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), AdamW, lr=0.01)
+        if last == 4 and not in_state:
+            optimizer = AdamW(model.parameters())
+        parts = {"state": {"zero": optimizer}} if in_state else {"optimizer": optimizer}
+        with mt.Checkpoints(shared_path) as checkpoints:
+            assert checkpoints.load(model, **parts) == last - 2
+            train(model, [optimizer], range(last - 2, last))
+            checkpoints.save(last, model, **parts)
+    train(alone := network(), [AdamW(alone.parameters(), 0.01)], range(6), range(comm.size))
+    assert_close(weights(model), weights(alone))
+
+
+@pytest.mark.parametrize("entry", [FSDP])
+def test_a_dict_with_an_optimizer_per_parameter_resumes(comm, shared_path, entry):
+    for last in 2, 4:
+        model = network(entry)
+        optimizers = {name: AdamW([param], 0.01) for name, param in model.named_parameters()}
+        with mt.Checkpoints(shared_path) as checkpoints:
+            checkpoints.load(model, optimizers)
+            train(model, optimizers.values(), range(last - 2, last))
+            checkpoints.save(last, model, optimizers)
+    train(alone := network(), [AdamW(alone.parameters(), 0.01)], range(4), range(comm.size))
+    assert_close(weights(model), weights(alone))
+
+
+def test_mistakes_are_refused(shared_path):
+    optimizers = pair(model := network("ddp"))
+    for wrong, text in (
+        ([], "plain torch optimizer"),
+        (optimizers[:1], "list of all its optimizers"),
+    ):
+        with pytest.raises(UsageError, match=text):
+            mt.register_synchronizer(model, wrong, DILOCO)
+    with mt.Checkpoints(shared_path) as checkpoints:
+        for wrong, text in (
+            ([1, 2], "list of torch"),
+            (model, "list of"),
+            (optimizers * 2, "share 4"),
+        ):
+            with pytest.raises(UsageError, match=text):
+                checkpoints.save(1, model, wrong)
+        checkpoints.save(1, model, optimizers)
+        with pytest.raises(Mismatch, match=r"was SGD \+ AdamW and is AdamW \+ SGD"):
+            checkpoints.load(model, optimizers[::-1])
