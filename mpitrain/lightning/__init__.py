@@ -35,7 +35,7 @@ try:
     from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
     from lightning.pytorch.utilities.model_helpers import is_overridden
 
-    from mpitrain.lightning import restart
+    from mpitrain.lightning import loading, restart
     from mpitrain.lightning.averaging import Averaging
     from mpitrain.lightning.history import append_history, find_newest, read_history
     from mpitrain.lightning.loaders import (
@@ -64,7 +64,7 @@ def last_checkpoint(trainer: Trainer) -> str | None:
 
     It considers all complete checkpoints that `MPITrainStrategy` has saved with the same
     `default_root_dir`, at a stop, at the end or for `ModelCheckpoint`. Pass it to `fit` as
-    `ckpt_path`.
+    `ckpt_path`, or let `MPITrainStrategy(resume=True)` do so.
     """
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
@@ -83,6 +83,8 @@ class MPITrainStrategy(DDPStrategy):
             exactly one optimizer. Default: average the gradients in every step.
         experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
             with another value is refused. Code and the contents of the data are not compared.
+        resume: Whether a `fit` without a `ckpt_path` continues from `last_checkpoint`, the newest
+            checkpoint of the trainer's `default_root_dir`.
         **kwargs: The arguments of `DDPStrategy`, such as `process_group_backend`.
 
     Attributes:
@@ -90,8 +92,8 @@ class MPITrainStrategy(DDPStrategy):
 
     Example:
         ```python
-        trainer = Trainer(strategy=MPITrainStrategy(compressor="int8"), default_root_dir="runs/a")
-        trainer.fit(module, loader, ckpt_path=last_checkpoint(trainer))
+        strategy = MPITrainStrategy(compressor="int8", resume=True)
+        Trainer(strategy=strategy, default_root_dir="runs/a").fit(module, loader)
         ```
     """
 
@@ -101,6 +103,7 @@ class MPITrainStrategy(DDPStrategy):
         synchronizer: Any = None,
         *,
         experiment: Any = None,
+        resume: bool = False,
         **kwargs: Any,
     ) -> None:
         if kwargs.get("start_method", "popen") != "popen":  # its parent takes an exit for a crash
@@ -108,9 +111,12 @@ class MPITrainStrategy(DDPStrategy):
                 f"start_method={kwargs['start_method']!r} is not supported: leave it out, and run "
                 "the program as a script"
             )
+        if resume not in (True, False):
+            raise UsageError(f"resume={resume!r}: pass True, and the directory as default_root_dir")
         check_name(experiment)
         super().__init__(**kwargs)
         self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
+        self.resume = resume
         self.method: RegisteredMethod | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: Averaging | None = None
@@ -125,6 +131,7 @@ class MPITrainStrategy(DDPStrategy):
         self._limits: dict[str, Any] = {}
         self._accumulation = 1  # before hooks change it
         self._records_end = False  # a program that uses no checkpoints gets none
+        self._checks_saves = False  # whether the next start could read them
         self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
         self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
@@ -139,6 +146,11 @@ class MPITrainStrategy(DDPStrategy):
         return self.lightning_module.trainer
 
     # -- setup and teardown ----------------------------------------------------------------------
+
+    def _configure_launcher(self) -> None:
+        assert self.cluster_environment is not None
+        layout = self.num_processes, self.num_nodes
+        self._launcher = loading.Launcher(self.cluster_environment, *layout)
 
     def set_world_ranks(self) -> None:
         """Take `devices` and `num_nodes` from the launcher, unless they fit its ranks."""
@@ -388,6 +400,9 @@ class MPITrainStrategy(DDPStrategy):
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if resumable and self.is_global_zero:
             append_history(trainer.default_root_dir, str(filepath))
+            if self._checks_saves:
+                warned = loading.warn_if_unreadable(trainer.default_root_dir, self.checkpoint_io)
+                self._checks_saves = not warned
             if self._monitor is not None:
                 self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
 
@@ -413,6 +428,35 @@ class MPITrainStrategy(DDPStrategy):
         super().remove_checkpoint(filepath)
 
     # -- resuming --------------------------------------------------------------------------------
+
+    def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
+        """Return the `ckpt_path` for a `fit` that was called with `path`. Collective."""
+        self._checks_saves = weights_only is not False
+        if (
+            not (self.resume or path == "last")
+            or trainer.fast_dev_run
+            or restart.is_tuning(trainer)
+        ):
+            return path
+        super().setup_environment()  # for the broadcasts: rank 0 alone searches
+        self._records_end, root, searches = True, trainer.default_root_dir, self.is_global_zero
+        named = path or (trainer._checkpoint_connector._user_managed and trainer.ckpt_path)
+        if self.resume and (not named or path == "last"):
+            self._newest = self.broadcast(last_checkpoint(trainer) if searches else None)
+            return self._newest or path
+        if path == "last":
+            return self.broadcast(loading.find_last(trainer, weights_only) if searches else None)
+        if searches and (newest := find_newest(root)) not in (None, str(named)):
+            rank_zero_warn(
+                f"ckpt_path={str(named)!r} overrides resume=True: leave it out to continue from "
+                f"the newest checkpoint, {newest!r}"
+            )
+        return path
+
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
+        allowed = torch.serialization.get_safe_globals()  # the context would remove these too
+        with torch.serialization.safe_globals([x for x in loading.PATH_TYPES if x not in allowed]):
+            return super().load_checkpoint(checkpoint_path, weights_only)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         super().load_model_state_dict(checkpoint, strict)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch.utilities import rank_zero_warn
@@ -13,12 +14,13 @@ from mpitrain.utils.filesystem import revalidate
 HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
 
 
-def find_newest(root: str) -> str | None:
-    """Return the complete checkpoint that was written last."""
+def find_newest(root: str, accept: Callable[[str], bool] = bool) -> str | None:
+    """Return the complete checkpoint that was written last, of those that `accept` passes."""
     for path in reversed(read_history(root)):
-        if not _is_truncated(path):
+        if is_truncated(path):
+            rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
+        elif accept(path):
             return path
-        rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
     return None
 
 
@@ -41,7 +43,7 @@ def _exists(path: str) -> bool:
     return True
 
 
-def _is_truncated(path: str) -> bool:
+def is_truncated(path: str) -> bool:
     """Return whether a file begins like the zip archive of `torch.save`, but lacks its end.
 
     Lightning overwrites `last.ckpt` with a copy from the temporary directory, which a kill cuts.

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from typing import Any
 
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
 from torch.utils import data
 
@@ -26,6 +26,11 @@ ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSample
 
 def savers(trainer: Any) -> list[ModelCheckpoint]:
     return [callback for callback in trainer.callbacks if isinstance(callback, ModelCheckpoint)]
+
+
+def is_tuning(trainer: Any) -> bool:
+    """Return whether this `fit` is that of `Tuner.lr_find`."""
+    return any(type(x) is LearningRateFinder and x._early_exit for x in trainer.callbacks)
 
 
 def describe(trainer: Any) -> Experiment:
@@ -123,6 +128,9 @@ def prepare_callbacks(trainer: Any, checkpoint: Mapping[str, Any], defaults: lis
     The savers in `defaults` continue in the directory of the logger's earlier version. In a new
     one they would forget the best model.
     """
+    if checkpoint.get("global_step") and trainer.global_step == 0 and not is_tuning(trainer):
+        # The optimizer's state has the rate, and a search would discard the loaded checkpoint.
+        trainer.callbacks = [x for x in trainer.callbacks if type(x) is not LearningRateFinder]
     for callback in trainer.callbacks:
         if not (state := checkpoint.get("callbacks", {}).get(callback.state_key)):
             continue

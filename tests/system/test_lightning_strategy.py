@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 NAMES = """plain methods scaler optimizers resume sampler history model_checkpoint raised_max_steps
 other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
 derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
-same_samples"""
+same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

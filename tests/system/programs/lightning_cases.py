@@ -8,7 +8,9 @@ import copy
 import logging
 import math
 import os
+import pickle
 import random
+import re
 import shutil
 import signal
 import sys
@@ -28,6 +30,7 @@ from lightning.pytorch.callbacks import (
     EMAWeightAveraging,
     GradientAccumulationScheduler,
     LambdaCallback,
+    LearningRateFinder,
     ModelCheckpoint,
     StochasticWeightAveraging,
     Timer,
@@ -36,6 +39,7 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.tuner import Tuner
 from lightning.pytorch.utilities import CombinedLoader
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -52,6 +56,7 @@ DATA[:, 0] = torch.arange(48) / 48  # names the sample
 STEPS = 48 // (2 * SIZE * ACCUMULATE)  # in an epoch
 DILOCO = {"synchronizer": mt.DiLoCo(every=2, lr=0.7, momentum=0.9)}
 TOP_K = {"compressor": mt.TopK(SHARE)}
+RESUME = {"resume": True}
 
 
 def network():
@@ -135,6 +140,7 @@ class SaveAt(lightning.Callback):
 def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, **options):
     """Train or resume; return the trainer, whose `code` is the exit code or None."""
     kind = DDPStrategy if method is None else MPITrainStrategy
+    weights_only = options.pop("weights_only", name != "swa")
     options = {
         "devices": SIZE,
         "logger": False,
@@ -157,8 +163,8 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
         loader = DataLoader(DATA, 2)
     trainer.code = None
     try:
-        path = ckpt_path or last_checkpoint(trainer)
-        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=name != "swa")
+        path = ckpt_path or (None if "resume" in (method or {}) else last_checkpoint(trainer))
+        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=weights_only)
     except SystemExit as stop:
         trainer.code = stop.code
     return trainer
@@ -598,6 +604,109 @@ def experiments():
     for options in {"kind": Slower, "ckpt_path": named}, {"kind": Overriding}:
         with warns("optimizer.lr was 0.5 and is 0.1"):
             assert run(max_steps=2, **options).global_step == 2
+
+
+def check_stops(start):
+    """Two stops, the rest and a further start train on each batch once."""
+    modules = [Module(signal_at=at) for at in (0, STEPS * ACCUMULATE, None, None)]
+    trainers = [start(module) for module in modules]
+    assert [trainer.code is None for trainer in trainers] == [False, False, True, True]
+    assert sum(len(module.seen) for module in modules) == EPOCHS * STEPS * ACCUMULATE
+    assert torch.equal(flat(modules[2]), flat(modules[3]))
+    return trainers[-1]
+
+
+def resume_option():
+    trainer = check_stops(lambda module: fit("option", module, RESUME | DILOCO))
+    trainer.validate(module := Module(), DataLoader(DATA, 2), verbose=False)
+    assert torch.equal(flat(module), flat(network()))
+    assert fit("option", Module(), RESUME, fast_dev_run=True).ckpt_path is None
+    assert fit("option", Module(), {"resume": False}, max_steps=1).ckpt_path is None
+    with pytest.raises(mt.errors.UsageError, match="resume='runs/a'.* default_root_dir"):
+        MPITrainStrategy(resume="runs/a")
+
+
+def named_checkpoint():
+    first = last_checkpoint(fit("named", Module(), RESUME, max_steps=1))
+    fit("named", Module(), RESUME, max_steps=2)
+    with warns("overrides resume=True.*finished-step=2"):
+        trainer = fit("named", Module(), RESUME, ckpt_path=first, max_steps=2)
+    assert trainer.ckpt_path == first
+    trainer.ckpt_path = first
+    trainer.fit(Module(), DataLoader(DATA, 2))
+    assert trainer.ckpt_path == first
+
+
+def fit_last(name, module, saver, method=TOP_K, **options):
+    if saver is not None:
+        options |= {"callbacks": [ModelCheckpoint(**saver)], "enable_checkpointing": True}
+    return fit(name, module, method, ckpt_path="last", **options)
+
+
+def last():
+    fixed = {"save_last": True, "dirpath": out / "elsewhere"}
+    check_stops(lambda module: fit_last("last fixed", module, fixed))
+    check_stops(lambda module: fit_last("last link", module, {"save_last": "link"}))
+    check_stops(lambda module: fit_last("last versions", module, {}, logger=True))
+    check_stops(lambda module: fit_last("last no saver", module, None))
+    fit_last("last fixed", Module(), fixed, method=None, max_epochs=3)  # plain Lightning continues
+    assert not fit_last("last fixed", Module(), fixed, max_epochs=3).lightning_module.seen
+
+
+def last_in_shared_root():
+    def by_dirpath(fold, module):
+        return fit_last("shared", module, {"save_last": True, "dirpath": out / f"fold {fold}"})
+
+    def by_version(fold, module):
+        return fit_last("shared", module, {"save_last": True}, logger=CSVLogger(out, version=fold))
+
+    for start in by_dirpath, by_version:
+        stopped = last_checkpoint(start(0, Module(signal_at=0)))
+        with warns("skips .*stopped-step"):
+            assert start(1, Module()).ckpt_path is None
+        assert start(0, Module()).ckpt_path == stopped
+
+
+def unreadable():
+    class Holder(Module):
+        def __init__(self, value):
+            super().__init__()
+            self.save_hyperparameters("value")
+
+    def reports(name, value, **options):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            fit(name, Holder(value), RESUME | DILOCO, callbacks=[SaveAt(1)], max_steps=2, **options)
+        return [str(x.message) for x in caught if "weights_only=False" in str(x.message)]
+
+    assert not reports("plain value", "data")
+    assert not reports("trusted", torch.nn.Tanh(), weights_only=False)
+    module, path = reports("module", torch.nn.Tanh()), reports("path", Path("data"))
+    assert len(module) == len(path) == (RANK == 0)
+    if RANK == 0:
+        assert re.match("the next start .*unused.ckpt.*Tanh", module[0])
+        assert re.match("Lightning without .*PosixPath", path[0])
+    with pytest.raises(pickle.UnpicklingError):
+        reports("module", torch.nn.Tanh(), weights_only=None)
+    reports("module", torch.nn.Tanh(), weights_only=False)
+    for allowed in [], [type(Path())]:
+        with torch.serialization.safe_globals(allowed):
+            reports("path", Path("data"))
+            assert (type(Path()) in torch.serialization.get_safe_globals()) == bool(allowed)
+
+
+def rate_finder():
+    def start(name, module):
+        module.lr, finder = 0.5, LearningRateFinder(1e-3, num_training_steps=14)
+        return fit(name, module, RESUME, callbacks=[finder], max_epochs=5)
+
+    whole = start("finder whole", Module())
+    assert whole.optimizers[0].param_groups[0]["lr"] != 0.5
+    assert start("finder", Module(signal_at=4 * STEPS * ACCUMULATE)).code is not None
+    assert_close(start("finder", Module()).lightning_module, whole.lightning_module)
+    tuner, module = Tuner(fit("tuner", Module(), RESUME, max_steps=1)), Module()
+    tuner.lr_find(module, DataLoader(DATA, 2), num_training=2, update_attr=False)
+    assert torch.equal(flat(module), flat(network())), "a Tuner must not resume"
 
 
 def same_samples():

@@ -1,0 +1,100 @@
+"""Chooses the checkpoint that `fit` loads, and checks that it can be read."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path, PosixPath, PurePosixPath
+from typing import Any
+
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.pytorch.plugins import TorchCheckpointIO
+from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
+from lightning.pytorch.utilities import rank_zero_warn
+from torch.serialization import get_unsafe_globals_in_checkpoint
+
+from mpitrain.lightning.history import find_newest, is_truncated, read_history
+from mpitrain.lightning.restart import savers
+
+PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
+
+
+class Launcher(_SubprocessScriptLauncher):
+    """Lets the strategy choose `ckpt_path`. No other part of a strategy gets `fit`'s arguments."""
+
+    def launch(
+        self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
+    ) -> Any:
+        def run() -> Any:
+            call = inspect.signature(function).bind(*args, **kwargs)
+            if trainer is not None and trainer.state.fn == "fit" and "ckpt_path" in call.arguments:
+                given = call.arguments["ckpt_path"], call.arguments.get("weights_only")
+                call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(trainer, *given)
+            return function(*call.args, **call.kwargs)
+
+        return super().launch(run, trainer=trainer)
+
+
+def find_last(trainer: Any, weights_only: bool | None) -> str:
+    """Resolve `ckpt_path="last"`, or return "last" if Lightning's own choice stands.
+
+    Lightning tells runs apart by the directory of `ModelCheckpoint`, so they may share a root.
+    """
+    root = trainer.default_root_dir
+    folders = [Path(x.dirpath or _default_folder(trainer)).resolve() for x in savers(trainer)]
+
+    def is_inside(path: str) -> bool:
+        return not folders or any(map(Path(path).resolve().is_relative_to, folders))
+
+    def is_of_this_run(path: str) -> bool:
+        if is_inside(path) or Path(path).parent != Path(root):
+            return is_inside(path)
+        states = trainer.strategy.load_checkpoint(path, weights_only).get("callbacks", {}).values()
+        saved = [x["dirpath"] for x in states if isinstance(x, dict) and x.get("dirpath")]
+        if not (found := any(map(is_inside, saved))):
+            rank_zero_warn(
+                f"ckpt_path='last' skips {path!r}, whose ModelCheckpoint directories are {saved}: "
+                "if it is of this run, use MPITrainStrategy(resume=True)"
+            )
+        return found
+
+    ours = find_newest(root, is_of_this_run)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that there is none
+        theirs = trainer._checkpoint_connector._parse_ckpt_path(
+            trainer.state.fn, "last", True, True
+        )
+    if ours and theirs and not is_truncated(theirs):  # another strategy may have continued the run
+        return str(max(ours, theirs, key=lambda path: get_filesystem(path).modified(path)))
+    return ours or "last"
+
+
+def _default_folder(trainer: Any) -> str:
+    """Return the folder below which a `ModelCheckpoint` without `dirpath` saves in every start."""
+    if (logger := trainer.logger) is None:
+        return os.path.join(trainer.default_root_dir, "checkpoints")
+    version = "" if getattr(logger, "_version", "") is None else logger.version  # None: the next
+    version = version if isinstance(version, str) else f"version_{version}"
+    return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version)
+
+
+def warn_if_unreadable(root: str, plugin: Any) -> bool:
+    """Return whether it has warned that the newest file holds what `weights_only` refuses."""
+    names = []
+    if type(getattr(plugin, "checkpoint_io", plugin)) is TorchCheckpointIO:  # maybe asynchronous
+        with suppress(Exception):  # a diagnostic must not end the run; the next save tries again
+            path = read_history(root)[-1]
+            with get_filesystem(path).open(path, "rb") as file:
+                names = sorted(get_unsafe_globals_in_checkpoint(file))
+    if names:
+        only_paths = set(names) <= {f"{kind.__module__}.{kind.__name__}" for kind in PATH_TYPES}
+        reader = "Lightning without MPITrainStrategy" if only_paths else "the next start"
+        rank_zero_warn(
+            f"{reader} cannot read {path!r} with torch's default weights_only=True, because it "
+            f"holds {', '.join(names)}: store plain values, use save_hyperparameters(ignore=...), "
+            "or pass weights_only=False to fit (LightningCLI: --weights_only false)"
+        )
+    return bool(names)
