@@ -121,7 +121,7 @@ docs: .venv-docs/.packages  ## the manual as a site, build/site/index.html; fail
 figures: $(INSTALLED)  ## draw the manual's pictures from their sources in docs/figures; needs Graphviz
 	@$(BIN)/python docs/figures/draw.py
 
-recipes: .venv/recipes/.packages  ## PEFT, TRL and TensorBoard, for the tests of docs/recipes.md
+recipes: .venv/recipes/.packages  ## the further libraries for the tests of docs/recipes.md
 
 native: $(INSTALLED)  ## compile native/ (done by install, too, if there is a compiler)
 	@$(BIN)/python native/build.py
@@ -156,7 +156,7 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 .venv/recipes/.packages: $(VENV)/.packages
 	@rm -rf $(@D)
 	@$(PIP) install -c constraints.txt --no-compile --no-warn-script-location --prefix $(@D) \
-		peft trl tensorboard
+		--use-pep517 peft trl tensorboard hydra-core 'jsonargparse[signatures]'
 	@touch $@
 
 $(VENV)/.coverage: $(VENV)/.packages

@@ -12,6 +12,8 @@ RECIPES = [  # in one launch; that of FSDP2 needs four ranks, and is in hsdp_tra
     "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
     "Fabric",
     "Lightning on several nodes",
+    "LightningCLI",
+    "Hydra",
     "Accelerate",
     "LoRA with PEFT",
     "TRL",
@@ -20,11 +22,11 @@ RECIPES = [  # in one launch; that of FSDP2 needs four ranks, and is in hsdp_tra
 
 @pytest.fixture
 def variables(environ, tmp_path):
-    """The variables that add PEFT, TRL and TensorBoard, and keep them off the network."""
+    """The variables that add the recipes' libraries, and keep them off the network."""
     found = [str(path) for path in ROOT.glob(".venv/recipes/lib/python*/site-packages")]
     if not found:
         report = pytest.fail if "CI" in os.environ else pytest.skip
-        report("peft, trl and tensorboard are not installed: run `make recipes`")
+        report("the recipes' libraries are not installed: run `make recipes`")
     paths = filter(None, [*found, environ.get("PYTHONPATH")])
     return {"PYTHONPATH": ":".join(paths), "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
 

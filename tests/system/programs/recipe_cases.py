@@ -6,8 +6,10 @@ FOLDER holds the model `tiny` and `notes.txt`. Each start of a program gets new 
 
 import os
 import re
+import signal
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -20,6 +22,7 @@ from torch.testing import assert_close
 
 import mpitrain as mt
 from mpitrain import cli
+from mpitrain.comm import stopping
 from mpitrain.runtime.launch import LAUNCHERS
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -43,25 +46,42 @@ def flat(tensors):
     return parameters_to_vector(tensors).detach()
 
 
-def start(source, folder, crash_at=None):
-    """Run a program with `folder` for "runs"; return its globals, with its number of `updates`."""
+def start(source, folder, crash_at=None, signal_at=None):
+    """Run a program with `folder` for "runs"; return its globals, with its number of `updates`.
+
+    The last rank gets SIGTERM after update number `signal_at`.
+    """
     names = {"__name__": "__main__", "updates": 0}
 
     def count(optimizer, *_):
-        names["updates"] += type(optimizer) in (torch.optim.SGD, torch.optim.AdamW)
+        if type(optimizer) not in (torch.optim.SGD, torch.optim.AdamW):
+            return
+        names["updates"] += 1
+        if names["updates"] == signal_at and comm.rank == comm.size - 1:
+            os.kill(os.getpid(), signal.SIGTERM)
         if names["updates"] == crash_at:
             raise Crash
 
     new_task()
     source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
-    with register_optimizer_step_post_hook(count), suppress(Crash):
-        exec(source, names)
+    with register_optimizer_step_post_hook(count), suppress(SystemExit if signal_at else Crash):
+        exec(compile(source, os.path.abspath(f"{folder}/train.py"), "exec"), names)
+    if signal_at:
+        forget_stop()
     if names.get("writer"):
         names["writer"].close()  # so that the steps after the last checkpoint are in the file
     if "mesh" in names and dist.is_initialized():
         dist.destroy_process_group()
     comm.barrier()
     return names
+
+
+def forget_stop():
+    """A stop request lasts as long as the process, which the next start shares."""
+    while stopping._monitors:
+        stopping._monitors.popitem()[1].finished()
+    if comm.control.ending is not None:
+        comm.control.ending._reset()
 
 
 def weights(names):
@@ -81,6 +101,49 @@ def check_restarts(source, epoch=EPOCH):
         assert again["updates"] == updates
         assert_close(weights(again), weights(whole), rtol=0, atol=0)
     return whole
+
+
+def check_signal(source, saving_at, start=start, signal_at=5):
+    """Check that a stop by SIGTERM and a resume equal a run that only saves at that step.
+
+    `saving_at(source, updates)` returns the program that also saves after so many updates.
+    """
+    stopped = start(source, "stopped", signal_at=signal_at)["updates"]
+    whole = start(saving_at(source, stopped), "undisturbed")
+    assert signal_at <= stopped < whole["updates"]
+    for updates in whole["updates"] - stopped, 0:
+        again = start(source, "stopped")
+        assert again["updates"] == updates
+        assert_close(weights(again), weights(whole), rtol=0, atol=0)
+    return whole
+
+
+def loop_saving_at(source, step):
+    return source.replace("if stop or ", f"if stop or step == {step} or ")
+
+
+def module_saving_at(source, step):
+    hook = f"""def on_train_batch_end(self, *_):
+        globals()["trainer"] = self.trainer
+        if self.global_step == {step}:
+            self.trainer.save_checkpoint("runs/unused.ckpt")
+
+    def training_step"""
+    return source.replace("def training_step", hook)
+
+
+def start_configured(title, source, folder, **options):
+    """Start a program in `folder`, with the config.yaml and the arguments of its section."""
+    section = PAGE.partition(f"## {title}\n")[2]
+    if comm.rank == 0:
+        Path(folder).mkdir(exist_ok=True)
+        Path(folder, "config.yaml").write_text(re.search("(?s)```yaml\n(.*?)```", section)[1])
+    comm.barrier()
+    os.chdir(folder)
+    with mock.patch("sys.argv", re.search("launch -n 4 (.*)", section)[1].split()):
+        names = start(source, ".", **options)
+    os.chdir("..")
+    return names
 
 
 def start_dense(source):
@@ -184,6 +247,18 @@ def lightning(source):
     assert_close(weights(dense), plain_torch(order=order))
 
 
+def lightningcli(source):
+    whole = check_signal(source, module_saving_at, partial(start_configured, "LightningCLI"))
+    synchronizer = whole["trainer"].strategy.synchronizer
+    assert isinstance(synchronizer, mt.DiLoCo) and synchronizer.every == 4
+
+
+def hydra(source):
+    whole = check_signal(source, module_saving_at, partial(start_configured, "Hydra"))
+    check_compressed(whole["trainer"].strategy.method)
+    assert len(list(Path("stopped/runs/small").glob("rank-*.log"))) == comm.size
+
+
 def tensorboard(source):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -198,11 +273,13 @@ def tensorboard(source):
         assert [step for step, _ in logged("resumed", tag)] == list(range(1, 2 * EPOCH + 1))
     assert sum(value for _, value in logged("resumed", "sent_bytes")) == optimizer.traffic.sent
     check_compressed(optimizer)
+    check_signal(source, loop_saving_at)
     assert_close(weights(start_dense(source)), plain_torch())
 
 
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
+    os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
     for title in sys.argv[2:]:
         globals()[title.split()[0].lower()](PROGRAMS[title])
         print(f"recipe passed: {title}", flush=True)
