@@ -79,8 +79,8 @@ class MPITrainStrategy(DDPStrategy):
 
     Args:
         compressor: A name or an object, as for `register_compression`. Default: dense gradients.
-        synchronizer: A name or an object, as for `register_synchronizer`. It needs a module with
-            exactly one optimizer. Default: average the gradients in every step.
+        synchronizer: A name or an object, as for `register_synchronizer`. Default: average the
+            gradients in every step.
         experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
             with another value is refused. Code and the contents of the data are not compared.
         resume: Whether a `fit` without a `ckpt_path` continues from `last_checkpoint`, the newest
@@ -121,7 +121,7 @@ class MPITrainStrategy(DDPStrategy):
         self._monitor: StopMonitor | None = None
         self._averaging: Averaging | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
-        self._synchronized: Any = None  # the optimizer whose steps the synchronizer counts
+        self._synchronized: Any = None  # the optimizers whose steps the synchronizer counts
         self._loaded: Mapping[str, Any] = {}  # our entry in the checkpoint of a resume
         self._position: Position | None = None  # from a resume to its first batch
         self._resumes = False  # a Tuner loads checkpoints too, in the middle of `fit`
@@ -193,21 +193,16 @@ class MPITrainStrategy(DDPStrategy):
     def _register(self) -> RegisteredMethod | None:
         assert self.model is not None
         scaler = getattr(self.precision_plugin, "scaler", None)
-        optimizer = self.optimizers[0] if len(self.optimizers) == 1 else None
+        optimizers = list(self.optimizers)
         if self.synchronizer in (None, "bsp"):
             if self.compressor is None:
                 return None
             return register_compression(
-                self.model, self.compressor, optimizer=optimizer, scaler=scaler
+                self.model, self.compressor, optimizer=optimizers or None, scaler=scaler
             )
-        if optimizer is None:
-            raise UsageError(
-                f"synchronizer={self.synchronizer!r} needs one optimizer, and configure_optimizers "
-                f"returns {len(self.optimizers)}: use parameter groups, or only a compressor"
-            )
-        self._synchronized = optimizer
+        self._synchronized = optimizers
         return register_synchronizer(
-            self.model, optimizer, self.synchronizer, compressor=self.compressor, scaler=scaler
+            self.model, optimizers, self.synchronizer, compressor=self.compressor, scaler=scaler
         )
 
     def _watch(self) -> None:
@@ -257,8 +252,9 @@ class MPITrainStrategy(DDPStrategy):
             self._trainer.fit_loop.on_iteration_done()  # or plateau schedulers skip this epoch
         self._loaded, self._position = {}, None
         self._continue_round()  # a Tuner removes our callbacks
-        old = self._synchronized  # a wrapper such as Lookahead shares its groups, and steps it
-        if old is not None and old.param_groups[0] is not self.optimizers[0].param_groups[0]:
+        # A wrapper such as Lookahead shares the groups of an optimizer, and steps it.
+        groups = {id(each.param_groups[0]) for each in self.optimizers}
+        if any(id(old.param_groups[0]) not in groups for old in self._synchronized or ()):
             raise UsageError(
                 f"the optimizer was replaced at step {self._trainer.global_step}, and synchronizer="
                 f"{self.synchronizer!r} follows the first: change its param_groups instead, or "

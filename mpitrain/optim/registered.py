@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache
 from math import nan
 from types import SimpleNamespace
@@ -77,6 +77,7 @@ class RegisteredMethod:
         elif isinstance(groups, OptimizerList):
             self._optimizer = None  # `DiscardedGradients` follows each parameter's optimizer
         self._stepped: Counter[int] = Counter()  # by id, until all optimizers have stepped
+        self._frozen: dict[int, bool] = {}  # by id, in the last step of its own optimizer
         self._overflowed = False  # the last backward, so that a GradScaler skips the step
         self._scaler = scaler
         self._sample: Sample | None = None  # from the end of the last round of local steps
@@ -238,7 +239,22 @@ class RegisteredMethod:
         if not (self._stepping or self._stepped or self._strategy.rounds.local):
             self._strategy.drift.expect_message(self._optimizer)
         self._stepping = True
-        self._strategy.rounds.begin()
+        with self._untoggled():
+            self._strategy.rounds.begin()
+
+    @contextmanager
+    def _untoggled(self) -> Iterator[None]:
+        """Show the method as trainable what is frozen only for another optimizer, as in a GAN."""
+        several = isinstance(self._optimizer, OptimizerList)
+        pairs = zip(self._strategy._params, self._params, strict=True) if several else ()
+        toggled = [x for x, own in pairs if not (x.requires_grad or self._frozen.get(id(own)))]
+        for param in toggled:
+            param.requires_grad = True
+        try:
+            yield
+        finally:
+            for param in toggled:
+                param.requires_grad = False
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         # The hooks run twice if a subclass's step() calls its parent's. After an overflow, a
@@ -247,9 +263,12 @@ class RegisteredMethod:
         if not stepping or self._overflowed:
             return
         self._stepped[id(optimizer)] += 1
+        if isinstance(self._optimizer, OptimizerList):
+            self._frozen |= {id(x): not x.requires_grad for x in parameters_of(optimizer)}
         resting = (x for x in members_of(self._optimizer) if id(x) not in self._stepped)
         if (other := next(resting, None)) is None:
-            self._step()
+            with self._untoggled():
+                self._step()
         elif self._stepped[id(optimizer)] == UNMATCHED_STEPS and self.comm.rank == 0:
             warn(
                 f"{type(optimizer).__name__} has stepped {UNMATCHED_STEPS} times and "
@@ -300,7 +319,8 @@ class RegisteredMethod:
 
     def synchronize(self) -> None:
         """End the round of local steps, so that all ranks have the same model. Collective."""
-        self._end_step().drain()
+        with self._between_steps() as strategy:
+            strategy.drain()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's residuals, outer momentum and position in the round. Local.
@@ -324,7 +344,8 @@ class RegisteredMethod:
         """
         if self._discarded is not None:
             self._discarded.roll_back(for_save=True)
-        self._end_step().average()
+        with self._between_steps() as strategy:
+            strategy.average()
         return self._own_state()
 
     def stateful(self) -> Stateful:
@@ -368,7 +389,8 @@ class RegisteredMethod:
         """
         if self._release.alive:
             try:
-                self._end_step().average()
+                with self._between_steps() as strategy:
+                    strategy.average()
             finally:
                 self._detach()
 
@@ -377,13 +399,15 @@ class RegisteredMethod:
         self._release()
         self._reducer.release()
 
-    def _end_step(self) -> Strategy:
+    @contextmanager
+    def _between_steps(self) -> Iterator[Strategy]:
         """Count a step that only some optimizers have taken, before a synchronization."""
         strategy = self._open()
-        if self._stepped:
-            with strategy.model_average.on_replica():
-                self._step()
-        return strategy
+        with self._untoggled():
+            if self._stepped:
+                with strategy.model_average.on_replica():
+                    self._step()
+            yield strategy
 
     def _open(self) -> Strategy:
         if not self._release.alive:

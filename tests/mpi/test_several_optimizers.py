@@ -102,6 +102,19 @@ def test_a_step_is_complete_when_all_have_stepped(entry):
     assert_close(weights(model), simulate([together, in_turns, incomplete], entry))
 
 
+def test_parameters_may_be_frozen_while_another_optimizer_steps():
+    optimizers = pair(model := DDP(network(), find_unused_parameters=True))
+    method = mt.register_synchronizer(model, optimizers, DILOCO)
+    steps = [(step, [step % 2]) for step in range(6)]
+    for step, (number,) in steps:
+        for param in model.parameters():
+            param.requires_grad = param.dim() == 2 - number
+        train(model, [optimizers[number]], [step])
+    method.synchronize()
+    assert not model.module[0].weight.requires_grad
+    assert_close(weights(model), simulate([steps[:4], steps[4:]]))
+
+
 def test_an_overflow_counts_for_none_although_a_fused_optimizer_is_called(comm):
     optimizers = pair(model := network("ddp"), fused=True)
     scaler = torch.amp.GradScaler("cpu", init_scale=4)

@@ -229,14 +229,14 @@ def top_k_reference(accumulate=ACCUMULATE, clip=CLIP, skipped=None):
     return net
 
 
-def diloco_reference():
+def diloco_reference(accumulate=ACCUMULATE, clip=CLIP):
     shared = network()
     outer = torch.optim.SGD(shared.parameters(), 0.7, momentum=0.9, nesterov=True)
     nets = [copy.deepcopy(shared) for _ in range(SIZE)]
     inner = [sgd(net.parameters()) for net in nets]
-    for number, batches in enumerate(all_steps(), 1):
+    for number, batches in enumerate(all_steps(accumulate), 1):
         for net, optimizer, own in zip(nets, inner, batches, strict=True):
-            step(net, optimizer, gradients(net, own))
+            step(net, optimizer, gradients(net, own), clip)
         if number % 2 == 0:
             for start, *ends in zip(*(net.parameters() for net in [shared, *nets]), strict=True):
                 start.grad = (start - sum(ends) / SIZE).detach()
@@ -308,8 +308,8 @@ def optimizers():
     manual = {"accumulate_grad_batches": 1, "gradient_clip_val": None}
     trainer = fit("two", TwoOptimizers(), TOP_K, **manual)
     assert_close(trainer.lightning_module, top_k_reference(1, math.inf))
-    with pytest.raises(mt.errors.UsageError, match="needs one optimizer.* returns 2"):
-        fit("two", TwoOptimizers(), DILOCO, **manual)
+    trainer = fit("two-diloco", TwoOptimizers(), DILOCO, **manual)
+    assert_close(trainer.lightning_module, diloco_reference(accumulate=1, clip=math.inf))
     with pytest.raises(mt.errors.UsageError, match="start_method='spawn'"):
         MPITrainStrategy(start_method="spawn")
 
