@@ -8,8 +8,9 @@ import pytest
 
 pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).resolve().parents[2]
-RECIPES = [  # in one launch; that of FSDP2 needs four ranks, and is in hsdp_trainer_cases.py
+RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_trainer_cases.py
     "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
+    "Muon with DiLoCo",
     "Fabric",
     "Lightning on several nodes",
     "LightningCLI",
@@ -34,7 +35,8 @@ def variables(environ, tmp_path):
 def test_every_recipe_is_launched():
     page = (ROOT / "docs" / "recipes.md").read_text()
     titles = re.findall("(?m)^## (.*)", page)
-    assert set(titles) == {"Your model and data", "FSDP2", *RECIPES}
+    sharded = "FSDP2", "HSDP with torch.distributed.checkpoint"
+    assert set(titles) == {"Your model and data", *sharded, *RECIPES}
     assert page.count("```python") == len(titles)
 
 

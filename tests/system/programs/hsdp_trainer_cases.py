@@ -202,12 +202,14 @@ def finetune_learns_a_text_with_a_compressor_and_writes_the_model():
 
 
 @case
-def the_fsdp2_recipe_and_the_program_of_the_manual():  # last: they make their own process groups
+def the_fsdp2_recipes_and_the_program_of_the_manual():  # last: they make their own process groups
     dist.destroy_process_group()
     os.chdir(FOLDER)
     import recipe_cases
 
     recipe_cases.fsdp2(recipe_cases.PROGRAMS["FSDP2"])
+    os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the stop would apply to all later runs
+    recipe_cases.hsdp(recipe_cases.PROGRAMS["HSDP with torch.distributed.checkpoint"])
 
 
 if __name__ == "__main__":

@@ -56,6 +56,8 @@ def start(source, folder, crash_at=None, signal_at=None):
     def count(optimizer, *_):
         if type(optimizer) not in (torch.optim.SGD, torch.optim.AdamW):
             return
+        if "dcp" in names and not optimizer.param_groups[0]["lr"]:  # it creates the state
+            return
         names["updates"] += 1
         if names["updates"] == signal_at and comm.rank == comm.size - 1:
             os.kill(os.getpid(), signal.SIGTERM)
@@ -70,7 +72,7 @@ def start(source, folder, crash_at=None, signal_at=None):
         forget_stop()
     if names.get("writer"):
         names["writer"].close()  # so that the steps after the last checkpoint are in the file
-    if "mesh" in names and dist.is_initialized():
+    if "destroy_process_group" in source and dist.is_initialized():
         dist.destroy_process_group()
     comm.barrier()
     return names
@@ -169,12 +171,18 @@ def plain_torch(every=1, order=None):
             mean = sum(flat(task.net.parameters()) for task in tasks) / comm.size
             for task in tasks:
                 vector_to_parameters(mean.clone(), task.net.parameters())
-        if step == EPOCH:  # the save averages the ranks' momenta too
-            for states in zip(*(optimizer.state.values() for optimizer in optimizers), strict=True):
-                total = sum(state["momentum_buffer"] for state in states)
-                for state in states:
-                    state["momentum_buffer"] = total / comm.size
+        if step == EPOCH:
+            average_states(optimizers)
     return mean
+
+
+def average_states(optimizers):
+    """Average the ranks' momenta, as a save does."""
+    for states in zip(*(optimizer.state.values() for optimizer in optimizers), strict=True):
+        for key in states[0]:
+            total = sum(state[key] for state in states)
+            for state in states:
+                state[key] = total / comm.size
 
 
 def check_compressed(method):
@@ -227,6 +235,39 @@ def fsdp2(source):
         assert_close(flat(model.parameters()), expected)
     start(re.search("(?s)```python\n(.*?)```", (DOCS / "fsdp.md").read_text())[1], "manual")
     assert Path("manual/hsdp/step-00000040.h5").exists()
+
+
+def hsdp(source):
+    whole = check_signal(source, loop_saving_at, signal_at=4)
+    check_compressed(whole["method"])
+
+
+def muon(source):
+    task = PROGRAMS["Your model and data"]
+    check_signal(source.replace("from task import batches, loss_of, net", task), loop_saving_at)
+    trained, sampler = weights(start(source, "whole")), mt.Sampler(512, 16)
+    order = [list(map(int, batch)) for _ in range(2) for batch in sampler]
+    tasks, center = [new_task() for _ in range(comm.size)], flat(new_task().net.parameters())
+    for task in tasks:
+        exec(re.search(r"(?s)optimizers = .*?\n]", source)[0], vars(task))
+    outer = torch.optim.SGD([center], lr=0.7, momentum=0.9, nesterov=True)
+    for step, batches in enumerate(zip(*comm.all_gather_object(order), strict=True), 1):
+        for task, batch in zip(tasks, batches, strict=True):
+            x, y = task.dataset[batch]
+            task.net.zero_grad()
+            task.loss_of(task.net(x), y).backward()
+            for optimizer in task.optimizers:
+                optimizer.step()
+        if step % 4 == 0:
+            center.grad = sum(center - flat(task.net.parameters()) for task in tasks) / comm.size
+            outer.step()
+            for task in tasks:
+                vector_to_parameters(center.clone(), task.net.parameters())
+        if step == EPOCH:
+            for optimizers in zip(*(task.optimizers for task in tasks), strict=True):
+                average_states(optimizers)
+    error = (trained - center).norm() / (center - flat(new_task().net.parameters())).norm()
+    assert error < 4 * torch.finfo(torch.bfloat16).eps, "in which Muon orthogonalizes"
 
 
 def lightning(source):
