@@ -20,7 +20,7 @@ from mpitrain.utils.torch_compat import to_cpu, tree_map
 from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
-SHARD_KEYS = 64  # so many are always stored, because DCP refuses to load more keys than it has
+OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
 StateDict = dict[str, Any]
 Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
 
@@ -73,27 +73,32 @@ def unpack(state: StateDict, warns: bool) -> StateDict:
     return {**state, **record["entries"], "names": names, "kept": kept}
 
 
-def pack_shard(state: StateDict, place: Sequence[int]) -> StateDict:
-    """Add the whole `state` of shard `place`, [rank, size], under a key of that shard's own."""
-    return {**state, "shards": {**dict.fromkeys(_shard_keys(*place)), str(place[0]): (state,)}}
+def under_own_key(state: StateDict | None, place: Sequence[int]) -> StateDict:
+    """Wrap what only `place`, [rank, size, ...], holds. DCP stores one rank's value for a key."""
+    rank, size, *_ = place
+    keys = map(str, range(rank, max(OWN_KEYS, size), size))
+    return {**dict.fromkeys(keys), str(rank): (list(place), state)}
+
+
+def from_own_key(saved: StateDict, place: Sequence[int]) -> StateDict:
+    """Return what `under_own_key` was given in the same place, or else an empty dict."""
+    saved_at, state = saved.get(str(place[0])) or ([], None)
+    return state if state and saved_at == list(place) else {}
 
 
 def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
-    """Return the state that was saved for `place`, unless `state` is from another shard's file."""
-    if not isinstance(state, dict) or list(state.get("shards", ())) != _shard_keys(*place):
+    """Return the state for shard `place`, unless `state` is from the file of another shard."""
+    keys = list(under_own_key(None, place))
+    if not isinstance(state, dict) or list(state.get("shards", ())) != keys:
         return state
-    if (own := state["shards"][str(place[0])]) and own[0]["shard"] == place:
-        return own[0] if state["shard"][1] == place[1] else state
+    if own := from_own_key(state["shards"], place):
+        return state | own if state["shard"][1] == place[1] else state
     if warns:
         warn(
             f"the state was saved on {state['shard'][1]} shards and loads on {place[1]}, so "
             f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
         )
     return {**state, "kept": {}, "owner": None, "shard": place}
-
-
-def _shard_keys(rank: int, size: int) -> list[str]:
-    return [str(number) for number in range(rank, max(SHARD_KEYS, size), size)]
 
 
 def _tensors(state: StateDict) -> dict[tuple[str, str], Tensor]:

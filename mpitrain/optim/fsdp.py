@@ -17,7 +17,7 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.errors import UsageError
 from mpitrain.optim import fsdp_checkpoint
-from mpitrain.optim.dcp_state import pack_shard, unpack, unpack_shard
+from mpitrain.optim.dcp_state import under_own_key, unpack, unpack_shard
 from mpitrain.optim.fsdp_hook import ShardReducer
 from mpitrain.optim.fsdp_internals import checked_units, count_hooks
 from mpitrain.optim.registered import Parameters, RegisteredMethod
@@ -138,7 +138,9 @@ class FSDPState(RegisteredMethod):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, with plain tensors. It loads on the same shard only. Local."""
-        return pack_shard(self._own_state(), self._place)
+        state = self._own_state()
+        ranks = self._strategy.state.per_rank(state)
+        return {**state, **ranks, "shards": under_own_key(state, self._place)}
 
     def _own_state(self) -> dict[str, Any]:
         return {**super()._own_state(), "shard": self._place}

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
-from mpitrain.optim.dcp_state import USE_STATEFUL, Template
+from mpitrain.optim.dcp_state import USE_STATEFUL, Template, from_own_key, pack, under_own_key
 from mpitrain.optim.model_average import ModelAverage
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.residual_carryover import (
@@ -59,12 +59,13 @@ class MethodState:
     def attach(
         self,
         *,
+        optimizer: Any,
         rounds: Rounds,
         transport: BSP | CompressedTransport,
         codecs: dict[int, compressors.Compressor],
         model_average: ModelAverage,
     ) -> None:
-        self._rounds, self._transport = rounds, transport
+        self._optimizer, self._rounds, self._transport = optimizer, rounds, transport
         self._codecs, self._model_average = codecs, model_average
 
     def set_template(self, params: Sequence[Tensor], compressor: Any) -> None:
@@ -138,7 +139,7 @@ class MethodState:
                 self._carryover.add(kind, unused.pop((kind, ""), {}))
         return describe_unused(unused)
 
-    def state_dict(self, optimizer: Any) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return `collect` with the parameter names, and with its owner if it is rank-specific."""
         if not self._rounds.resumable:
             warn(
@@ -150,13 +151,33 @@ class MethodState:
         for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
             # DCP then loads the count into a new state, for `_warn_if_incomplete`.
             state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
-        moments = self._rounds.local and any(optimizer.state.values())
-        own = size > 1 and not self.averaged and (residuals or moments or not self._rounds.level)
+        own = size > 1 and not self.averaged and (residuals or self._replicas_differ())
         own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
+    def _replicas_differ(self) -> bool:
+        has_moments = self._rounds.local and any(self._optimizer.state.values())
+        return has_moments or not self._rounds.level
+
+    def pack(self, state: dict[str, Any], **more: Any) -> dict[str, Any]:
+        """Return the result of `state_dict` in the form that `dcp_state` describes."""
+        return pack(state, self.template, **more) | self.per_rank(state)
+
+    def per_rank(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return the entry that lets DCP store each rank's residuals, if nothing else differs."""
+        if not any(kind in CARRIED for kind, _ in self.template):
+            return {}
+        own = state if state["owner"] and not self._replicas_differ() else None
+        return {"ranks": under_own_key(own, self._place(state))}
+
+    def _place(self, state: dict[str, Any]) -> list[int]:
+        shard, shards = state.get("shard", (0, 1))
+        return [self._comm.rank * shards + shard, self._comm.size * shards, shards]
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load what `state_dict` has returned. Parameters match by position, as in torch."""
+        common = {key: value for key, value in state.items() if key not in ("ranks", "shards")}
+        state = from_own_key(state.get("ranks", {}), self._place(state)) or common
         names = dict(zip(state["names"], self._names, strict=False))
         dropped = self.load(renamed(copy.deepcopy(state), names))  # it may view our own buffers
         owner, rank, size = state["owner"], self._comm.rank, self._comm.size

@@ -25,7 +25,7 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
-from mpitrain.optim.dcp_state import USE_STATEFUL, Stateful, pack, unpack
+from mpitrain.optim.dcp_state import USE_STATEFUL, Stateful, unpack
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
@@ -502,7 +502,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             inner, strategy = state_dict.get("state", {}), self._parts.strategy
             # A copy on the host would double the size of a file of torch.save.
             more = {"inner": None if inner and strategy.on_device else inner}
-            extra["method"] = pack(extra["method"], strategy.state.template, **more)
+            extra["method"] = strategy.state.pack(extra["method"], **more)
             extra["plan"]["buckets"] = tuple(extra["plan"]["buckets"])
             if not inner:
                 extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
@@ -517,7 +517,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return state_dict
         extra = {
             "plan": self.communication_plan(),
-            "method": self._parts.strategy.state.state_dict(self.inner),
+            "method": self._parts.strategy.state.state_dict(),
         }
         return {**state_dict, "mpitrain": extra}
 

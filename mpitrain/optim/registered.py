@@ -327,14 +327,14 @@ class RegisteredMethod:
 
         As in torch, tensors may be references. Save one state dict per rank.
         """
-        return pack(self._own_state(), self._strategy.state.template)
+        return self._strategy.state.pack(self._own_state())
 
     def _own_state(self) -> dict[str, Any]:
         if self._discarded is not None:
             self._discarded.roll_back()
         if self._stepped:
             warn("state_dict() lacks a step of only some optimizers: call synchronize() first")
-        return self._strategy.state.state_dict(self._optimizer)
+        return self._strategy.state.state_dict()
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, and loads on any number of them.

@@ -113,6 +113,7 @@ class Strategy:
             self._comm, self.rounds, model, trained, others, self._model_buffers
         )
         self.state.attach(
+            optimizer=self._optimizer,
             rounds=self.rounds,
             transport=self.transport,
             codecs=self.codecs,

@@ -127,9 +127,10 @@ def test_a_background_save_resumes_exactly(comm, folder, entry, compressor, sync
 
 
 @ALL_ENTRY_POINTS
-def test_the_end_of_a_round_needs_no_synchronization(comm, folder, entry):
+@pytest.mark.parametrize("method", [["top_k"], [None, DILOCO], [LOW_RANK, DILOCO]])
+def test_equal_replicas_need_no_synchronization(comm, folder, entry, method):
     """Without momentum, each get_state_dict takes a step with lr=0, which must not count."""
-    first, second, unsaved = (Run(entry, None, DILOCO, kind=torch.optim.SGD) for _ in range(3))
+    first, second, unsaved = (Run(entry, *method, kind=torch.optim.SGD) for _ in range(3))
     dcp.save(first.train(2).parts(direct=True), checkpoint_id=folder)
     with warned(comm, None):
         dcp.load(second.parts(direct=True), checkpoint_id=folder)
@@ -149,9 +150,7 @@ def test_a_running_optimizer_without_a_method_rolls_back(comm, folder, schedule)
 
 @pytest.mark.mpi(min_size=2)
 @ALL_ENTRY_POINTS
-@pytest.mark.parametrize(
-    "method, steps", [(["top_k"], 2), ([None, DILOCO], 2), ([None, DILOCO], 3)]
-)
+@pytest.mark.parametrize("method, steps", [(["top_k", DILOCO], 2), ([None, DILOCO], 3)])
 def test_a_save_that_mixes_the_ranks_is_reported(comm, folder, entry, method, steps):
     shards = 2 if comm.size == 4 else 1
     first, second = (Run(entry, *method, shards=shards) for _ in range(2))
@@ -177,6 +176,14 @@ def test_get_state_dict_of_a_distributed_optimizer_is_reported(comm):
         run.load_state_dict(run.state_dict())
 
 
+def test_moments_that_were_on_a_gpu_are_reported(comm, folder):
+    first = Run("optimizer", "int8").train(1)
+    first.optimizer._parts.strategy.on_device = True
+    dcp.save(first.parts(direct=True), checkpoint_id=folder)
+    with warned(comm, "was saved, but is not loaded"):
+        dcp.load(Run("optimizer", "int8").parts(direct=True), checkpoint_id=folder)
+
+
 def test_moments_that_the_program_has_removed_stay_removed():
     optimizer = Run("optimizer", "int8").train(1).optimizer
     optimizer.load_state_dict({**optimizer.state_dict(), "state": {}})
@@ -189,14 +196,24 @@ def test_another_method_says_what_it_drops(comm, folder):
         dcp.load(Run("ddp", None, "local_sgd").parts(), checkpoint_id=folder)
 
 
-def test_a_save_of_one_rank_loads_on_more(comm, folder):
+@pytest.mark.parametrize("direct", [False, True])
+def test_a_save_of_one_rank_loads_on_more(comm, folder, direct):
     alone = dist.new_subgroups(1)[0]
     first = Run("ddp", "top_k", DILOCO, group=alone).train(2)
-    dcp.save(first.parts(), checkpoint_id=folder / str(comm.rank), no_dist=True)
+    dcp.save(first.parts(direct), checkpoint_id=folder / str(comm.rank), no_dist=True)
     momentum = comm.broadcast_object(first.stored("outer momentum"))
     second = Run("ddp", "top_k", DILOCO)
-    dcp.load(second.parts(), checkpoint_id=folder / "0")
+    dcp.load(second.parts(direct), checkpoint_id=folder / "0")
     assert momentum.any() and second.stored("outer momentum").equal(momentum)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("direct", [False, True])
+def test_fewer_ranks_say_whose_residuals_are_lost(comm, folder, direct):
+    dcp.save(Run("ddp", "top_k").train(2).parts(direct=True), checkpoint_id=folder)
+    alone = Run("ddp", "top_k", group=dist.new_subgroups(1)[0])
+    with warned(comm, "of the other ranks are lost"):
+        dcp.load(alone.parts(direct), checkpoint_id=folder, no_dist=True)
 
 
 @pytest.mark.mpi(min_size=4)

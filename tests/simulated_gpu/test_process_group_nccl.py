@@ -23,6 +23,7 @@ LAUNCHES = {  # by number of ranks
         "sparse_gradients_are_refused",
         "fsdp_offloads_gradients_asynchronously",
         "fsdp_does_not_wait_for_its_own_streams",
+        "torchs_checkpoints_hold_the_state",
         "lightning_stops_resumes_and_matches_gloo",
         "transformers_stops_resumes_and_matches_gloo",
         "the_python_reducer_is_refused",  # late, because DDP then changes torch's settings

@@ -299,6 +299,23 @@ def fsdp_does_not_wait_for_its_own_streams():
 # -- adapters ------------------------------------------------------------------------------------
 
 
+def torchs_checkpoints_hold_the_state():
+    import torch.distributed.checkpoint as dcp
+
+    method = {"synchronizer": mt.DiLoCo(every=2), "compressor": mt.PowerSGD(warmup=0)}
+    where = {"checkpoint_id": FOLDER / "dcp", "process_group": GLOO}
+    results, batches = [], DATA[:, RANK].cuda()
+    for steps, transfer in (2, dcp.save), (0, dcp.load):
+        model = DistributedDataParallel(Model().cuda())
+        optimizer = torch.optim.SGD(model.parameters(), LR)
+        state = mt.register_synchronizer(model, optimizer, **method)
+        run_steps(model, optimizer, batches[:steps])
+        transfer({"method": state.stateful(), "model": model}, **where)
+        run_steps(model, optimizer, batches[2:])
+        results.append(flat(model))
+    assert torch.equal(*results)
+
+
 def lightning_stops_resumes_and_matches_gloo():
     import lightning
 
