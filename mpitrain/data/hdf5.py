@@ -161,10 +161,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             end = bisect_left(indices, self._starts[number + 1], done)
             rows = [index - self._starts[number] for index in indices[done:end]]
             file = OPEN_FILES.get(self._owner, number, self._open)
-            arrays = zip(self.keys, file.datasets, file.layout.encodings, strict=True)
+            pieces = map(read, file.datasets, file.layout.shapes, [rows] * len(self.keys))
             columns = [
-                [row for piece in read(data, rows) for row in self._rows_of(piece, key, encoding)]
-                for key, data, encoding in arrays
+                [row for array in arrays for row in self._rows_of(array, key, encoding)]
+                for key, arrays, encoding in zip(self.keys, pieces, file.layout.encodings)
             ]
             yield from zip(*columns, strict=True)
             done = end

@@ -14,22 +14,13 @@ import h5py
 import numpy
 
 from mpitrain.data.hdf5_storage import has_fill_value, locate
+from mpitrain.data.netcdf import DEFAULT_FILLS, is_netcdf
 from mpitrain.errors import UsageError
 
 PACKING = {"scale_factor": 1, "add_offset": 0}  # with the values that change nothing
 MASKING = ("_FillValue", "missing_value", "valid_range", "valid_min", "valid_max")
 CONVENTIONS = ("NAME", "MATLAB_class", "MATLAB_empty", "PSEUDOATOM", "shape", "value_type")
 KNOWN = {*PACKING, *MASKING, *CONVENTIONS, "_Unsigned", "units", "transposed"}
-DEFAULT_FILLS = {  # of netCDF; bytes have no value to spare
-    "i2": 1 - 2**15,
-    "i4": 1 - 2**31,
-    "i8": 2 - 2**63,
-    "u2": 2**16 - 1,
-    "u4": 2**32 - 1,
-    "u8": 2**64 - 2,
-    "f4": 1.875 * 2**122,
-    "f8": 1.875 * 2**122,
-}
 DECODE_ADVICE = "pass decode=True for the values that netCDF gives, or decode=False for stored ones"
 
 
@@ -110,8 +101,7 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
         dtype = numpy.dtype(dtype.str.replace("i", "u"))
     has_own = "_FillValue" in found and "_FillValue" not in unusable
     default_fill = None if has_own else DEFAULT_FILLS.get(code)
-    is_plain = not h5py.h5a.get_num_attrs(dataset.id) or not has_fill_value(dataset)
-    prefilled = not (is_plain or attributes) and dataset.fillvalue == default_fill
+    prefilled = bool(default_fill) and not attributes and _uses_fill(dataset, default_fill)
     units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
     return Encoding(attributes, units, dtype, default_fill, unusable, prefilled)
 
@@ -165,6 +155,11 @@ def compare_encodings(key: str, files: dict[str, Encoding], decode: bool | None)
             if name in PACKING:
                 raise UsageError(f"{problem}, not one number; pass decode=False and a transform")
             yield f"{problem}, which does not fit its dtype and is ignored; apply it in `transform`"
+
+
+def _uses_fill(dataset: h5py.Dataset, fill: float | None) -> bool:
+    is_plain = not h5py.h5a.get_num_attrs(dataset.id) or not has_fill_value(dataset)
+    return is_netcdf(dataset.id) or not is_plain and dataset.fillvalue == fill
 
 
 def _text(found: dict[str, Any], name: str) -> str:

@@ -21,6 +21,7 @@ import numpy
 from h5py._objects import phil
 
 from mpitrain.data import hdf5_storage as storage
+from mpitrain.data import netcdf
 from mpitrain.data.hdf5_attributes import (
     Encoding,
     check_convention,
@@ -51,6 +52,7 @@ class Layout(NamedTuple):
     gaps: tuple[str, ...] = ()  # warnings of data that may be missing
     conventions: tuple[str, ...] = ()  # warnings of values that their own library would convert
     columns: tuple[str, ...] = ()  # for each key: see `find_columns`
+    shapes: tuple[tuple[int, ...], ...] = ()  # for each key, of the whole array
 
 
 class OpenFile(NamedTuple):
@@ -78,15 +80,20 @@ def open_file(path: str, keys: Sequence[str], cache_nbytes: int = 0) -> OpenFile
         raise
 
 
-def read(dataset: h5py.Dataset, rows: list[int]) -> Iterator[Any]:
-    """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated."""
+def read(dataset: h5py.Dataset, shape: tuple[int, ...], rows: list[int]) -> Iterator[Any]:
+    """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated.
+
+    `shape` is the dataset's in the Layout, which may exceed the stored one.
+    """
+    is_short = shape != dataset.shape
     # Only slices for chunks, where HDF5 would handle a list of rows element by element.
     takes_list = dataset.chunks is None and not dataset.is_virtual
     start = 0
     for stop in range(1, len(rows) + 1):
         step = rows[stop] - rows[stop - 1] if stop < len(rows) else 0
         if not (step == 1 or step and takes_list) or stop - start == MAX_ROWS:
-            yield _read_piece(dataset, rows[start:stop])
+            piece = _read_piece(dataset, rows[start:stop])
+            yield netcdf.pad(piece, dataset, (stop - start, *shape[1:])) if is_short else piece
             start = stop
 
 
@@ -138,6 +145,8 @@ def _open_failure(path: str, error: OSError) -> str:
         head = file.read(32)
     if head.startswith(b"version https://git-lfs"):
         return "it is a Git LFS pointer; run `git lfs pull`"
+    if head.startswith((b"CDF\1", b"CDF\2", b"CDF\5")):
+        return "it is netCDF-3, which is not HDF5; convert it with `nccopy -k nc4 OLD NEW`"
     return f"it is not an HDF5 file; it begins with {head[:16]!r}" if head else "it has 0 bytes"
 
 
@@ -149,7 +158,9 @@ def _inspect(
     datasets = [_find(file, key) for key in keys]
     attributed = [(dataset, read_attributes(dataset)) for dataset in datasets]
     conventions = tuple(text for pair in attributed for text in check_convention(*pair))
-    lengths = {key: dataset.shape[0] for key, dataset in zip(keys, datasets, strict=True)}
+    dimensions: dict[object, int] = {}
+    shapes = tuple(netcdf.find_shape(dataset, dimensions) for dataset in datasets)
+    lengths = {key: shape[0] for key, shape in zip(keys, shapes, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
     linked = [dataset.file for dataset in datasets if dataset.id.fileno != file.id.fileno]
@@ -157,16 +168,18 @@ def _inspect(
     stored = [_check_storage(dataset, gaps) for dataset in datasets]
     indirect = any(dataset.is_virtual or dataset.external for dataset in datasets)
     largest = max(stored, key=lambda dataset: math.prod(dataset.shape[1:]) * dataset.dtype.itemsize)
+    names = [_type_name(dataset.dtype) for dataset in datasets]
     layout = Layout(
-        length=datasets[0].shape[0],
+        length=shapes[0][0],
         chunk_length=largest.chunks[0] if largest.chunks else 1,
-        types=tuple(f"{_type_name(dataset.dtype)} {dataset.shape[1:]}" for dataset in datasets),
+        types=tuple(f"{name} {shape[1:]}" for name, shape in zip(names, shapes, strict=True)),
         cacheable=all(math.prod(_chunks_of_sample(data)) <= MAX_CACHE_NBYTES for data in stored),
         self_contained=not (linked or indirect) and file.mode == "r",
         encodings=tuple(find_encoding(*pair) for pair in attributed),
         gaps=tuple(gaps[:1]),
         conventions=conventions,
         columns=tuple(find_columns(*pair) for pair in attributed),
+        shapes=shapes,
     )
     if any(dataset.is_virtual for dataset in datasets):
         cache_nbytes = 0  # HDF5 gives each source a cache of this size

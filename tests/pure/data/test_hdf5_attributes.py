@@ -200,3 +200,47 @@ def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
     del dataset._wants_raw, dataset._decoded_dtypes
     dataset._layouts = [Layout(*dataset._layouts[0][:5])]
     assert pickle.loads(pickle.dumps(dataset))[0] == 7
+
+
+@pytest.mark.parametrize("version", ["CLASSIC", "64BIT_OFFSET", "64BIT_DATA"])
+def test_netcdf_3_is_named_with_the_command_that_converts_it(tmp_path, version):
+    netCDF4.Dataset(tmp_path / "a", "w", format=f"NETCDF3_{version}").close()
+    with pytest.raises(UsageError, match="/a': it is netCDF-3.*nccopy -k nc4"):
+        read(tmp_path / "a")
+
+
+def test_a_masked_value_of_a_variable_without_prefill_gets_a_warning(tmp_path):
+    with netCDF4.Dataset(tmp_path / "a", "w") as file:
+        file.createDimension("n", 1)
+        file.createVariable("x", "i2", "n", fill_value=False)[0] = numpy.ma.masked
+    with pytest.warns(UserWarning, match="'x' has missing values.*-32767"):
+        read(tmp_path / "a", decode=True)
+
+
+def test_variables_are_as_long_as_their_unlimited_dimensions(tmp_path):
+    with netCDF4.Dataset(path := tmp_path / "a", "w") as file:
+        file.createDimension("t", None)
+        file.createDimension("u", None)
+        file.createVariable("t", "f8", "t")[:2] = 1
+        file.createVariable("u", "f8", "u")[:3] = 1
+        file.createVariable("other/longest", "f4", "t")[:4] = 1
+        file.createVariable("g/short", "i2", ("t", "u"), fill_value=-9)[1, 1] = 5
+        file.createVariable("g/never", "f4", ("u", "t"))
+        file.createVariable("g/unfilled", "f4", "t", fill_value=False)[0] = 1
+        file.createVariable("text", str, "t")[0] = "a"
+        file.createVariable("ragged", file.createVLType("i4", "ints"), "t")
+    for key in "t", "g/short", "g/never", "g/unfilled":
+        with netCDF4.Dataset(path) as file:
+            # Element by element: netCDF misplaces the values of a slice with two short axes.
+            values = [file[key][at].astype("f8") for at in numpy.ndindex(file[key].shape)]
+            expected = numpy.ma.stack(values).filled(numpy.nan).reshape(file[key].shape)
+        numpy.testing.assert_array_equal(read(path, key, decode=True), expected)
+    found = [(text, len(ragged)) for text, ragged in mt.HDF5Dataset(path, ["text", "ragged"])]
+    assert found == [("a", 0), ("", 0), ("", 0), ("", 0)]
+
+
+def test_a_dimension_scale_outside_netcdf_does_not_extend_an_array(tmp_path):
+    with h5py.File(tmp_path / "a", "w") as file:
+        scale = file.create_dataset("t", data=range(3), maxshape=(None,))
+        file.create_dataset("x", data=[7], maxshape=(None,)).dims[0].attach_scale(scale)
+    assert read(tmp_path / "a").tolist() == [7]
