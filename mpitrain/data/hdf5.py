@@ -7,7 +7,7 @@ import glob
 import operator
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 from zlib import crc32
@@ -17,7 +17,8 @@ import torch
 
 from mpitrain.comm import ranks
 from mpitrain.data import staging
-from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding, compare_encodings
+from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
+from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
 from mpitrain.errors import UsageError
 from mpitrain.utils.protocols import Group
@@ -100,8 +101,12 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         comm = None if comm is None else ranks.find(comm)
         self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
         self._layouts = [layout for layout, _ in checked]
-        self._decoded_dtypes = _check_encodings(self.paths, self.keys, self._layouts, decode)
-        _check_layouts(self.paths, self.keys, self._layouts, self._decoded_dtypes)
+        self._comparison = Comparison(self.keys, decode)
+        files = dict(zip(self.paths, self._layouts, strict=True))
+        self._comparison.add(files)
+        _warn_of_storage(files)
+        if decode:
+            self._decoded_dtypes = _find_dtypes(self.keys, files)
         self._copies: list[staging.Copy | None] = [None] * len(checked)
         if directory is not None:
             sources = [source for _, source in checked if source]
@@ -196,12 +201,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"{expected.length} samples of {expected.types}, and has {found.length} of "
                 f"{found.types}"
             )
-        for old, new in zip(expected.encodings, found.encodings, strict=False):
-            if old and new and (old.units, old.describe()) != (new.units, new.describe()):
-                raise OSError(
-                    f"the units, packing or fill values of {self.paths[number]!r} changed after "
-                    "the dataset was created; create it again"
-                )
+        if any(map(operator.ne, expected.describe_values(), found.describe_values())):
+            raise OSError(
+                f"the units, packing, fill values or enums of {self.paths[number]!r} changed "
+                "after the dataset was created; create it again"
+            )
         if found.gaps and not expected.gaps:
             warn(found.gaps[0])
         return file
@@ -313,50 +317,22 @@ def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:
     return results
 
 
-def _check_encodings(
-    paths: list[str], keys: Sequence[str], layouts: list[Layout], decode: bool | None
-) -> dict[str, numpy.dtype[Any]]:
-    """Compare the files' attributes and warn once; return the dtype of each key to decode."""
-    filled = {path: layout for path, layout in zip(paths, layouts, strict=True) if layout.length}
-    dtypes = {}
-    notes: list[str] = []
-    for index, key in enumerate(keys):
-        files = {path: each for path, layout in filled.items() if (each := layout.encodings[index])}
-        notes += list(compare_encodings(key, files, decode))[:1]
-        named = {each.columns[index]: path for path, each in filled.items() if each.columns[index]}
-        if len(named) > 1:
-            raise UsageError(
-                f"the pandas columns of {key!r} differ between {list(named.values())[:2]}; save "
-                "all frames with the same columns in the same order"
-            )
-        if decode and files and len(files) == len(filled):
-            dtypes[key] = numpy.result_type(*{encoding.dtype for encoding in files.values()})
-    if decode is not False:
-        conventions = next((layout.conventions for layout in layouts if layout.conventions), ())
-        notes += [f"{text}, or pass decode=False to accept this" for text in conventions]
-    if notes:
-        warn("\n".join(notes))
-    return dtypes
+def _find_dtypes(keys: Sequence[str], files: dict[str, Layout]) -> dict[str, numpy.dtype[Any]]:
+    """Return the dtype that holds the decoded values of all files, for each numeric key."""
+    encodings = zip(*(layout.encodings for layout in files.values() if layout.length), strict=True)
+    return {
+        key: numpy.result_type(*{each.dtype for each in column})
+        for key, column in zip(keys, encodings, strict=False)
+        if all(column)
+    }
 
 
-def _check_layouts(
-    paths: list[str], keys: Sequence[str], layouts: list[Layout], decoded: Container[str]
-) -> None:
-    """Raise if the files hold different kinds of samples; warn of gaps and oversized chunks."""
-    filled = [(path, layout) for path, layout in zip(paths, layouts, strict=True) if layout.length]
-    for path, layout in filled[1:]:
-        for key, first, other in zip(keys, filled[0][1].types, layout.types, strict=True):
-            same_shape = other.partition(" ")[2] == first.partition(" ")[2]
-            if other != first and not (key in decoded and same_shape):
-                raise UsageError(
-                    f"samples of {key!r} are {first:.200} in {filled[0][0]!r} but {other:.200} in "
-                    f"{path!r}; convert the file, or give it a dataset and transform of its own "
-                    "and join the datasets with ConcatDataset"
-                )
-    if gaps := [text for layout in layouts for text in layout.gaps]:
+def _warn_of_storage(files: dict[str, Layout]) -> None:
+    """Warn of gaps and oversized chunks."""
+    if gaps := [text for layout in files.values() for text in layout.gaps]:
         warn(gaps[0] + (f" (the first of {len(gaps)} files with a warning)" if gaps[1:] else ""))
-    if slow := next((path for path, layout in filled if not layout.cacheable), None):
+    if slow := [path for path, layout in files.items() if layout.length and not layout.cacheable]:
         warn(
-            f"reading one sample of {slow!r} decodes more than {MAX_CACHE_NBYTES >> 20} MiB of "
+            f"reading one sample of {slow[0]!r} decodes more than {MAX_CACHE_NBYTES >> 20} MiB of "
             "chunks, which is very slow; rewrite the file with chunks of a few whole samples"
         )

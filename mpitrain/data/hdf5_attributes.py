@@ -34,9 +34,10 @@ class Encoding(NamedTuple):
     unusable: list[str]  # names of attributes that cannot be applied
     prefilled: bool  # whether netCDF wrote it with `default_fill`, and no attribute tells of that
 
-    def describe(self) -> str:
+    def describe(self, without: tuple[str, ...] = ()) -> str:
         """Return a text that is the same for equal attributes, whatever their dtypes."""
-        text = ", ".join(f"{name}={values}" for name, values in self.attributes.items())
+        names = [name for name in self.attributes if name not in without]
+        text = ", ".join(f"{name}={self.attributes[name]}" for name in names)
         return re.sub(r"\.0\b", "", text) or "no packing or fill value"
 
     def decode(self, stored: Any, dtype: numpy.dtype[Any]) -> Any:
@@ -135,26 +136,6 @@ def check_convention(dataset: h5py.Dataset, found: dict[str, Any]) -> Iterator[s
         )
     if any(_text(found, name) == "category" for name in found if name.endswith("_meta")):
         yield f"{locate(dataset)} holds the codes of pandas categories; save their values instead"
-
-
-def compare_encodings(key: str, files: dict[str, Encoding], decode: bool | None) -> Iterator[str]:
-    """Refuse files whose values of `key` would differ in meaning; yield warnings."""
-    meanings = {f"units {each.units!r}": path for path, each in files.items() if each.units}
-    remedy = "give each a dataset and transform of its own, and join them with ConcatDataset"
-    if len(meanings) < 2 and not decode:
-        meanings = {each.describe(): path for path, each in files.items()}
-        remedy = f"pass decode=True, or {remedy}"
-    if len(meanings) > 1:
-        first, other, *_ = (f"{text:.200} in {path!r}" for text, path in meanings.items())
-        raise UsageError(f"{key!r} has {first} but {other}; {remedy}")
-    for path, encoding in files.items():
-        if decode is None and encoding.attributes:
-            yield f"{key!r} in {path!r} has {encoding.describe():.200}; {DECODE_ADVICE}"
-        for name in encoding.unusable if decode else ():
-            problem = f"{key!r} in {path!r} has {name}={encoding.attributes[name]!r:.80}"
-            if name in PACKING:
-                raise UsageError(f"{problem}, not one number; pass decode=False and a transform")
-            yield f"{problem}, which does not fit its dtype and is ignored; apply it in `transform`"
 
 
 def _uses_fill(dataset: h5py.Dataset, fill: float | None) -> bool:

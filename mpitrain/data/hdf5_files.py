@@ -53,6 +53,12 @@ class Layout(NamedTuple):
     conventions: tuple[str, ...] = ()  # warnings of values that their own library would convert
     columns: tuple[str, ...] = ()  # for each key: see `find_columns`
     shapes: tuple[tuple[int, ...], ...] = ()  # for each key, of the whole array
+    meanings: tuple[dict[str, object], ...] = ()  # for each key: see `_find_meanings`
+
+    def describe_values(self) -> list[object]:
+        """Return what gives the values their meaning; from an older pickle, only its beginning."""
+        encodings = [each and (each.units, each.describe()) for each in self.encodings]
+        return [*encodings, *self.meanings]
 
 
 class OpenFile(NamedTuple):
@@ -180,6 +186,7 @@ def _inspect(
         conventions=conventions,
         columns=tuple(find_columns(*pair) for pair in attributed),
         shapes=shapes,
+        meanings=tuple(dict(_find_meanings(dataset.id.get_type())) for dataset in datasets),
     )
     if any(dataset.is_virtual for dataset in datasets):
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
@@ -269,6 +276,21 @@ def _type_name(dtype: numpy.dtype[Any]) -> str:
     if dtype.kind in "biufcV" and dtype.char not in "gG":
         return dtype.name
     return f"unsupported {'reference' if h5py.check_ref_dtype(dtype) else dtype.name}"
+
+
+def _find_meanings(kind: h5py.h5t.TypeID, field: str = "") -> Iterator[tuple[str, object]]:
+    """Yield what `_type_name` leaves out: the names of enums, both ways, and opaque tags."""
+    if isinstance(kind, h5py.h5t.TypeEnumID):
+        for name, value in (h5py.check_enum_dtype(kind.dtype) or {}).items():
+            yield f"enum value {value}{field}", name
+            yield f"enum name {name!r}{field}", value
+    elif isinstance(kind, h5py.h5t.TypeOpaqueID) and kind.get_tag():
+        yield f"the opaque tag{field}", kind.get_tag()
+    elif isinstance(kind, h5py.h5t.TypeCompoundID):
+        for number, name in enumerate(kind.dtype.names or ()):
+            yield from _find_meanings(kind.get_member_type(number), f" of field {name!r}{field}")
+    elif isinstance(kind, h5py.h5t.TypeArrayID | h5py.h5t.TypeVlenID):
+        yield from _find_meanings(kind.get_super(), field)
 
 
 def _missing_filters(dataset: h5py.Dataset) -> list[str]:

@@ -106,13 +106,15 @@ def test_each_file_is_decoded_by_its_own_attributes(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["scale_factor", "add_offset", "_FillValue", "valid_max"])
-def test_raw_values_come_with_one_warning_and_must_agree(tmp_path, name):
+def test_raw_values_come_with_one_warning_and_their_packing_must_agree(tmp_path, name):
     paths = [write(tmp_path / f"{value}", [7], **{name: value}) for value in (2, 2.0, 2.05)]
     with pytest.warns(UserWarning, match=f"{name}.*decode=True") as caught:
         assert read(paths[:2]).tolist() == read(paths[:2], decode=False).tolist() == [7, 7]
     assert len(caught) == 1
+    is_packing = name in ("scale_factor", "add_offset")
+    expect, kind = (pytest.raises, UsageError) if is_packing else (pytest.warns, UserWarning)
     for decode in None, False:
-        with pytest.raises(UsageError, match=rf"{name}=\[2\] in .* but {name}=\[2.05\]"):
+        with expect(kind, match=rf"{name}=\[2\] in .* but {name}=\[2.05\]"):
             read(paths, decode=decode)
 
 
@@ -191,13 +193,14 @@ def test_the_advice_for_latin_1_works(tmp_path):
 def test_packing_that_changes_later_is_refused(tmp_path):
     dataset = mt.HDF5Dataset(write(tmp_path / "a", [7]), "x")
     write(tmp_path / "a", [7], scale_factor=2)
-    with pytest.raises(OSError, match="packing .* changed after"):
+    with pytest.raises(OSError, match="packing.* changed after"):
         dataset[0]
 
 
 def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
     dataset = mt.HDF5Dataset(write(tmp_path / "a", [7], scale_factor=2), "x", decode=False)
-    del dataset._wants_raw, dataset._decoded_dtypes
+    for name in "_wants_raw", "_decoded_dtypes", "_comparison":
+        vars(dataset).pop(name, None)
     dataset._layouts = [Layout(*dataset._layouts[0][:5])]
     assert pickle.loads(pickle.dumps(dataset))[0] == 7
 
@@ -244,3 +247,56 @@ def test_a_dimension_scale_outside_netcdf_does_not_extend_an_array(tmp_path):
         scale = file.create_dataset("t", data=range(3), maxshape=(None,))
         file.create_dataset("x", data=[7], maxshape=(None,)).dims[0].attach_scale(scale)
     assert read(tmp_path / "a").tolist() == [7]
+
+
+@pytest.mark.parametrize(
+    "first, same, unknown, different",
+    [
+        ("K", "degrees_Kelvin", "mK", "degC"),
+        ("m s**-1", "metres/second", "ms-1", "m s^-2"),
+        ("kg m-2 s-1", "kg/m2/s", "kg/m2s", "kg m-2"),
+        ("hPa", "millibars", "100 Pa", "Pa"),
+        ("kg kg-1", "1", "(0 - 1)", "g/kg"),
+        ("mm", "millimeter", "Mm", "m"),
+        ("d since 1-1-1", "days since 0001-01-01T00:00:0.0Z", "d since 1-1-1 +1", "d since 1-1-2"),
+    ],
+)
+def test_units_are_equal_unknown_or_different(tmp_path, first, same, unknown, different):
+    def join(*units):
+        return read([write(tmp_path / f"{n}", [7], units=each) for n, each in enumerate(units)])
+
+    join(first, same, "")
+    with pytest.warns(UserWarning, match="/0' but units .*/1'; if they differ"):
+        join(first, unknown)
+    with pytest.raises(UsageError, match="/1' but units .*/2'"):
+        join(unknown, first, different)
+
+
+@pytest.mark.parametrize("nest", [numpy.dtype, lambda enum: [("a", enum, 2)], h5py.vlen_dtype])
+def test_the_names_of_an_enum_must_agree(tmp_path, nest):
+    def join(**second):
+        for name, names in ("a", {"cat": 0, "dog": 1}), ("b", second):
+            with h5py.File(tmp_path / name, "w") as file:
+                file.create_dataset("x", (1,), nest(h5py.enum_dtype(names)))
+        with patch("mpitrain.data.hdf5_storage._is_allocated", lambda _: True):
+            return mt.HDF5Dataset(tmp_path / "*", "x", decode=True)
+
+    earlier = join(dog=1, cat=0)
+    with pytest.warns(UserWarning, match="the type of 'x' has"):
+        join(cat=0, dog=1, fox=2)
+    with pytest.raises(UsageError, match="enum value 1 .* is 'dog' in .*/a' but 'fox' in .*/b'"):
+        join(cat=0, fox=1)
+    with pytest.raises(UsageError, match="enum name 'dog' .* is 1 in .* but 2"):
+        join(cat=0, dog=2)
+    with pytest.raises(OSError, match="/b' changed"):
+        earlier[1]
+
+
+def test_opaque_tags_must_agree(tmp_path):
+    for tag in "jpeg", "png":
+        kind = h5py.h5t.create(h5py.h5t.OPAQUE, 4)
+        kind.set_tag(tag.encode())
+        with h5py.File(tmp_path / tag, "w") as file:
+            h5py.h5d.create(file.id, b"x", kind, h5py.h5s.create_simple((1,)))
+    with pytest.raises(UsageError, match="opaque tag of 'x' is b'jpeg' in .* but b'png'"):
+        read(tmp_path / "*")

@@ -1,0 +1,85 @@
+"""Checks that the values of a key mean the same in all files of an HDF5Dataset.
+
+A difference that is known to matter raises UsageError; one that may matter gets a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
+from mpitrain.data.hdf5_files import Layout
+from mpitrain.data.units import parse_units
+from mpitrain.errors import UsageError
+from mpitrain.utils.user_code import warn
+
+SEPARATE = "give each a dataset and transform of its own, and join them with ConcatDataset"
+UNKNOWN = f"if they differ in meaning, {SEPARATE}"
+MAX_NOTES = 20  # in one warning
+
+
+class Comparison:
+    """What the files seen so far hold. `decode` is the dataset's argument."""
+
+    def __init__(self, keys: Sequence[str], decode: bool | None) -> None:
+        self._keys, self._decode = keys, decode
+        self._first: dict[tuple[str, str], tuple[object, str]] = {}  # by key and property
+        self._notes: dict[object, str] = {}  # by topic, so that each is told once
+
+    def add(self, files: dict[str, Layout]) -> None:
+        """Compare files, by path, with each other and with all earlier ones."""
+        told = len(self._notes)
+        for path, layout in files.items():
+            for index, key in enumerate(self._keys if layout.length else ()):
+                if encoding := layout.encodings[index]:
+                    self._check_encoding(key, path, encoding)
+                self._check_type(key, path, layout, index)
+            for index, text in enumerate(layout.conventions if self._decode is not False else ()):
+                self._notes.setdefault(index, f"{text}, or pass decode=False to accept this")
+        if notes := list(self._notes.values())[told:]:
+            warn("\n".join(notes[:MAX_NOTES]))
+
+    def _differs(self, key: str, path: str, name: str, value: object, text: str) -> str:
+        """Describe how the property `name` differs from its first value; '' if it does not."""
+        here = f"{text:.200} in {path!r}"
+        first, there = self._first.setdefault((key, name), (value, here))
+        return "" if value == first else f"{there} but {here}"
+
+    def _check_type(self, key: str, path: str, layout: Layout, index: int) -> None:
+        text, columns, meanings = layout.types[index], layout.columns[index], layout.meanings[index]
+        kind = layout.shapes[index][1:] if self._decode and layout.encodings[index] else text
+        if found := self._differs(key, path, "type", kind, text):
+            raise UsageError(f"samples of {key!r} are {found}; convert a file, or {SEPARATE}")
+        if columns and (found := self._differs(key, path, "columns", columns, columns)):
+            raise UsageError(
+                f"the pandas columns of {key!r} differ: their digest is {found}; save all frames "
+                "with the same columns in the same order"
+            )
+        for name, value in meanings.items():
+            if found := self._differs(key, path, name, value, repr(value)):
+                raise UsageError(f"{name} of {key!r} is {found}; convert a file, or {SEPARATE}")
+        if found := self._differs(key, path, "names", meanings, f"{meanings or 'no names'}"):
+            self._notes.setdefault((key, "names"), f"the type of {key!r} has {found}; {UNKNOWN}")
+
+    def _check_encoding(self, key: str, path: str, encoding: Encoding) -> None:
+        if encoding.units:
+            known, text = parse_units(encoding.units), f"units {encoding.units!r}"
+            if known and (found := self._differs(key, path, "units", known, text)):
+                raise UsageError(f"{key!r} has {found}; {SEPARATE}")
+            if found := self._differs(key, path, "spelling", known or text, text):
+                self._notes.setdefault((key, text), f"{key!r} has {found}; {UNKNOWN}")
+        if not self._decode:
+            text = encoding.describe()
+            if found := self._differs(key, path, "packing", encoding.describe(MASKING), text):
+                raise UsageError(f"{key!r} has {found}; pass decode=True, or {SEPARATE}")
+            if found := self._differs(key, path, "masking", text, text):
+                advice = "if any values are missing, pass decode=True"
+                self._notes.setdefault((key, "masking"), f"{key!r} has {found}; {advice}")
+            if self._decode is None and encoding.attributes:
+                self._notes.setdefault(key, f"{key!r} in {path!r} has {text:.200}; {DECODE_ADVICE}")
+        for name in encoding.unusable if self._decode else ():
+            problem = f"{key!r} in {path!r} has {name}={encoding.attributes[name]!r:.80}"
+            if name in PACKING:
+                raise UsageError(f"{problem}, not one number; pass decode=False and a transform")
+            problem += ", which does not fit its dtype and is ignored; apply it in `transform`"
+            self._notes.setdefault(key, problem)
