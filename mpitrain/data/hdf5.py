@@ -6,9 +6,9 @@ import contextlib
 import glob
 import operator
 import os
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import Any
 from zlib import crc32
 
@@ -19,13 +19,15 @@ from mpitrain.comm import ranks
 from mpitrain.data import staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
-from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, OPEN_FILES, Layout, OpenFile, open_file, read
+from mpitrain.data.hdf5_files import OPEN_FILES, Layout, OpenFile, open_file, probe, read
 from mpitrain.errors import UsageError
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
 Path = str | os.PathLike[str]
 CACHE_NBYTES = 8 << 20  # of decoded chunks, for each key over all files
+PROBE_NBYTES = 64 << 20  # of an integer key over all files, searched for missing values
+MAX_CHECKED_FILES = 512  # by the constructor, if it knows their lengths without opening them
 NOT_SELF_CONTAINED = (
     "a key is an external link, a virtual dataset or in external storage, or the file is open for "
     "writing; pass the files that hold the data, closed"
@@ -53,7 +55,13 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             read from there. A file that cannot be copied is read in place, with a warning.
         decode: True unpacks numbers by each file's netCDF (CF) attributes, such as `scale_factor`
             and `_FillValue`, with NaN for missing values. False gives the stored values. So does
-            the default, but it warns if the file's own library would give others.
+            the default, but it warns if the file's own library would give others. Integers
+            that are not packed stay integers while none is missing.
+        sample_per_file: Whether each file is one sample, made of the whole arrays. About 512
+            files are checked at once, and the others when they are read.
+        window: Offsets such as `(0, 6)`. A sample then holds the rows `t + offset` of each key,
+            along a new first axis. There is one for each row `t` for which all of them exist.
+        across_files: Whether a window may continue in the next file.
 
     Attributes:
         paths: The absolute paths of the files.
@@ -61,7 +69,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     Raises:
         UsageError: A file cannot be opened, is being written, lacks a key or a source, or differs
-            from another in dtype, sample shape, units or packing. With `comm`, on all ranks.
+            from another in dtype, sample shape, enums, units or packing. With `comm`, on all ranks.
 
     Example:
         ```python
@@ -71,7 +79,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     """
 
     # The defaults are for older pickles.
-    _wants_raw = False
+    _wants_raw = _sample_per_file = False
+    _row_offsets: tuple[int, ...] = ()  # of a window, from its first row
     _decoded_dtypes: Mapping[str, numpy.dtype[Any]] = {}  # by key
 
     def __init__(
@@ -83,6 +92,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         comm: Any = None,
         stage: Path | None = None,
         decode: bool | None = None,
+        sample_per_file: bool = False,
+        window: Iterable[int] | None = None,
+        across_files: bool = True,
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
         names = [keys] if isinstance(keys, str) else keys
@@ -94,27 +106,29 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
         if not isinstance(decode, bool | None):
             raise UsageError(f"decode={decode!r:.80}: give True or False")
-        self._wants_raw = decode is False
+        self._wants_raw, self._sample_per_file = decode is False, bool(sample_per_file)
+        self._row_offsets, span = ((), 1) if window is None else _parse_window(window)
         self.keys, self.transform = tuple(names), transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
         comm = None if comm is None else ranks.find(comm)
-        self.paths, checked = _scan(_as_list(paths), self.keys, comm, directory is not None)
-        self._layouts = [layout for layout, _ in checked]
+        options = self._sample_per_file, directory is not None
+        self.paths, checked = _scan(_as_list(paths), list(names), comm, *options, bool(decode))
+        self._layouts = [layout for layout, _ in checked]  # None for a file that is not checked yet
+        files = {path: each for path, each in zip(self.paths, self._layouts, strict=True) if each}
         self._comparison = Comparison(self.keys, decode)
-        files = dict(zip(self.paths, self._layouts, strict=True))
         self._comparison.add(files)
-        _warn_of_storage(files)
-        if decode:
-            self._decoded_dtypes = _find_dtypes(self.keys, files)
+        self._decoded_dtypes = dict(self._comparison.dtypes)
+        rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
+        self._row_starts = [0, *accumulate(length for length, _ in rows)]
+        self.chunks = _count_windows(rows, span, across_files)
+        self._starts = [0, *accumulate(count for count, _ in self.chunks)]
         self._copies: list[staging.Copy | None] = [None] * len(checked)
         if directory is not None:
             sources = [source for _, source in checked if source]
-            unfit = [source for layout, source in checked if source and not layout.self_contained]
-            reasons = dict.fromkeys(unfit, NOT_SELF_CONTAINED)
+            unfit = [source for each, source in checked if each and not each.self_contained]
+            reasons = dict.fromkeys(filter(None, unfit), NOT_SELF_CONTAINED)
             self._copies = staging.stage(sources, directory, reasons, comm)
-        self.chunks = [(layout.length, layout.chunk_length) for layout in self._layouts]
-        self._starts = [0, *accumulate(layout.length for layout in self._layouts)]
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -159,32 +173,63 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return number % length
 
     def _read(self, indices: list[int]) -> Iterator[tuple[Any, ...]]:
-        """Yield the samples of sorted `indices`, file by file."""
-        done = 0
-        while done < len(indices):
-            number = bisect_right(self._starts, indices[done]) - 1
-            end = bisect_left(indices, self._starts[number + 1], done)
-            rows = [index - self._starts[number] for index in indices[done:end]]
-            file = OPEN_FILES.get(self._owner, number, self._open)
-            pieces = map(read, file.datasets, file.layout.shapes, [rows] * len(self.keys))
-            columns = [
-                [row for array in arrays for row in self._rows_of(array, key, encoding)]
-                for key, arrays, encoding in zip(self.keys, pieces, file.layout.encodings)
-            ]
-            yield from zip(*columns, strict=True)
-            done = end
+        """Return the samples of sorted `indices`."""
+        if self._row_offsets:
+            columns = self._join_rows(indices)
+        else:
+            columns = self._read_columns(indices, self._starts)
+        values = [
+            [row for array in arrays for row in self._rows_of(array, key)]
+            for key, arrays in zip(self.keys, columns, strict=True)
+        ]
+        return zip(*values, strict=True)
 
-    def _rows_of(self, array: Any, key: str, encoding: Encoding | None) -> list[Any]:
-        """Decode and split an array; warn of what no attribute told the constructor."""
-        if self._wants_raw:
-            return _rows(array, "surrogateescape")
-        if encoding and key in self._decoded_dtypes:
-            array = encoding.decode(array, self._decoded_dtypes[key])
-        if encoding and encoding.prefilled and (array == encoding.default_fill).any():
+    def _join_rows(self, indices: list[int]) -> Iterator[list[Any]]:
+        """Yield for each key one array per sample. A row of several windows is read once."""
+        windows = []
+        for index in indices:
+            number = bisect_right(self._starts, index) - 1
+            first = self._row_starts[number] + index - self._starts[number]
+            windows.append([first + offset for offset in self._row_offsets])
+        rows = sorted({row for window in windows for row in window})
+        for arrays in self._read_columns(rows, self._row_starts):
+            found = dict(zip(rows, (row for each in arrays for row in each[:, None]), strict=True))
+            yield [numpy.concatenate([found[row] for row in window])[None] for window in windows]
+
+    def _read_columns(self, rows: list[int], starts: list[int]) -> Iterator[list[Any]]:
+        """Yield for each key the decoded arrays that together hold the sorted `rows`."""
+        columns: list[list[Any]] = [[] for _ in self.keys]
+        for number, group in groupby(rows, lambda row: bisect_right(starts, row) - 1):
+            own = [row - starts[number] for row in group]
+            datasets, layout, _ = OPEN_FILES.get(self._owner, number, self._open)
+            for index, column in enumerate(columns):
+                arrays = read(datasets[index], layout.shapes[index], own, self.paths[number])
+                column += [(array, layout.encodings[index]) for array in arrays]
+        for key, column in zip(self.keys, columns, strict=True):
+            if (dtype := self._decoded_dtypes.get(key)) is not None:
+                has_nan = dtype.kind == "f"
+                needed = {each.find_dtype([] if has_nan else [array]) for array, each in column}
+                if (dtype := numpy.result_type(dtype, *needed)) != self._decoded_dtypes[key]:
+                    warn(
+                        f"{key!r} is {dtype} in a batch with missing values or a wider type, and "
+                        f"otherwise {self._decoded_dtypes[key]}; convert it in `transform`"
+                    )
+            yield [self._decode_stored(array, key, encoding, dtype) for array, encoding in column]
+
+    def _decode_stored(self, array: Any, key: str, encoding: Encoding | None, dtype: Any) -> Any:
+        """Decode an array if it has a `dtype`; warn of what no attribute told the constructor."""
+        if self._wants_raw or not encoding:
+            return array
+        if dtype is not None:
+            array = encoding.decode(array, dtype)
+        if encoding.prefilled and (array == encoding.default_fill).any():
             advice = "replace them in `transform`" if array.dtype.kind != "f" else DECODE_ADVICE
             warn(f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}; {advice}")
+        return array
+
+    def _rows_of(self, array: Any, key: str) -> list[Any]:
         try:
-            return _rows(array, "strict")
+            return _rows(array, "surrogateescape" if self._wants_raw else "strict")
         except UnicodeDecodeError:
             warn(
                 f"{key!r} has strings that are not UTF-8; pass decode=False, and a transform such "
@@ -195,6 +240,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     def _open(self, number: int) -> OpenFile:
         file, expected = self._open_copy_or_source(number), self._layouts[number]
         found = file.layout
+        if expected is None:
+            self._comparison.add({self.paths[number]: found})
+            return file
         if found.length < expected.length or found.types != expected.types:
             raise OSError(
                 f"{self.paths[number]!r} changed after the dataset was created: it had "
@@ -211,17 +259,41 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
-        cache_nbytes = CACHE_NBYTES // len(self.paths)
-        if copy := self._copies[number]:
+        options = self.keys, CACHE_NBYTES // len(self.paths), self._sample_per_file
+        if (copy := self._copies[number]) and copy.is_complete():
             with contextlib.suppress(UsageError):  # another job may remove it at any time
-                if copy.is_complete():
-                    return open_file(str(copy.path), self.keys, cache_nbytes)
+                if (file := open_file(str(copy.path), *options)).layout.self_contained:
+                    return file
+        file = open_file(self.paths[number], *options)
+        if copy:
             self._copies[number] = None
             warn(
                 f"a copy in {str(copy.path.parents[1])!r} was removed, damaged or replaced by a "
-                "newer version; reading the original file"
+                "newer version, or refers to other files; reading the original file"
             )
-        return open_file(self.paths[number], self.keys, cache_nbytes)
+        return file
+
+
+def _parse_window(window: Iterable[int]) -> tuple[tuple[int, ...], int]:
+    """Return the offsets from the first row of a window, and the rows it spans, `t` included."""
+    with contextlib.suppress(TypeError):
+        if offsets := [operator.index(offset) for offset in window]:
+            low, high = min(0, *offsets), max(0, *offsets)
+            return tuple(offset - low for offset in offsets), high - low + 1
+    raise UsageError(f"window={window!r:.80}: give offsets of rows, such as (0, 6) or range(4)")
+
+
+def _count_windows(files: list[tuple[int, int]], span: int, across: bool) -> list[tuple[int, int]]:
+    """Replace the rows in each file's (rows, rows per chunk) by the windows that begin there."""
+    lengths = [length for length, _ in files]
+    reaches = list(accumulate(reversed(lengths)))[::-1] if across else lengths
+    if span > max(1, *reaches):
+        raise UsageError(
+            f"the window spans {span} rows, but with across_files={across} at most {max(reaches)} "
+            "are consecutive; give smaller offsets"
+        )
+    pairs = zip(files, reaches, strict=True)
+    return [(max(0, min(length, reach - span + 1)), chunk) for (length, chunk), reach in pairs]
 
 
 def _rows(array: Any, errors: str) -> list[Any]:
@@ -280,23 +352,31 @@ def _pattern(name: str) -> str:
 
 
 def _scan(
-    names: list[str], keys: Sequence[str], comm: Group | None, staged: bool
-) -> tuple[list[str], list[tuple[Layout, staging.Source | None]]]:
+    names: list[str], keys: list[str], comm: Group | None, whole: bool, staged: bool, decode: bool
+) -> tuple[list[str], list[tuple[Layout | None, staging.Source | None]]]:
     """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
 
-    def check(paths: list[str]) -> list[tuple[Layout, staging.Source | None]]:
-        sources = staging.find_sources(paths) if staged else [None] * len(paths)
-        return list(zip([open_file(path, keys).layout for path in paths], sources, strict=True))
+    def inspect(path: str, probe_nbytes: int) -> Layout:
+        file = open_file(path, keys, 0, whole)
+        return probe(file, probe_nbytes) if decode else file.layout
+
+    def check(mine: list[str]) -> list[tuple[Layout | None, staging.Source | None]]:
+        sources = staging.find_sources(mine) if staged else [None] * len(mine)
+        step = -(-len(paths) // MAX_CHECKED_FILES) if whole else 1
+        nbytes = dict.fromkeys([*paths[::step], paths[-1]], PROBE_NBYTES * step // len(paths))
+        nbytes[paths[0]] = PROBE_NBYTES  # a share may be less than one sample
+        found = {path: inspect(path, nbytes[path]) for path in mine if path in nbytes}
+        return list(zip(map(found.get, mine), sources, strict=True))
 
     if comm is None:
         paths = _expand(names)
         return paths, check(paths)
-    digests = _gather(comm, lambda: crc32(ascii((names, keys, staged)).encode()))
+    digests = _gather(comm, lambda: crc32(ascii((names, keys, whole, staged)).encode()))
     if len(set(digests)) > 1:
         other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
         raise UsageError(
-            f"rank {other} has other paths or keys than rank 0, or only one of them has stage; "
-            "pass the same on all ranks, or leave out comm"
+            f"rank {other} has other paths or keys than rank 0, or only one of them has stage or "
+            "sample_per_file; pass the same on all ranks, or leave out comm"
         )
     paths = _gather(comm, lambda: _expand(names) if comm.rank == 0 else None)[0]
     mine = paths[comm.rank :: comm.size]
@@ -315,24 +395,3 @@ def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:
         if isinstance(result, UsageError):
             raise result
     return results
-
-
-def _find_dtypes(keys: Sequence[str], files: dict[str, Layout]) -> dict[str, numpy.dtype[Any]]:
-    """Return the dtype that holds the decoded values of all files, for each numeric key."""
-    encodings = zip(*(layout.encodings for layout in files.values() if layout.length), strict=True)
-    return {
-        key: numpy.result_type(*{each.dtype for each in column})
-        for key, column in zip(keys, encodings, strict=False)
-        if all(column)
-    }
-
-
-def _warn_of_storage(files: dict[str, Layout]) -> None:
-    """Warn of gaps and oversized chunks."""
-    if gaps := [text for layout in files.values() for text in layout.gaps]:
-        warn(gaps[0] + (f" (the first of {len(gaps)} files with a warning)" if gaps[1:] else ""))
-    if slow := [path for path, layout in files.items() if layout.length and not layout.cacheable]:
-        warn(
-            f"reading one sample of {slow[0]!r} decodes more than {MAX_CACHE_NBYTES >> 20} MiB of "
-            "chunks, which is very slow; rewrite the file with chunks of a few whole samples"
-        )

@@ -6,7 +6,7 @@ Packing and missing values follow the CF conventions as the netCDF4 library appl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -20,7 +20,8 @@ from mpitrain.errors import UsageError
 PACKING = {"scale_factor": 1, "add_offset": 0}  # with the values that change nothing
 MASKING = ("_FillValue", "missing_value", "valid_range", "valid_min", "valid_max")
 CONVENTIONS = ("NAME", "MATLAB_class", "MATLAB_empty", "PSEUDOATOM", "shape", "value_type")
-KNOWN = {*PACKING, *MASKING, *CONVENTIONS, "_Unsigned", "units", "transposed"}
+LEGENDS = ("calendar", "flag_meanings")  # say what the numbers stand for
+KNOWN = {*PACKING, *MASKING, *LEGENDS, *CONVENTIONS, "_Unsigned", "units", "transposed"}
 DECODE_ADVICE = "pass decode=True for the values that netCDF gives, or decode=False for stored ones"
 
 
@@ -33,6 +34,8 @@ class Encoding(NamedTuple):
     default_fill: float | None  # marks missing values where there is no _FillValue
     unusable: list[str]  # names of attributes that cannot be applied
     prefilled: bool  # whether netCDF wrote it with `default_fill`, and no attribute tells of that
+    integer_dtype: numpy.dtype[Any] | None = None  # replaces `dtype` while no value is missing
+    legends: tuple[tuple[str, str], ...] = ()  # names and texts
 
     def describe(self, without: tuple[str, ...] = ()) -> str:
         """Return a text that is the same for equal attributes, whatever their dtypes."""
@@ -42,30 +45,43 @@ class Encoding(NamedTuple):
 
     def decode(self, stored: Any, dtype: numpy.dtype[Any]) -> Any:
         """Return the array `stored` unpacked as `dtype`, with NaN for missing values."""
-        values = stored
-        if "_Unsigned" in self.attributes:
-            values = stored.view(stored.dtype.str.replace("i", "u"))
-        decoded = values.astype(dtype)
+        decoded = self._view(stored).astype(dtype)
         if dtype.kind != "f":
             return decoded
+        numpy.putmask(decoded, self.find_missing(stored), numpy.nan)
+        if "scale_factor" in self.attributes:
+            decoded *= self.attributes["scale_factor"][0]
+        if "add_offset" in self.attributes:
+            decoded += self.attributes["add_offset"][0]
+        return decoded
+
+    def find_dtype(self, arrays: Iterable[Any]) -> numpy.dtype[Any]:
+        """Return the dtype that holds the decoded values of the stored `arrays`."""
+        if self.integer_dtype is None or any(self.find_missing(each).any() for each in arrays):
+            return self.dtype
+        return self.integer_dtype
+
+    def find_missing(self, stored: Any) -> Any:
+        """Return the mask of the missing values in the array `stored`."""
+        values, missing = self._view(stored), numpy.zeros(stored.shape, bool)
         marks = {
             name: numpy.array(value, stored.dtype).view(values.dtype)
             for name, value in self.attributes.items()
             if name in MASKING and name not in self.unusable
         }
         if self.default_fill is not None:
-            numpy.putmask(decoded, stored == self.default_fill, numpy.nan)
+            missing |= stored == self.default_fill
         for fill in (*marks.get("_FillValue", ()), *marks.get("missing_value", ())):
-            numpy.putmask(decoded, values == fill, numpy.nan)
+            missing |= values == fill
         low, high = marks.get("valid_range", (marks.get("valid_min"), marks.get("valid_max")))
         for limit, exceeds in (low, numpy.less), (high, numpy.greater):
             if limit is not None:
-                numpy.putmask(decoded, exceeds(values, limit), numpy.nan)
-        if "scale_factor" in self.attributes:
-            decoded *= self.attributes["scale_factor"][0]
-        if "add_offset" in self.attributes:
-            decoded += self.attributes["add_offset"][0]
-        return decoded
+                missing |= exceeds(values, limit)
+        return missing
+
+    def _view(self, stored: Any) -> Any:
+        is_unsigned = "_Unsigned" in self.attributes
+        return stored.view(stored.dtype.str.replace("i", "u")) if is_unsigned else stored
 
 
 def read_attributes(dataset: h5py.Dataset) -> dict[str, Any]:
@@ -93,18 +109,21 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
         if values and not is_nan and values != [PACKING.get(name)]:
             attributes[name] = values
     unusable = [name for name in attributes if not _is_usable(name, found[name], stored)]
-    dtype = numpy.dtype(code)
+    is_unsigned = stored.kind == "i" and _text(found, "_Unsigned") in ("true", "True")
+    dtype, integer_dtype = numpy.dtype(code.replace("i", "u") if is_unsigned else code), None
     if attributes:
         factors = [found[name] for name in PACKING if name in attributes and name not in unusable]
+        if stored.kind != "f" and not factors and not PACKING.keys() <= found.keys():
+            integer_dtype = dtype
         dtype = numpy.result_type(dtype, numpy.float32, *factors)
-    if stored.kind == "i" and _text(found, "_Unsigned") in ("true", "True"):
+    if is_unsigned:
         attributes["_Unsigned"] = ["true"]
-        dtype = numpy.dtype(dtype.str.replace("i", "u"))
     has_own = "_FillValue" in found and "_FillValue" not in unusable
     default_fill = None if has_own else DEFAULT_FILLS.get(code)
     prefilled = bool(default_fill) and not attributes and _uses_fill(dataset, default_fill)
     units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
-    return Encoding(attributes, units, dtype, default_fill, unusable, prefilled)
+    legends = tuple((name, _text(found, name)) for name in LEGENDS if name in found)
+    return Encoding(attributes, units, dtype, default_fill, unusable, prefilled, integer_dtype, legends)
 
 
 def find_columns(dataset: h5py.Dataset, found: dict[str, Any]) -> str:

@@ -6,15 +6,22 @@ A difference that is known to matter raises UsageError; one that may matter gets
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
+
+import numpy
 
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
-from mpitrain.data.hdf5_files import Layout
+from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, Layout
 from mpitrain.data.units import parse_units
 from mpitrain.errors import UsageError
 from mpitrain.utils.user_code import warn
 
 SEPARATE = "give each a dataset and transform of its own, and join them with ConcatDataset"
 UNKNOWN = f"if they differ in meaning, {SEPARATE}"
+TOO_LARGE = (
+    f"decodes more than {MAX_CACHE_NBYTES >> 20} MiB of chunks, which is very slow; rewrite the "
+    "file with chunks of a few whole samples"
+)
 MAX_NOTES = 20  # in one warning
 
 
@@ -23,8 +30,10 @@ class Comparison:
 
     def __init__(self, keys: Sequence[str], decode: bool | None) -> None:
         self._keys, self._decode = keys, decode
+        self.dtypes: dict[str, numpy.dtype[Any]] = {}  # of the keys to decode
         self._first: dict[tuple[str, str], tuple[object, str]] = {}  # by key and property
         self._notes: dict[object, str] = {}  # by topic, so that each is told once
+        self._told_of_gaps = False
 
     def add(self, files: dict[str, Layout]) -> None:
         """Compare files, by path, with each other and with all earlier ones."""
@@ -36,8 +45,14 @@ class Comparison:
                 self._check_type(key, path, layout, index)
             for index, text in enumerate(layout.conventions if self._decode is not False else ()):
                 self._notes.setdefault(index, f"{text}, or pass decode=False to accept this")
+            if layout.length and not layout.cacheable:
+                self._notes.setdefault(TOO_LARGE, f"reading one sample of {path!r} {TOO_LARGE}")
         if notes := list(self._notes.values())[told:]:
             warn("\n".join(notes[:MAX_NOTES]))
+        gaps = [text for layout in files.values() for text in layout.gaps]
+        if gaps and not self._told_of_gaps:
+            self._told_of_gaps = True
+            warn(gaps[0] + f" (the first of {len(gaps)} files with a warning)" * (len(gaps) > 1))
 
     def _differs(self, key: str, path: str, name: str, value: object, text: str) -> str:
         """Describe how the property `name` differs from its first value; '' if it does not."""
@@ -68,7 +83,13 @@ class Comparison:
                 raise UsageError(f"{key!r} has {found}; {SEPARATE}")
             if found := self._differs(key, path, "spelling", known or text, text):
                 self._notes.setdefault((key, text), f"{key!r} has {found}; {UNKNOWN}")
-        if not self._decode:
+        for name, text in encoding.legends:
+            if found := self._differs(key, path, name, text, repr(text)):
+                self._notes.setdefault((key, name), f"{name} of {key!r} is {found}; {UNKNOWN}")
+        if self._decode:
+            dtype = encoding.find_dtype([])
+            self.dtypes[key] = numpy.promote_types(self.dtypes.get(key, dtype), dtype)
+        else:
             text = encoding.describe()
             if found := self._differs(key, path, "packing", encoding.describe(MASKING), text):
                 raise UsageError(f"{key!r} has {found}; pass decode=True, or {SEPARATE}")

@@ -7,6 +7,7 @@ file, and frees its chunk caches, when the last reference to it is dropped.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import glob
 import math
@@ -35,6 +36,7 @@ MAX_OPEN_FILES = 128
 MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
 MAX_SPARE_CHUNKS = 4096  # in one cache, since tiny chunks cost more than their bytes
 MAX_ROWS = 256  # of one read, since selecting a list of rows takes quadratic time
+MIN_ROW_NBYTES = 64  # a shorter row takes as long to probe
 MAX_LISTED = 20  # entries of a file in an error message
 LZO_FILTER = "305"
 
@@ -69,14 +71,15 @@ class OpenFile(NamedTuple):
     cache_nbytes: int
 
 
-def open_file(path: str, keys: Sequence[str], cache_nbytes: int = 0) -> OpenFile:
+def open_file(path: str, keys: Sequence[str], cache_nbytes: int, whole: bool) -> OpenFile:
     """Open the datasets `keys` of a file; raise UsageError unless they hold samples.
 
-    Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it.
+    Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it. With
+    `whole`, the file is one sample: its Layout gives each dataset a first axis of length 1.
     """
     file = _open(path)
     try:
-        layout, caches = _inspect(file, keys, cache_nbytes)
+        layout, caches = _inspect(file, keys, cache_nbytes, whole)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
         return OpenFile(datasets, layout, sum(nbytes for _, nbytes in caches))
     except BaseException as error:
@@ -86,27 +89,45 @@ def open_file(path: str, keys: Sequence[str], cache_nbytes: int = 0) -> OpenFile
         raise
 
 
-def read(dataset: h5py.Dataset, shape: tuple[int, ...], rows: list[int]) -> Iterator[Any]:
+def read(
+    dataset: h5py.Dataset, shape: tuple[int, ...], rows: list[int], path: str
+) -> Iterator[Any]:
     """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated.
 
-    `shape` is the dataset's in the Layout, which may exceed the stored one.
+    `shape` is the dataset's in the Layout, which may exceed the stored one. Errors name `path`.
     """
-    is_short = shape != dataset.shape
+    whole = len(shape) > len(dataset.shape)
+    is_short = shape != (1,) * whole + dataset.shape
     # Only slices for chunks, where HDF5 would handle a list of rows element by element.
     takes_list = dataset.chunks is None and not dataset.is_virtual
     start = 0
     for stop in range(1, len(rows) + 1):
         step = rows[stop] - rows[stop - 1] if stop < len(rows) else 0
         if not (step == 1 or step and takes_list) or stop - start == MAX_ROWS:
-            piece = _read_piece(dataset, rows[start:stop])
+            piece = _read_piece(dataset, rows[start:stop], path, whole)
             yield netcdf.pad(piece, dataset, (stop - start, *shape[1:])) if is_short else piece
             start = stop
 
 
-def _read_piece(dataset: h5py.Dataset, rows: list[int]) -> Any:
+def probe(file: OpenFile, nbytes: int) -> Layout:
+    """Return the layout, with no `integer_dtype` if a key lacks a value in its first `nbytes`."""
+    encodings = list(file.layout.encodings)
+    for index, (dataset, shape) in enumerate(zip(file.datasets, file.layout.shapes, strict=True)):
+        if (encoding := encodings[index]) and encoding.integer_dtype is not None:
+            count = nbytes // max(math.prod(shape[1:]) * dataset.dtype.itemsize, MIN_ROW_NBYTES)
+            arrays = read(dataset, shape, list(range(min(count, shape[0]))), "")
+            with contextlib.suppress(OSError):  # damage is reported when its sample is read
+                if encoding.find_dtype(arrays).kind == "f":
+                    encodings[index] = encoding._replace(integer_dtype=None)
+    return file.layout._replace(encodings=tuple(encodings))
+
+
+def _read_piece(dataset: h5py.Dataset, rows: list[int], path: str, whole: bool = False) -> Any:
     """Return ascending `rows`; an OSError names the file, the rows and a missing filter."""
     start, stop = rows[0], rows[-1] + 1
     try:
+        if whole:
+            return dataset[...][None]
         return dataset[start:stop] if stop - start == len(rows) else dataset[rows]
     except OSError as error:
         cause = f"{error}; is the file damaged?"
@@ -120,6 +141,7 @@ def _read_piece(dataset: h5py.Dataset, rows: list[int]) -> Any:
             elif "hdf5plugin" in sys.modules:
                 cause = f"h5py and hdf5plugin lack the filter {missing[0]}; set HDF5_PLUGIN_PATH"
         where = f"{dataset.name.lstrip('/')}[{start}:{stop}] in {dataset.file.filename!r}"
+        where += f", read for {path!r}" * (path != dataset.file.filename)  # a copy or a link
         raise OSError(f"{where}: {cause}") from error
 
 
@@ -157,15 +179,15 @@ def _open_failure(path: str, error: OSError) -> str:
 
 
 def _inspect(
-    file: h5py.File, keys: Sequence[str], cache_nbytes: int
+    file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool
 ) -> tuple[Layout, list[tuple[int, int]]]:
     """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
     gaps = list(storage.check_closed(file))
-    datasets = [_find(file, key) for key in keys]
+    datasets = [_find(file, key, scalar_ok=whole) for key in keys]
     attributed = [(dataset, read_attributes(dataset)) for dataset in datasets]
     conventions = tuple(text for pair in attributed for text in check_convention(*pair))
     dimensions: dict[object, int] = {}
-    shapes = tuple(netcdf.find_shape(dataset, dimensions) for dataset in datasets)
+    shapes = tuple((1,) * whole + netcdf.find_shape(dataset, dimensions) for dataset in datasets)
     lengths = {key: shape[0] for key, shape in zip(keys, shapes, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
@@ -177,9 +199,9 @@ def _inspect(
     names = [_type_name(dataset.dtype) for dataset in datasets]
     layout = Layout(
         length=shapes[0][0],
-        chunk_length=largest.chunks[0] if largest.chunks else 1,
+        chunk_length=largest.chunks[0] if largest.chunks and not whole else 1,
         types=tuple(f"{name} {shape[1:]}" for name, shape in zip(names, shapes, strict=True)),
-        cacheable=all(math.prod(_chunks_of_sample(data)) <= MAX_CACHE_NBYTES for data in stored),
+        cacheable=whole or max(map(math.prod, map(_chunks_of_sample, stored))) <= MAX_CACHE_NBYTES,
         self_contained=not (linked or indirect) and file.mode == "r",
         encodings=tuple(find_encoding(*pair) for pair in attributed),
         gaps=tuple(gaps[:1]),
@@ -190,7 +212,7 @@ def _inspect(
     )
     if any(dataset.is_virtual for dataset in datasets):
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
-    return layout, [_cache_size(dataset, cache_nbytes) for dataset in stored]
+    return layout, [_cache_size(dataset, cache_nbytes, whole) for dataset in stored]
 
 
 def _find(file: h5py.File, key: str, scalar_ok: bool = False) -> h5py.Dataset:
@@ -200,11 +222,11 @@ def _find(file: h5py.File, key: str, scalar_ok: bool = False) -> h5py.Dataset:
     except (KeyError, OSError, RuntimeError, ValueError):
         raise _key_refusal(file, key) from None
     if not (found.shape or scalar_ok and found.size):
-        raise _refusal(file, f"{key!r} is a scalar, with no axis of samples")
+        raise _refusal(file, f"{key!r} is a scalar or null; a scalar needs sample_per_file=True")
     if "unsupported " in (name := _stored_type_name(found)):
         raise _refusal(file, f"{key!r} must be converted to another type: it is {name}")
     if _missing_filters(found) and len(found):
-        _read_piece(found, [0])  # may succeed: a writer skips an optional filter that it lacks
+        _read_piece(found, [0], file.filename)  # may succeed: writers can skip an optional filter
     return found
 
 
@@ -316,17 +338,17 @@ def _chunks_of_sample(dataset: h5py.Dataset) -> tuple[int, int]:
     return count, math.prod(chunks) * itemsize
 
 
-def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int) -> tuple[int, int]:
+def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int, whole: bool) -> tuple[int, int]:
     """Return the hash slots and bytes of a cache that holds at least one sample's chunks."""
     count, chunk_nbytes = _chunks_of_sample(dataset)
     if not count:
         return 1, 0
-    if count * chunk_nbytes > MAX_CACHE_NBYTES:
+    if whole or count * chunk_nbytes > MAX_CACHE_NBYTES:
         return 1, chunk_nbytes  # HDF5 needs this much to decode a chunk anyway
     # Twice the count covers compound types, whose chunks can be larger than numpy's itemsize says.
     count *= 2 if dataset.dtype.names else 1
-    whole = count * -(-len(dataset) // dataset.chunks[0])
-    count = max(count, min(wanted_nbytes // chunk_nbytes, whole, MAX_SPARE_CHUNKS))
+    total = count * -(-len(dataset) // dataset.chunks[0])
+    count = max(count, min(wanted_nbytes // chunk_nbytes, total, MAX_SPARE_CHUNKS))
     # HDF5's hash rounds the number of chunks along each axis up to a power of two.
     return (count << dataset.ndim) + 1, count * chunk_nbytes
 

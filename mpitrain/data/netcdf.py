@@ -37,7 +37,8 @@ def find_shape(dataset: h5py.Dataset, lengths: dict[object, int]) -> tuple[int, 
     """Return the shape of any dataset. `lengths` caches the dimensions of its file."""
     shape = list(dataset.shape)
     for axis in (axis for axis, limit in enumerate(dataset.maxshape) if limit is None):
-        with contextlib.suppress(KeyError, RuntimeError, ValueError):  # no scale, or a deleted one
+        # An axis may have no scale, and copying or deleting with h5py leaves broken references.
+        with contextlib.suppress(AttributeError, LookupError, OSError, RuntimeError, ValueError):
             is_own = axis == 0 and dataset.is_scale
             scale = dataset.id if is_own else h5py.h5ds.iterate(dataset.id, axis, lambda id: id)
             if scale and is_netcdf(scale):

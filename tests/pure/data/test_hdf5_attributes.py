@@ -199,8 +199,8 @@ def test_packing_that_changes_later_is_refused(tmp_path):
 
 def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
     dataset = mt.HDF5Dataset(write(tmp_path / "a", [7], scale_factor=2), "x", decode=False)
-    for name in "_wants_raw", "_decoded_dtypes", "_comparison":
-        vars(dataset).pop(name, None)
+    del dataset._wants_raw, dataset._decoded_dtypes, dataset._comparison
+    del dataset._sample_per_file, dataset._row_offsets, dataset._row_starts
     dataset._layouts = [Layout(*dataset._layouts[0][:5])]
     assert pickle.loads(pickle.dumps(dataset))[0] == 7
 
@@ -300,3 +300,27 @@ def test_opaque_tags_must_agree(tmp_path):
             h5py.h5d.create(file.id, b"x", kind, h5py.h5s.create_simple((1,)))
     with pytest.raises(UsageError, match="opaque tag of 'x' is b'jpeg' in .* but b'png'"):
         read(tmp_path / "*")
+
+
+def test_integers_stay_integers_while_none_is_missing(tmp_path):
+    path = write(tmp_path / "a", [2**62 + 1], "i8", _FillValue=-100, valid_min=0)
+    assert read(path, decode=True).tolist() == [2**62 + 1]
+    paths = [path, write(tmp_path / "b", [3, -1], _FillValue=-1)]
+    dataset = mt.HDF5Dataset(paths, "x", decode=True)
+    assert {label.dtype for label in dataset} == {torch.float64} and dataset[2].isnan()
+
+
+def test_a_missing_integer_that_is_found_late_makes_its_whole_batch_float(tmp_path, monkeypatch):
+    monkeypatch.setattr("mpitrain.data.hdf5.PROBE_NBYTES", 0)
+    paths = [write(tmp_path / f"{n}", [label], _FillValue=-1) for n, label in enumerate([3, -1])]
+    dataset = mt.HDF5Dataset(paths, "x", decode=True)
+    with pytest.warns(UserWarning, match="'x' is float32 in a batch with missing values"):
+        present, missing = dataset.__getitems__([0, 1])
+    assert present == 3 and present.dtype == torch.float32 and missing.isnan()
+    assert dataset[0].dtype == torch.int16
+
+
+def test_different_calendars_get_a_warning(tmp_path):
+    paths = [write(tmp_path / name, [7], calendar=name) for name in ("noleap", "360_day")]
+    with pytest.warns(UserWarning, match="calendar of 'x' is 'noleap' in .* but '360_day'"):
+        read(paths)
