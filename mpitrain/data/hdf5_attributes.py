@@ -123,7 +123,9 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
     prefilled = bool(default_fill) and not attributes and _uses_fill(dataset, default_fill)
     units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
     legends = tuple((name, _text(found, name)) for name in LEGENDS if name in found)
-    return Encoding(attributes, units, dtype, default_fill, unusable, prefilled, integer_dtype, legends)
+    return Encoding(
+        attributes, units, dtype, default_fill, unusable, prefilled, integer_dtype, legends
+    )
 
 
 def find_columns(dataset: h5py.Dataset, found: dict[str, Any]) -> str:
