@@ -4,6 +4,8 @@ from typing import Any
 
 import torch
 
+from mpitrain.errors import UsageError
+
 
 class NoneCompressor:
     """Sends tensors unchanged."""
@@ -34,3 +36,14 @@ class Compression:
 
     none = NoneCompressor
     fp16 = FP16Compressor
+
+
+def check_compression(compression: Any) -> None:
+    """Refuse mpitrain's compressors: they need their own exchange, and state per parameter."""
+    if not (hasattr(compression, "compress") and hasattr(compression, "decompress")):
+        raise UsageError(
+            f"compression={compression!r} lacks compress or decompress: pass hvd.Compression.none "
+            "or .fp16. To compress gradients with mpitrain's methods, replace "
+            "hvd.DistributedOptimizer by mpitrain.DistributedOptimizer(optimizer, model, "
+            "compressor=...), and remove synchronize() and skip_synchronize(); see docs/horovod.md"
+        )

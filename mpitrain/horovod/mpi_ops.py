@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.errors import UsageError
-from mpitrain.horovod.compression import Compression
+from mpitrain.horovod.compression import Compression, check_compression
 from mpitrain.horovod.negotiation import OPS, Handle, Request
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
@@ -349,6 +349,7 @@ def _differentiable(
     compression: Any = Compression.none,
 ) -> list[Tensor]:
     """Apply `forward` to the compressed tensors, with `backward` as its derivative."""
+    check_compression(compression)
     compressed = [compression.compress(x) for x in tensors]
     inputs = [x for x, _ in compressed]
     tracked = torch.is_grad_enabled() and any(x.requires_grad for x in inputs)

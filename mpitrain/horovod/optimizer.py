@@ -10,7 +10,7 @@ import torch
 from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import Compression
+from mpitrain.horovod.compression import Compression, check_compression
 from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
@@ -42,6 +42,7 @@ def DistributedOptimizer(
         gradient_predivide_factor: the part of an average's division that precedes the sum.
         num_groups: ignored, as is `groups`: gradients are always fused.
     """
+    check_compression(compression)
     if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")
     if (factor := gradient_predivide_factor) != 1.0 and op != mpi_ops.Average:

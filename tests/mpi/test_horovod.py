@@ -214,6 +214,37 @@ def loss_of(model, step, rank):
     return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
+@pytest.mark.parametrize("compression", [mpitrain.Int8(), mpitrain.TopK(0.1), "fp16", None])
+def test_our_compressors_are_refused_with_the_port(compression, size):
+    for function, argument in [
+        (hvd.DistributedOptimizer, torch.optim.SGD(net().parameters())),
+        (hvd.allreduce, torch.ones(size)),
+        (hvd.reducescatter, torch.ones(size)),
+    ]:
+        with pytest.raises(UsageError, match="compression=.* mpitrain.DistributedOptimizer"):
+            function(argument, compression=compression)
+
+
+def test_the_port_to_our_optimizer_compresses_among_horovods_calls(rank, size):
+    model = torch.nn.Linear(128, 128, bias=False)
+    torch.nn.init.constant_(model.weight, rank)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = mpitrain.DistributedOptimizer(optimizer, model, compressor="int8")
+    hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    x = torch.full((128,), rank + 1.0)  # equal elements, which int8 encodes without loss
+    for _ in range(3):
+        optimizer.zero_grad()
+        with optimizer.no_sync():
+            model(x).sum().backward()
+        model(x).sum().backward()
+        torch.testing.assert_close(model.weight.grad[0], 2 * hvd.allreduce(x))
+        optimizer.step()
+    torch.testing.assert_close(model.weight, torch.full((128, 128), -3.0 * (size + 1)))
+    assert optimizer.traffic.sent <= optimizer.traffic.dense / 3
+    optimizer.close()
+
+
 @pytest.mark.parametrize(
     "options, tolerance",
     [
