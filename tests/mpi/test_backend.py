@@ -360,6 +360,17 @@ def test_a_group_may_have_more_time_than_all_ranks_have(rank, monkeypatch):
         call(group=part)
 
 
+@pytest.mark.long
+def test_a_groups_timeout_can_be_raised_later(rank):
+    part = dist.new_group(timeout=timedelta(seconds=0.2))
+    if hasattr(dist, "set_timeout"):  # from torch 2.14 on
+        dist.set_timeout(timedelta(seconds=60), part)
+    else:
+        part.set_timeout(timedelta(seconds=60))
+    time.sleep(1 if rank == 0 else 0)
+    dist.all_reduce(torch.ones(1), group=part)
+
+
 def test_a_message_that_nobody_waits_for_has_no_deadline(rank, size):
     engine, x = dist.group.WORLD.rank_set.comm._engine, torch.zeros(1)
     work = dist.irecv(x, (rank - 1) % size)
