@@ -36,7 +36,7 @@ endif
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
 	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test \
-	recipes figures coverage test-beds
+	recipes figures coverage test-beds test-newest
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -56,10 +56,11 @@ coverage: $(INSTALLED) recipes $(VENV)/.coverage  ## branch coverage of the quic
 	@COVERAGE_PROCESS_START=$(CURDIR)/setup.cfg $(BIN)/python tests/run.py coverage; code=$$?; \
 		$(BIN)/coverage combine --quiet && $(BIN)/coverage report $(ARGS) && exit $$code
 
-test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest: $(INSTALLED)
+test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest test-newest: $(INSTALLED)
 	@$(BIN)/python tests/run.py $(@:test-%=%) $(ARGS)
 test-2 test-3 test-4 test-5:  ## the multi-rank tests on so many ranks; ARGS="-- -k name"
 test-lowest:  ## training, checkpoints and the Trainers with the lowest versions of setup.cfg; 7 GB
+test-newest:  ## the same, and more of the backend and FSDP2, with the newest versions; 7 GB
 test-pure:  ## the tests that need no MPI
 test-system:  ## the tests of the commands, which start their own ranks
 test-cuda:  ## the tests that need a GPU, on 2 ranks; TORCH_ARGS must have given a torch for CUDA
@@ -131,7 +132,8 @@ help:  ## this list
 		awk -F '\t' '{printf "%-28s %s\n", $$1, $$2}'
 
 clean:  ## remove the environments and what was built
-	rm -rf .venv .venv-openmpi .venv-cuda .venv-docs .venv-lowest build mpitrain.egg-info mpitrain/_native/*.so
+	rm -rf .venv .venv-openmpi .venv-cuda .venv-docs .venv-lowest .venv-newest \
+		build mpitrain.egg-info mpitrain/_native/*.so
 
 # Stamps: a step runs again only when what it depends on has changed.
 $(VENV)/.created .venv-docs/.created:

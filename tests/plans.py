@@ -59,7 +59,7 @@ COMMANDS = {
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
     "check": Command(1500, 0, "make --keep-going check docs"),
     "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
-    "lowest": Command(2400, 4, "tests/lowest_versions.sh"),
+    **{end: Command(3600, 4, f"tests/versions.sh {end}") for end in ("lowest", "newest")},
 }
 
 
@@ -194,7 +194,7 @@ PARTS = {  # of `make test-all`
         )
     ],
     "all-versions": [
-        Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest"]), ranks=1)
+        Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest", "newest"]), ranks=1)
     ],
     "all-faults": [Stage(Suite("torture"))],
 }

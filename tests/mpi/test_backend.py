@@ -289,6 +289,9 @@ def test_a_subgroup_is_made_by_its_members_alone(rank, size):
             assert x.item() == size + 1
             dist.destroy_process_group(part)
     dist.barrier()
+    if rank not in ends:  # torch 2.16 counts these groups, and a later one of gloo needs one count
+        for _ in range(3):
+            dist.destroy_process_group(dist.new_group([rank], use_local_synchronization=True))
 
 
 def test_overlapping_subgroups(rank, size):

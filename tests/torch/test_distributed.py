@@ -87,7 +87,7 @@ class Ours(type):
 class Gloo(metaclass=Ours):
     """Our group under the name of gloo."""
 
-    def __new__(cls, store, rank, size, timeout):
+    def __new__(cls, store, rank, size, timeout, **_):
         ranks = arguments_of("_new_process_group_helper")["global_ranks_in_group"]
         group = registration._create_group("gloo", list(ranks), timeout)
         group.options = types.SimpleNamespace()
