@@ -441,7 +441,8 @@ class MPITrainStrategy(DDPStrategy):
             self._newest = self.broadcast(last_checkpoint(trainer) if searches else None)
             return self._newest or path
         if path == "last":
-            return self.broadcast(loading.find_last(trainer, weights_only) if searches else None)
+            found = loading.find_last(trainer, weights_only, STOPPED) if searches else None
+            return self.broadcast(found)
         if searches and (newest := find_newest(root)) not in (None, str(named)):
             rank_zero_warn(
                 f"ckpt_path={str(named)!r} overrides resume=True: leave it out to continue from "

@@ -7,6 +7,7 @@ import os
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path, PosixPath, PurePosixPath
 from typing import Any
 
@@ -38,9 +39,10 @@ class Launcher(_SubprocessScriptLauncher):
         return super().launch(run, trainer=trainer)
 
 
-def find_last(trainer: Any, weights_only: bool | None) -> str:
+def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
     """Resolve `ckpt_path="last"`, or return "last" if Lightning's own choice stands.
 
+    It does unless the run has a file whose name begins with `stopped`.
     Lightning tells runs apart by the directory of `ModelCheckpoint`, so they may share a root.
     """
     root = trainer.default_root_dir
@@ -49,6 +51,7 @@ def find_last(trainer: Any, weights_only: bool | None) -> str:
     def is_inside(path: str) -> bool:
         return not folders or any(map(Path(path).resolve().is_relative_to, folders))
 
+    @cache
     def is_of_this_run(path: str) -> bool:
         if is_inside(path) or Path(path).parent != Path(root):
             return is_inside(path)
@@ -61,6 +64,8 @@ def find_last(trainer: Any, weights_only: bool | None) -> str:
             )
         return found
 
+    if not find_newest(root, lambda x: Path(x).name.startswith(stopped) and is_of_this_run(x)):
+        return "last"
     ours = find_newest(root, is_of_this_run)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that there is none

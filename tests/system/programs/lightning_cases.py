@@ -660,6 +660,8 @@ def last_in_shared_root():
     def by_version(fold, module):
         return fit_last("shared", module, {"save_last": True}, logger=CSVLogger(out, version=fold))
 
+    for _ in range(2):  # a sweep that was never stopped
+        assert fit_last("sweep", Module(), {}, logger=True, max_steps=1).ckpt_path is None
     for start in by_dirpath, by_version:
         stopped = last_checkpoint(start(0, Module(signal_at=0)))
         with warns("skips .*stopped-step"):
