@@ -29,9 +29,9 @@ on_ranks() {
 }
 on_ranks 2 tests/mpi/test_{verbs,optimizer,checkpoint,backend}.py -m "not long"
 if [ "$1" = lowest ]; then
-    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes}.py -m "not gloo_mesh"
+    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py -m "not gloo_mesh"
 else
-    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes}.py
+    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py
     on_ranks 3 tests/mpi/test_backend*.py tests/torch
     "$python" -m pytest -q -o faulthandler_timeout=600 -m "not rare" \
         tests/system/test_{backend_choice,torch_distributed,hsdp,transformers_hsdp}.py

@@ -195,7 +195,7 @@ def state_of(name, part):
     """Return part.state_dict(), or a UsageError that says what was expected."""
     if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
         raise UsageError(f"{name}={type(part).__name__}: it has no state_dict and load_state_dict; "
-                         "put plain values into extra")
+                         "put plain values into extra, and several schedulers into a list")
     return part.state_dict()
 
 

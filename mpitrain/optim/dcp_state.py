@@ -14,9 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.utils.dtensors import is_dtensor
-from mpitrain.utils.torch_compat import to_cpu, tree_map
+from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, to_cpu
 from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
@@ -39,17 +40,21 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
     others = {key: x for key, x in tensors.items() if key not in template and not is_dtensor(x)}
     entries = {key: state[key] for key in ("rounds", "replica", "per_shard") if key in state}
     record = {"keys": list(tensors), "tensors": to_cpu(others), "entries": entries | more}
-    # async_save cannot copy a DTensor that starts in the middle of a buffer.
-    kept = tree_map(
-        lambda x: x.clone() if is_dtensor(x) and x.storage_offset() else x, state["kept"]
-    )
+    kept: StateDict = {kind: {} for kind in state["kept"]}
+    for (kind, key), tensor in tensors.items():
+        if is_dtensor(tensor) and tensor.storage_offset():  # async_save could not copy it
+            tensor = tensor.clone()
+        if (kind, key) not in others or key == STEPS_KEY:
+            kept[kind][_unwrapped(key)] = tensor
     for (kind, key), param in template.items():
         if (kind, key) not in tensors:
             device = param.device if is_dtensor(param) else "cpu"
             zeros = torch.zeros_like(param, dtype=wide_dtype(param), device=device)
-            kept.setdefault(kind, {})[key] = zeros.contiguous()
-    names = [*state["names"], (record,)]
-    return {"names": names, "owner": state["owner"], "rounds": state["rounds"], "kept": kept}
+            kept.setdefault(kind, {})[_unwrapped(key)] = zeros.contiguous()
+    names, rounds = [*state["names"], (record,)], dict(state["rounds"])
+    if "way" in rounds:  # these keys exist only within a round
+        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in ("age", "anchors")}
+    return {"names": names, "owner": state["owner"], "rounds": rounds, "kept": kept}
 
 
 def unpack(state: StateDict, warns: bool) -> StateDict:
@@ -57,12 +62,13 @@ def unpack(state: StateDict, warns: bool) -> StateDict:
     if not state["names"] or isinstance(state["names"][-1], str):
         return state
     *names, (record,) = state["names"]
-    tensors = record["tensors"] | _tensors(state)
+    tensors = _tensors(state)
     kept: StateDict = {}
     lost = {}
     for kind, key in record["keys"]:
-        if (kind, key) in tensors:
-            kept.setdefault(kind, {})[key] = tensors[kind, key]
+        tensor = record["tensors"].get((kind, key), tensors.get((kind, _unwrapped(key))))
+        if tensor is not None:
+            kept.setdefault(kind, {})[key] = tensor
         else:
             lost[kind] = f"{kind!r} of {key!r}"
     if lost and warns:
@@ -99,6 +105,11 @@ def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
             f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
         )
     return {**state, "kept": {}, "owner": None, "shard": place}
+
+
+def _unwrapped(key: str) -> str:
+    """Return a key that does not depend on torch.compile or activation checkpointing."""
+    return key.replace("_orig_mod.", "").replace(RECOMPUTED_PREFIX, "")
 
 
 def _tensors(state: StateDict) -> dict[tuple[str, str], Tensor]:

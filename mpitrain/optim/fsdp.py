@@ -24,7 +24,9 @@ from mpitrain.optim.registered import Parameters, RegisteredMethod
 from mpitrain.optim.strategy import Strategy
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
+from mpitrain.utils.optimizer_list import OptimizerList, state_holders
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX
+from mpitrain.utils.user_code import warn
 
 
 class FSDPState(RegisteredMethod):
@@ -61,6 +63,8 @@ class FSDPState(RegisteredMethod):
         _check_managed(self._dtensors, {id(param) for unit in units for param in unit.params})
         self._mesh = mesh = units[0].mesh
         group = _replica_group(mesh, replicas)
+        if mesh.ndim == 2 and group.size() > 1 and self._options["synchronizer"] is not None:
+            _check_local_step(self._optimizer)
         self._shard_comm = comm_of(mesh.get_group(mesh.ndim - 1))
         self._place = [self._shard_comm.rank, self._shard_comm.size]
         self._compare_options(self._shard_comm)
@@ -218,6 +222,22 @@ def _replica_group(mesh: Any, replicas: Any) -> Any:
         "replicas, so either shard on a 2-D (replicate, shard) mesh and leave out replicas, or "
         "with a 1-D mesh pass the process group of the ranks that hold the same shard"
     )
+
+
+def _check_local_step(optimizer: Any) -> None:
+    """DTensor takes the replicas for equal, and may divide a matrix product between them."""
+    for each in state_holders(optimizer):
+        is_muon = isinstance(each, getattr(torch.optim, "Muon", ()))  # since torch 2.9
+        text = (
+            "on a 2-D mesh, an optimizer that multiplies matrices mixes the replicas in local "
+            f"steps, and {type(each).__name__} {'does' if is_muon else 'may do'} that: use "
+            "fully_shard(module, mesh=mesh['shard']) and replicas=mesh.get_group('replicate')"
+        )
+        if is_muon and isinstance(optimizer, OptimizerList):  # a single one was always accepted
+            raise UsageError(text)
+        is_known = type(each).step.__module__.startswith(("torch.optim.", "mpitrain."))
+        if (is_muon or not is_known) and dist.get_rank() == 0:
+            warn(text)
 
 
 def _check_supported(compressor: Any, synchronizer: Any) -> None:

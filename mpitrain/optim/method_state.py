@@ -31,6 +31,7 @@ from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
 from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
 
@@ -156,8 +157,8 @@ class MethodState:
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
     def _replicas_differ(self) -> bool:
-        has_moments = self._rounds.local and any(self._optimizer.state.values())
-        return has_moments or not self._rounds.level
+        holders = state_holders(self._optimizer) if self._rounds.local else ()
+        return any(any(each.state.values()) for each in holders) or not self._rounds.level
 
     def pack(self, state: dict[str, Any], **more: Any) -> dict[str, Any]:
         """Return the result of `state_dict` in the form that `dcp_state` describes."""

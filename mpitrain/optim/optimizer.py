@@ -501,9 +501,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if extra := state_dict.get("mpitrain"):
             inner, strategy = state_dict.get("state", {}), self._parts.strategy
             # A copy on the host would double the size of a file of torch.save.
-            more = {"inner": None if inner and strategy.on_device else inner}
+            more = {
+                "inner": None if inner and strategy.on_device else inner,
+                "plan": extra.pop("plan"),
+            }
             extra["method"] = strategy.state.pack(extra["method"], **more)
-            extra["plan"]["buckets"] = tuple(extra["plan"]["buckets"])
             if not inner:
                 extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
         return state_dict
@@ -537,7 +539,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parts.update.load_state_dict(plain)
         keys = (key for group in plain.get("param_groups", ()) for key in group["params"])
         if extra is not None:
-            self.resume_plan(extra["plan"])
+            self.resume_plan(extra.get("plan", method.get("plan")))
             parts.strategy.state.load_state_dict(method)
         elif parts.strategy.stateful and isinstance(next(keys, 0), str):  # torch's own are numbers
             warn(f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}")

@@ -12,7 +12,7 @@ from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
-from mpitrain.utils.optimizer_list import members_of, parameters_of
+from mpitrain.utils.optimizer_list import parameters_of, state_holders
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
@@ -23,7 +23,7 @@ def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
     State that some ranks lack, or that has no mean (lists, integer tables), is copied from the
     first rank that has it. Collective.
     """
-    return sum(_average_state(member, comm) for member in members_of(optimizer))
+    return sum(_average_state(member, comm) for member in state_holders(optimizer))
 
 
 def _average_state(optimizer: Optimizer, comm: Comm) -> int:

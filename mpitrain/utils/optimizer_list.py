@@ -1,8 +1,10 @@
 """Presents the optimizers of one model, such as Muon and AdamW, as a single one."""
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, ValuesView
 from typing import Any
+
+LISTS = list, tuple, dict, ValuesView
 
 
 class OptimizerList:
@@ -24,9 +26,18 @@ def members_of(optimizer: Any) -> list[Any]:
     """Return the optimizers in a list, tuple, dict or `OptimizerList`, or else [optimizer]."""
     if isinstance(optimizer, OptimizerList):
         return optimizer.members
-    if hasattr(optimizer, "param_groups") or not isinstance(optimizer, list | tuple | dict):
+    if hasattr(optimizer, "param_groups") or not isinstance(optimizer, LISTS):
         return [optimizer]
     return list(optimizer.values() if isinstance(optimizer, dict) else optimizer)
+
+
+def state_holders(optimizer: Any) -> list[Any]:
+    """Return `members_of`, with a container such as torchtitan's replaced by its `optimizers`."""
+    holders = []
+    for member in members_of(optimizer):
+        inner = members_of(getattr(member, "optimizers", None) or member)
+        holders += inner if all(hasattr(each, "param_groups") for each in inner) else [member]
+    return holders
 
 
 def parameters_of(optimizer: Any) -> list[Any]:

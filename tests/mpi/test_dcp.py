@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -54,6 +55,8 @@ class Run:
         torch.manual_seed(0)
         self.entry, self.group = entry, options.pop("group", None)
         self.model = nn.Sequential(nn.Linear(9, 257), nn.Tanh(), nn.Linear(257, 1))
+        if options.pop("recompute", False):
+            self.model[0] = checkpoint_wrapper(self.model[0])
         if entry == "fsdp":  # the last layer has an empty shard
             shards = shards or 2 - dist.get_world_size() % 2
             shape = dist.get_world_size() // shards, shards
@@ -170,6 +173,21 @@ def test_a_state_without_its_tensors_is_reported(comm, folder, method, lost):
         new.load_state_dict(state)
 
 
+def test_a_method_rolls_back_to_a_state_with_fewer_tensors(folder):
+    run = Run("ddp", LOW_RANK, DILOCO, kind=torch.optim.SGD)
+    dcp.save(run.parts(direct=True), checkpoint_id=folder)
+    expected = run.train(4).weights()
+    dcp.load(run.train(1).parts(direct=True), checkpoint_id=folder)
+    assert run.train(4).weights() == expected
+
+
+def test_activation_checkpointing_may_be_turned_on(folder):
+    first, second = Run("ddp", None, DILOCO).train(2), Run("ddp", None, DILOCO, recompute=True)
+    dcp.save(first.parts(), checkpoint_id=folder)
+    dcp.load(second.parts(), checkpoint_id=folder)
+    assert second.train(2, 4).weights() == first.train(2, 4).weights()
+
+
 def test_get_state_dict_of_a_distributed_optimizer_is_reported(comm):
     run = Run("optimizer", None, DILOCO).train(2)
     with warned(comm, "get_state_dict() drops"):
@@ -248,10 +266,18 @@ def test_each_rank_can_still_save_its_own_state_within_a_round(entry):
     assert second.train(3, 6).weights() == first.train(3, 6).weights()
 
 
-def test_a_checkpoint_of_f4c27bb_gives_its_momentum(comm):
+@pytest.mark.parametrize("partial", [False, True])
+def test_a_checkpoint_of_f4c27bb_gives_its_momentum(comm, partial):
     """It was saved on one rank, after two steps of SGD(lr=1) with a gradient of ones."""
-    model = DistributedDataParallel(nn.Linear(2, 1, bias=False))
-    method = mt.register_synchronizer(model, torch.optim.SGD(model.parameters(), 1), DILOCO)
+    model = nn.Linear(2, 1, bias=False)
+    if partial:  # its state is missing
+        model.added = nn.Linear(32, 32)
+    model, planner = (
+        DistributedDataParallel(model),
+        dcp.DefaultLoadPlanner(allow_partial_load=partial),
+    )
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    method = mt.register_synchronizer(model, optimizer, DILOCO, compressor="top_k")
     with warned(comm, None):
-        dcp.load({"method": method}, checkpoint_id=GOLDEN)
+        dcp.load({"method": method}, checkpoint_id=GOLDEN, planner=planner)
     assert method.state_dict()["kept"]["outer momentum"]["weight"].tolist() == [[-2, -2]]

@@ -203,6 +203,55 @@ def test_a_dict_with_an_optimizer_per_parameter_resumes(comm, shared_path, entry
     assert_close(weights(model), weights(alone))
 
 
+def test_the_moments_inside_a_container_are_averaged_for_a_save(comm):
+    class Container(torch.optim.Optimizer):
+        def step(self):
+            for optimizer in self.optimizers:
+                optimizer.step()
+
+    container = Container((model := network("ddp")).parameters(), {})
+    container.optimizers = pair(model)
+    method = mt.register_synchronizer(model, container, DILOCO)
+    train(model, [container], range(2))
+    momentum = container.optimizers[0].state[model.module[0].weight]["momentum_buffer"]
+    mean = comm.all_gather(momentum).mean(0)
+    method.full_state_dict()
+    assert_close(momentum, mean)
+
+
+@pytest.mark.fsdp
+@pytest.mark.four_ranks
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch 2.8 has no Muon")
+def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, recwarn):
+    class Unknown(SGD):
+        def step(self):
+            pass
+
+    def build(mesh, kind=torch.optim.Muon, **options):
+        torch.manual_seed(0)
+        model = fully_shard(nn.Linear(64, 256), mesh=mesh)
+        optimizers = [kind([model.weight], 0.02), AdamW([model.bias])]
+        return model, optimizers, mt.register_synchronizer(model, optimizers, DILOCO, **options)
+
+    mesh, results = next(network("fsdp").parameters()).device_mesh, []
+    with pytest.raises(UsageError, match="Muon does that: use fully_shard"):
+        build(mesh)
+    build(mesh, Unknown)
+    assert any("Unknown may do" in str(each.message) for each in recwarn) == (comm.rank == 0)
+    for seed in 1, 2:  # the first replica's data stays the same
+        model, optimizers, method = build(mesh["shard"], replicas=mesh.get_group("replicate"))
+        torch.manual_seed(seed * mesh.get_local_rank("replicate"))
+        model(torch.randn(64, 64)).square().mean().backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        results.append(weights(model)[0].clone())
+    assert torch.equal(*results) == (mesh.get_local_rank("replicate") == 0)
+    with mt.Checkpoints(shared_path) as checkpoints:
+        checkpoints.save(1, model, optimizers, state={"method": method})
+        assert checkpoints.load(model, optimizers, state={"method": method}) == 1
+
+
 def test_mistakes_are_refused(shared_path):
     optimizers = pair(model := network("ddp"))
     for wrong, text in (

@@ -239,7 +239,7 @@ def test_a_checkpoint_resumes_exactly_and_on_other_ranks(optimizer, synchronizer
 
     def keep(step, net, opt):
         if step == 4:
-            own = opt.state[net[0].weight]["exp_avg"].clone(), opt.state_dict()["mpitrain"]
+            own = opt.state[net[0].weight]["exp_avg"].clone(), opt.communication_state()["plan"]
             kept[opt.comm.rank] = copy.deepcopy(own), copy.deepcopy(saved(net, opt))
 
     whole = trained(3, 8, between=keep, **options)
@@ -247,7 +247,7 @@ def test_a_checkpoint_resumes_exactly_and_on_other_ranks(optimizer, synchronizer
     assert torch.equal(whole[0][0], trained(3, 3, first=5, state=state, **options)[0][0])
     torch.testing.assert_close(state["optimizer"]["state"][0]["exp_avg"], sum(momenta) / 3)
     (_, opt, _), _ = trained(2, 0, state=state, **options)
-    residuals = opt.state_dict()["mpitrain"]["method"]["kept"]["codec residuals"]
+    residuals = opt.communication_state()["plan"]["method"]["kept"]["codec residuals"]
     if optimizer is ADAMW:
         mean = sum(extra["method"]["kept"]["codec residuals"]["0.weight"] for extra in extras) / 3
         assert mean.any() and torch.allclose(residuals["0.weight"], mean)

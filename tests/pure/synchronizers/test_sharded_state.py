@@ -175,7 +175,9 @@ def test_an_error_in_an_exchange_leaves_the_model_and_anchors_of_the_last_round(
         with pytest.raises(TimeoutError):
             train(net, opt, range(2, 4))
         del opt._parts.strategy.rounds._method._outer.wait
-        anchors = copy.deepcopy(opt.state_dict()["mpitrain"]["method"]["rounds"]["way"]["anchors"])
+        anchors = copy.deepcopy(
+            opt.communication_state()["plan"]["method"]["rounds"]["way"]["anchors"]
+        )
         assert_close((values(net), values(torch.nn.ParameterList(anchors.values()))), (last, last))
         opt.synchronize()  # an outer step without deltas
         return values(net)
