@@ -42,7 +42,7 @@ def test_every_public_name_and_whatever_a_guide_imports_has_an_entry():
     imports = re.findall(r"from (mpitrain\.[\w.]+) import (\w+(?:, \w+)*)", guides)
     names = {f"{module}.{name}" for module, names in imports for name in names.split(", ")}
     names |= {f"mpitrain.{name}" for name in mt.__all__ if name != "__version__"}
-    assert {"mpitrain.lightning.last_checkpoint"} < names <= set(ENTRIES)
+    assert {"mpitrain.lightning.MPITrainStrategy"} < names <= set(ENTRIES)
 
 
 @pytest.mark.parametrize("entry", IMPORTED)
