@@ -224,9 +224,10 @@ class RegisteredMethod:
 
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
-        has_gradients = self._awaits_step or any([*args[1:], *kwargs.values()])  # or a closure
-        has_rate = has_gradients or any(group.get("lr", 1) for group in optimizer.param_groups)
-        if has_rate or not all_cleared(parameters_of(optimizer)):
+        has_closure = any(x is not None for x in (*args[1:], *kwargs.values()))
+        rates = (group.get("lr", 1) for group in optimizer.param_groups)
+        is_real = self._awaits_step or has_closure or any(rates)
+        if is_real or not all_cleared(parameters_of(optimizer)):
             self._begin_step(args, kwargs)
 
     def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

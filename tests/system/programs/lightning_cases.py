@@ -649,6 +649,7 @@ def last():
     check_stops(lambda module: fit_last("last link", module, {"save_last": "link"}))
     check_stops(lambda module: fit_last("last versions", module, {}, logger=True))
     check_stops(lambda module: fit_last("last no saver", module, None))
+    fit_last("last fixed", Module(signal_at=2 * STEPS * ACCUMULATE), fixed, max_epochs=3)
     fit_last("last fixed", Module(), fixed, method=None, max_epochs=3)  # plain Lightning continues
     assert not fit_last("last fixed", Module(), fixed, max_epochs=3).lightning_module.seen
 
