@@ -6,9 +6,10 @@ import contextlib
 import glob
 import operator
 import os
+import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, pairwise
 from typing import Any
 from zlib import crc32
 
@@ -122,6 +123,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
         self._row_starts = [0, *accumulate(length for length, _ in rows)]
         self.chunks = _count_windows(rows, span, across_files)
+        if span > 1 and across_files and self.paths == sorted(self.paths):
+            _check_order(self.paths)
         self._starts = [0, *accumulate(count for count, _ in self.chunks)]
         self._copies: list[staging.Copy | None] = [None] * len(checked)
         if directory is not None:
@@ -281,6 +284,13 @@ def _parse_window(window: Iterable[int]) -> tuple[tuple[int, ...], int]:
             low, high = min(0, *offsets), max(0, *offsets)
             return tuple(offset - low for offset in offsets), high - low + 1
     raise UsageError(f"window={window!r:.80}: give offsets of rows, such as (0, 6) or range(4)")
+
+
+def _check_order(paths: list[str]) -> None:
+    """Warn if sorting by name put 10.nc before 2.nc. Digits after a decimal point sort well."""
+    key = {path: re.sub(r"(?<!\d)(?<!\d\.)\d+", lambda n: n[0].zfill(20), path) for path in paths}
+    if jumps := [f"{a!r} into {b!r}" for a, b in pairwise(paths) if key[a] > key[b]]:
+        warn(f"windows continue from {jumps[0]}; give a list of the files in order of time")
 
 
 def _count_windows(files: list[tuple[int, int]], span: int, across: bool) -> list[tuple[int, int]]:

@@ -20,7 +20,7 @@ from mpitrain.errors import UsageError
 PACKING = {"scale_factor": 1, "add_offset": 0}  # with the values that change nothing
 MASKING = ("_FillValue", "missing_value", "valid_range", "valid_min", "valid_max")
 CONVENTIONS = ("NAME", "MATLAB_class", "MATLAB_empty", "PSEUDOATOM", "shape", "value_type")
-LEGENDS = ("calendar", "flag_meanings")  # say what the numbers stand for
+LEGENDS = ("calendar", "flag_meanings", "flag_values", "flag_masks")  # what the numbers stand for
 KNOWN = {*PACKING, *MASKING, *LEGENDS, *CONVENTIONS, "_Unsigned", "units", "transposed"}
 DECODE_ADVICE = "pass decode=True for the values that netCDF gives, or decode=False for stored ones"
 
@@ -122,7 +122,7 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
     default_fill = None if has_own else DEFAULT_FILLS.get(code)
     prefilled = bool(default_fill) and not attributes and _uses_fill(dataset, default_fill)
     units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
-    legends = tuple((name, _text(found, name)) for name in LEGENDS if name in found)
+    legends = tuple((name, _text(found, name, count=None)) for name in LEGENDS if name in found)
     return Encoding(
         attributes, units, dtype, default_fill, unusable, prefilled, integer_dtype, legends
     )
@@ -164,11 +164,10 @@ def _uses_fill(dataset: h5py.Dataset, fill: float | None) -> bool:
     return is_netcdf(dataset.id) or not is_plain and dataset.fillvalue == fill
 
 
-def _text(found: dict[str, Any], name: str) -> str:
-    value = next(iter(found.get(name, ())), "")
-    if isinstance(value, h5py.Empty):
-        return ""
-    return (value.decode(errors="replace") if isinstance(value, bytes) else str(value)).strip()
+def _text(found: dict[str, Any], name: str, count: int | None = 1) -> str:
+    items = (item for item in found.get(name, ())[:count] if not isinstance(item, h5py.Empty))
+    words = (item.decode(errors="replace") if isinstance(item, bytes) else item for item in items)
+    return " ".join(map(str, words)).strip()
 
 
 def _is_usable(name: str, value: Any, stored: numpy.dtype[Any]) -> bool:

@@ -22,6 +22,7 @@ TOO_LARGE = (
     f"decodes more than {MAX_CACHE_NBYTES >> 20} MiB of chunks, which is very slow; rewrite the "
     "file with chunks of a few whole samples"
 )
+CALENDARS = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}  # CF's synonyms
 MAX_NOTES = 20  # in one warning
 
 
@@ -81,10 +82,12 @@ class Comparison:
             known, text = parse_units(encoding.units), f"units {encoding.units!r}"
             if known and (found := self._differs(key, path, "units", known, text)):
                 raise UsageError(f"{key!r} has {found}; {SEPARATE}")
-            if found := self._differs(key, path, "spelling", known or text, text):
+            spelling = known or text.replace("**", "").replace("^", "")
+            if found := self._differs(key, path, "spelling", spelling, text):
                 self._notes.setdefault((key, text), f"{key!r} has {found}; {UNKNOWN}")
         for name, text in encoding.legends:
-            if found := self._differs(key, path, name, text, repr(text)):
+            meaning = CALENDARS.get(text.lower(), text.lower())
+            if found := self._differs(key, path, name, meaning, repr(text)):
                 self._notes.setdefault((key, name), f"{name} of {key!r} is {found}; {UNKNOWN}")
         if self._decode:
             dtype = encoding.find_dtype([])

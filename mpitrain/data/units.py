@@ -22,13 +22,16 @@ def parse_units(text: str) -> object:
         return text
     product, _, origin = re.sub(r"(?i)(deg(rees?)?|°)[ _]?(?=[CFK])", "", text).partition(" since ")
     date = re.fullmatch(ORIGIN, origin)
-    if origin and not date or product != "1" and re.sub(FACTOR, "", product):
+    if origin and not date or re.sub(f"^1|{FACTOR}", "", product):
         return None
     if re.search(r"(?i)/ *[a-z]+[^/a-z]+[a-z]", product):  # ambiguous, such as kg/m2 s
         return None
     powers: Counter[str] = Counter()
     for divided, name, power in re.findall(FACTOR, product):
-        if not (symbol := SYMBOLS.get(name.lower().removesuffix("s") if len(name) > 3 else name)):
+        singular = re.sub("(?<!u)s$", "", name.lower()) if len(name) > 3 else name
+        if not (symbol := SYMBOLS.get(singular)):
             return None
         powers[symbol] += int(power or 1) * (-1 if divided else 1)
+    if powers["C"] and powers.keys() & {"g", "kg"} or powers.get("m") == 0:
+        return None  # a mass of carbon, or a ratio of volumes, which is not one of masses
     return powers, date and [float(number) for number in date.groups("0")]

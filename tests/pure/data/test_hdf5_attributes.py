@@ -324,3 +324,31 @@ def test_different_calendars_get_a_warning(tmp_path):
     paths = [write(tmp_path / name, [7], calendar=name) for name in ("noleap", "360_day")]
     with pytest.warns(UserWarning, match="calendar of 'x' is 'noleap' in .* but '360_day'"):
         read(paths)
+
+
+@pytest.mark.parametrize(
+    "name, values",
+    [
+        ("units", ["degC", "degrees Celsius"]),
+        ("units", ["1/s", "s-1"]),
+        ("units", ["W m-2", "W m**-2", "W m^-2"]),
+        ("calendar", ["standard", "Gregorian"]),
+        ("calendar", ["noleap", "365_day"]),
+    ],
+)
+def test_synonyms_get_no_warning(tmp_path, name, values):
+    read([write(tmp_path / f"{n}", [7], **{name: each}) for n, each in enumerate(values)])
+
+
+@pytest.mark.parametrize(
+    "name, values",
+    [
+        ("units", ["kg m-2", "kg C m-2"]),
+        ("units", ["m3 m-3", "kg kg-1"]),
+        ("flag_values", [[0, 1, 2], [0, 2, 1]]),
+        ("flag_masks", [[1, 2], [1, 4]]),
+    ],
+)
+def test_attributes_that_may_differ_in_meaning_get_a_warning(tmp_path, name, values):
+    with pytest.warns(UserWarning, match=f"{name} .*if they differ in meaning"):
+        read([write(tmp_path / f"{n}", [7], **{name: each}) for n, each in enumerate(values)])

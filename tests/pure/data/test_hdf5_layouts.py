@@ -118,3 +118,14 @@ def test_a_skipped_file_that_links_to_another_is_read_in_place():
     dataset = mt.HDF5Dataset("*.h5", "t", sample_per_file=True, stage="local")
     with pytest.warns(UserWarning, match="refers to other files"):
         assert dataset[1] == 4
+
+
+def test_windows_over_files_whose_numbers_sort_wrongly_get_a_warning(tmp_path):
+    write(PARTS)
+    for name in "m9", "m10", "t0.25", "t0.5":
+        (tmp_path / name).symlink_to("00.h5")
+    with pytest.warns(UserWarning, match="from .*/m10' into .*/m9'"):
+        mt.HDF5Dataset("m*", "t", window=(0, 1))
+    mt.HDF5Dataset("m*", "t", window=(0, 1), across_files=False)
+    for paths in ["m9", "m10"], ["t0.5", "m9"], "t*":
+        mt.HDF5Dataset(paths, "t", window=(0, 1))
