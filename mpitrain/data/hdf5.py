@@ -242,6 +242,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     def _open(self, number: int) -> OpenFile:
         file, expected = self._open_copy_or_source(number), self._layouts[number]
+        if expected and not expected.shapes:  # an older pickle expects no netCDF padding
+            file = file.with_stored_shapes()
         found = file.layout
         if expected is None:
             self._comparison.add({self.paths[number]: found})

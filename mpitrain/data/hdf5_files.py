@@ -70,6 +70,11 @@ class OpenFile(NamedTuple):
     layout: Layout
     cache_nbytes: int
 
+    def with_stored_shapes(self) -> OpenFile:
+        shapes = tuple(data.shape for data in self.datasets)
+        types = tuple(f"{_type_name(data.dtype)} {data.shape[1:]}" for data in self.datasets)
+        return self._replace(layout=self.layout._replace(shapes=shapes, types=types))
+
 
 def open_file(path: str, keys: Sequence[str], cache_nbytes: int, whole: bool) -> OpenFile:
     """Open the datasets `keys` of a file; raise UsageError unless they hold samples.

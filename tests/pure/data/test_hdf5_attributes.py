@@ -205,6 +205,16 @@ def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
     assert pickle.loads(pickle.dumps(dataset))[0] == 7
 
 
+def test_a_dataset_pickled_without_shapes_keeps_the_stored_shape(tmp_path):
+    with netCDF4.Dataset(tmp_path / "a", "w") as file:
+        axes = file.createDimension("t", 1), file.createDimension("n", None)
+        file.createVariable("x", "f4", axes)[0, :1] = 7
+        file.createVariable("longer", "f4", axes)[0, :2] = 0
+    dataset = mt.HDF5Dataset(tmp_path / "a", "x")
+    dataset._layouts = [dataset._layouts[0]._replace(types=("float32 (1,)",), shapes=())]
+    assert dataset[0].tolist() == [7]
+
+
 @pytest.mark.parametrize("version", ["CLASSIC", "64BIT_OFFSET", "64BIT_DATA"])
 def test_netcdf_3_is_named_with_the_command_that_converts_it(tmp_path, version):
     netCDF4.Dataset(tmp_path / "a", "w", format=f"NETCDF3_{version}").close()
