@@ -14,6 +14,7 @@ from mpitrain.horovod.compression import Compression, check_compression
 from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
+from mpitrain.utils.user_code import warn
 
 FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
 
@@ -42,7 +43,13 @@ def DistributedOptimizer(
         gradient_predivide_factor: the part of an average's division that precedes the sum.
         num_groups: ignored, as is `groups`: gradients are always fused.
     """
-    check_compression(compression)
+    try:
+        check_compression(compression)
+    except UsageError as error:
+        if not is_initialized() or process_set.size() > 1:
+            raise
+        warn(f"this fails on more than one rank: {error}")
+        compression = Compression.none  # a single rank sends nothing
     if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")
     if (factor := gradient_predivide_factor) != 1.0 and op != mpi_ops.Average:

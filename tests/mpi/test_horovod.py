@@ -214,6 +214,20 @@ def loss_of(model, step, rank):
     return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
+def test_a_single_rank_trains_with_any_compression(rank):
+    alone, model = hvd.add_process_set([0]) if hvd.size() > 1 else hvd.global_process_set, net()
+    if rank == 0:
+        with pytest.warns(UserWarning, match="more than one rank.*compression=None"):
+            optimizer = hvd.DistributedOptimizer(
+                torch.optim.SGD(model.parameters()), compression=None, process_set=alone
+            )
+        (before := loss_of(model, 0, 0)).backward()
+        optimizer.step()
+        assert loss_of(model, 0, 0) < before
+    hvd.remove_process_set(alone)
+
+
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("compression", [mpitrain.Int8(), mpitrain.TopK(0.1), "fp16", None])
 def test_our_compressors_are_refused_with_the_port(compression, size):
     for function, argument in [
