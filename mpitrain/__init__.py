@@ -58,6 +58,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
     from mpitrain.runtime.steps import note_step
+    from mpitrain.shared_run.run import SharedRun
     from mpitrain.synchronizers import (
         ASP,
         EASGD,
@@ -97,6 +98,7 @@ _HOMES = {
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
     "runtime.steps": "note_step",
+    "shared_run.run": "SharedRun",
     "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale "
                      "MajorityVote OneBitAdam",
 }
@@ -109,7 +111,7 @@ __all__ = [
     "Lion", "MajorityVote", "OneBitAdam", "Signum",
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
-    "LAMB", "LARS",
+    "LAMB", "LARS", "SharedRun",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]

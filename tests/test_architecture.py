@@ -21,7 +21,7 @@ LAYERS = [
     {"gradients", "batch_norm", "data"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
-    {"horovod", "lightning", "start", "transformers"},
+    {"horovod", "lightning", "shared_run", "start", "transformers"},
     {"cli"},
     {"__main__"},
 ]

@@ -41,6 +41,7 @@ on workers or ranks, wrap the dataset in `Seeded`.
 
 import random
 import sys
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import islice
 
@@ -87,6 +88,7 @@ class Sampler(torch.utils.data.Sampler):
     # Class-level defaults, since pickles of earlier versions lack these attributes.
     _weights = None     # the distribution of the draws, or None for a permutation
     _chunks = None      # the ChunkShuffle, or None for a full shuffle
+    _positions = None   # see `_reading`
     _explicit = False   # whether the position is `_marked`; all below is for the fallback
     _pending = False    # whether a loop without a batch comes first, to end an epoch
     _numbers = False    # whether the program has asked which epoch is to come
@@ -220,7 +222,18 @@ class Sampler(torch.utils.data.Sampler):
             self._noted = True
             checks.note(dataset, self.rank, self.size)
 
+    @contextmanager
+    def _reading(self, positions):
+        """Let a loop that starts in the block read batches at `positions`, counted over epochs."""
+        self._positions = positions
+        try:
+            yield
+        finally:
+            self._positions = None
+
     def __iter__(self):
+        if self._positions is not None:
+            return (self._batch(*divmod(first, self.length)) for first in self._positions)
         marked = self._marked  # an old pickle's position must not include this loop
         if self._explicit:
             resumes = marked.phase is Phase.READY and (

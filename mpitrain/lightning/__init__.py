@@ -26,6 +26,7 @@ from mpitrain.optim.registered import RegisteredMethod
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest, has_mean
 
 try:
@@ -114,6 +115,7 @@ class MPITrainStrategy(DDPStrategy):
         if resume not in (True, False):
             raise UsageError(f"resume={resume!r}: pass True, and the directory as default_root_dir")
         check_name(experiment)
+        within_job(synchronizer, "Lightning")
         super().__init__(**kwargs)
         self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
         self.resume = resume

@@ -22,6 +22,7 @@ from mpitrain.optim.fsdp_hook import ShardReducer
 from mpitrain.optim.fsdp_internals import checked_units, count_hooks
 from mpitrain.optim.registered import Parameters, RegisteredMethod
 from mpitrain.optim.strategy import Strategy
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.optimizer_list import OptimizerList, state_holders
@@ -241,6 +242,7 @@ def _check_local_step(optimizer: Any) -> None:
 
 
 def _check_supported(compressor: Any, synchronizer: Any) -> None:
+    within_job(synchronizer, "FSDP2")
     for codec in compressors.list_compressors(compressor):
         if not compressors.traits_of(codec).supports_shards:
             raise UsageError(f"compressor={codec!r} needs whole tensors: with FSDP2 choose 'int8'")

@@ -21,7 +21,7 @@ from torch.nn import Module
 from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
-from mpitrain.synchronizers.rounds import Rounds
+from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, has_mean, sketch
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
@@ -61,6 +61,10 @@ class ModelAverage:
         """Whether the model holds the temporary mean."""
         return bool(self._tensors)
 
+    @property
+    def _is_replica(self) -> bool:
+        return self._rounds.local or isinstance(self._rounds, JobRounds)
+
     def before_step(self) -> None:
         if self.active:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
@@ -75,7 +79,7 @@ class ModelAverage:
             yield
             return
         self._restore_generators = _snapshot_generators()
-        averages = self._rounds.local and not self._rounds.uneven
+        averages = self._is_replica and not self._rounds.uneven
         with ExitStack() as at_exit:
             at_exit.callback(self._put_replica)
             if averages:
@@ -135,10 +139,16 @@ class ModelAverage:
     def _put_mean(self) -> None:
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
-        tensors = {**trainable, **apart, **self._named_buffers()}
-        self._replica = _copies(tensors)
-        average_tensors([param.data for param in apart.values()], self._comm)
-        self._buffers.synchronize()
+        if isinstance(self._rounds, JobRounds):
+            known = {id(param): name for name, param in self._params.items()}
+            tensors = {known.get(id(x), name): x for name, x in self._rounds.tensors().items()}
+            self._replica = _copies(tensors)
+            self._rounds.put_shared_model()
+        else:
+            tensors = {**trainable, **apart, **self._named_buffers()}
+            self._replica = _copies(tensors)
+            average_tensors([param.data for param in apart.values()], self._comm)
+            self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
         merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
@@ -160,7 +170,7 @@ class ModelAverage:
     @contextmanager
     def _training_mode(self) -> Iterator[None]:
         """Undo the program's `eval()` for the block, in the modules where it may matter."""
-        modules = self._mode_dependent() if self._rounds.local else []
+        modules = self._mode_dependent() if self._is_replica else []
         modes = [(module, module.training) for module in self._model.modules()] if modules else []
         _set_modes([(module, True) for module in modules])
         try:

@@ -36,7 +36,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Comm
@@ -161,7 +161,8 @@ class Strategy:
         if self.between_nodes:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
             buffers = self._model_buffers = Buffers(model, options["buffers"], dense.lane)
-        if compressor is not None and comm.size > 1:
+        jobs = self._traits.between if isinstance(self._traits.between, JobGroup) else None
+        if compressor is not None and comm.size > 1 and not jobs:
             whole = self._dtensors or params  # what is small must not depend on the mesh
             assigned = compressors.assign_compressors(compressor, whole, self._names)
             empty = {i for i in range(len(self._dtensors)) if not params[i].numel()}
@@ -197,7 +198,10 @@ class Strategy:
                 lane=self._open_channel,
                 companions=self._sync,
             )
-            self.rounds = make_rounds(synchronizer, tools)
+            if jobs:
+                self.rounds = jobs._attach(tools, model, options)
+            else:
+                self.rounds = make_rounds(synchronizer, tools)
 
     def _poll_in_backward(self) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.

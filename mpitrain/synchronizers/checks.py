@@ -8,10 +8,13 @@ import torch
 
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers.rounds import JobGroup
 
 if TYPE_CHECKING:
     from mpitrain.synchronizers import DiLoCo, LocalSGD, SparseLoCo
     from mpitrain.utils.protocols import Comm
+
+BETWEEN_JOBS = "between", "every", "lr", "momentum", "nesterov"  # the options of a SharedRun
 
 
 def steps(options: object, **minimums: int) -> None:
@@ -33,10 +36,24 @@ def in_range(options: object, **ranges: tuple[float, float]) -> None:
 
 
 def between_nodes(options: LocalSGD | DiLoCo) -> None:
+    if isinstance(options.between, JobGroup):
+        for name, value in vars(options).items():
+            if name not in BETWEEN_JOBS and value != getattr(type(options), name, None):
+                raise option_error(options, name, "a SharedRun does not support it; leave it out")
+        return
     check_choice("between", options.between, ("ranks", "nodes"))
     if options.between == "nodes" and options.start:
         reason = "with between='nodes' the first steps also average only within each node"
         raise option_error(options, "start", f"{reason}; leave out one of them")
+
+
+def within_job(synchronizer: object, framework: str) -> None:
+    if isinstance(getattr(synchronizer, "between", None), JobGroup):
+        raise UsageError(
+            f"a SharedRun does not work with {framework}: it needs the whole model on every rank, "
+            "and decides the data and the schedule. Loop over run.batches(), with DDP or "
+            "mt.DistributedOptimizer"
+        )
 
 
 def dense_optimizer(options: object, optimizer: torch.optim.Optimizer) -> None:

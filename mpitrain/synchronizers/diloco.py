@@ -14,7 +14,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.outer_momentum import KIND, OuterMomentum
 from mpitrain.synchronizers.replica import Flats, Replica
-from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 from mpitrain.synchronizers.shards import Shards
 
 
@@ -41,7 +41,7 @@ class DiLoCo:
             bandwidth (Streaming DiLoCo). It must divide `every`.
         delay: Steps that training continues while a fragment is in flight.
         mixing: With `delay`, the fraction of its own parameters that each rank keeps.
-        between: "nodes" averages gradients within each node in every step; see `LocalSGD`.
+        between: "nodes" or a `SharedRun`; see `LocalSGD`.
         shard_state: Each rank holds only 1/ranks of the outer momentum, also in its `state_dict()`,
             until `synchronize()` or a save gathers it. It has no effect with a compressor or
             `delay`.
@@ -61,7 +61,7 @@ class DiLoCo:
     fragments: int = 1
     delay: int = 0
     mixing: float = 0.0
-    between: str = "ranks"
+    between: str | JobGroup = "ranks"
     shard_state: bool = False
 
     def __post_init__(self) -> None:

@@ -7,7 +7,7 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_base import LocalRounds
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,8 @@ class LocalSGD:
         loss: A function that returns the latest loss. Rounds shorten as it falls (AdaComm).
         moments: Also average the optimizer state every this many rounds; 0 for only at a save.
         between: "nodes" averages gradients within each node in every step, and parameters between
-            nodes in every round. Use it for fast nodes on a slow network.
+            nodes in every round. Use it for fast nodes on a slow network. A `SharedRun` does the
+            same for whole jobs.
 
     Raises:
         UsageError: If an option is invalid, or several of `grow`, `waiting` and `loss` are set.
@@ -43,7 +44,7 @@ class LocalSGD:
     waiting: float | None = None
     loss: Callable[[], float] | None = field(default=None, repr=False)
     moments: int = 0
-    between: str = "ranks"
+    between: str | JobGroup = "ranks"
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0, grow=0, moments=0)

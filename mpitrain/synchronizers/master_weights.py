@@ -24,7 +24,7 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
     Copies with more bits stand in for the 16-bit parameters in that list meanwhile: the average of
     rounded weights would lose small updates.
     """
-    if not (copies := _find_copies(tools)):
+    if not (copies := find_copies(tools)):
         yield
         return
     params, current = list(tools.params), cast(list[Tensor], tools.params)
@@ -44,7 +44,7 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
         current[:] = params
 
 
-def _find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
+def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
     """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
     params, copies = tools.params, []
     indices = {param.data_ptr(): i for i, param in enumerate(params)}  # they may be FSDP2's shards

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from mpitrain.compressors import ByName, Compressor
 from mpitrain.gradients.arena import Arena, Part
-from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 from mpitrain.utils.protocols import Work
 from mpitrain.utils.traits import Trait, Traits
 
@@ -59,7 +59,8 @@ class SynchronizerTraits(Traits):
     # The ranks of a node may average exactly before they compress.
     supports_hierarchy = Trait(True, derive=lambda traits: traits.waits_for_all_ranks)
     same_order = Trait(True, released="waits")  # of collectives on all ranks, as gloo requires
-    between = Trait("ranks")  # "nodes": backward averages gradients within each node
+    # With "nodes" or a SharedRun, backward averages gradients within each node or job.
+    between = Trait[str | JobGroup]("ranks")
     # Under FSDP2, the ranks of each shard may run it without regard to the other shards.
     supports_shards = Trait(True, derive=lambda own: own.same_order and own.between == "ranks")
     start = Trait(0)  # initial steps that average gradients

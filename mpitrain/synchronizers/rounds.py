@@ -7,6 +7,7 @@ ranks. Users' synchronizers depend on the member names of `Tools` and `Rounds`.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -108,3 +109,23 @@ class Rounds:
 
 class EveryStep(Rounds):
     """Bulk synchronous training: backward averages the gradients, and each step is a round."""
+
+
+class JobRounds(Rounds, ABC):
+    """Bulk synchronous training within a job, whose model is a replica of that of a `JobGroup`."""
+
+    @abstractmethod
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return the parameters and buffers that the jobs share."""
+
+    @abstractmethod
+    def put_shared_model(self) -> None:
+        """Write the result of the last round between the jobs to `tensors`. Collective."""
+
+
+class JobGroup(ABC):
+    """A value of `between` that stands for other jobs; see `SharedRun`."""
+
+    @abstractmethod
+    def _attach(self, tools: Tools, model: torch.nn.Module, options: dict[str, Any]) -> JobRounds:
+        """Return the rounds that apply the "synchronizer" and "compressor" of `options`."""

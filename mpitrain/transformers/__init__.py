@@ -19,6 +19,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.transformers.callback import Callback
 from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.resume import plan_start
@@ -67,6 +68,7 @@ def train(
         `train(trainer, compressor="int8")`
     """
     synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
+    within_job(synchronizer, "Transformers' Trainer")
     method = compressors.make_compressor(compressor), synchronizer
     _check(trainer, has_method=method != (None, None))
     check_name(experiment)

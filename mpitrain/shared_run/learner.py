@@ -1,0 +1,145 @@
+"""A job's model and optimizer: how they are saved, loaded and copied from rank 0 to the others."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.parameter import is_lazy
+
+from mpitrain import compressors
+from mpitrain.checkpoint import names, rng
+from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.load import load_parts
+from mpitrain.checkpoint.opening import open_index
+from mpitrain.checkpoint.save import save
+from mpitrain.checkpoint.state import STATEFUL
+from mpitrain.checkpoint.verify import verify_blocks
+from mpitrain.comm.alone import Alone
+from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
+from mpitrain.errors import Mismatch, UsageError
+from mpitrain.synchronizers.master_weights import find_copies
+from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.digests import has_mean
+from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.flatten import memory_of
+
+KEY = "shared_run"  # in a checkpoint's `extra`
+RATES = "lr", "initial_lr"  # options that each job sets itself
+
+
+def flat_on_host(tensor: Tensor) -> Tensor:
+    return _real(tensor).reshape(-1).cpu().contiguous()
+
+
+def _real(tensor: Tensor) -> Tensor:
+    memory = memory_of(tensor.data)
+    return torch.view_as_real(memory) if memory.is_complex() else memory
+
+
+class Learner:
+    """The constructor raises UsageError for what a shared run cannot train."""
+
+    def __init__(self, tools: Tools, model: torch.nn.Module, compressor: Any) -> None:
+        self._tools, self._model = tools, model
+        self._optimizer = names.as_one_optimizer(tools.optimizer)
+        self.loaded = False  # on rank 0, since the last `broadcast_optimizer`
+        for name, tensor in self._named().items():
+            if is_lazy(tensor) or is_dtensor(tensor):
+                raise UsageError(
+                    f"{name!r} is lazy or sharded, and a SharedRun needs the whole model: run a "
+                    "forward pass of lazy modules first, and use DDP instead of FSDP2"
+                )
+        saved = names.model_state(model).keys() | names.parameter_names(model)
+        self.layout = {name: _layout(x) for name, x in self._named().items() if name in saved}
+        stepped = {name for group in names.group_names(self._optimizer, model) for name in group}
+        self.trained = {
+            name: tensor
+            for name, tensor in self.tensors().items()
+            if has_mean(tensor) and (name in stepped or tensor.requires_grad)
+        }
+        for codec in compressors.list_compressors(compressor):
+            if not compressors.traits_of(codec).is_codec:
+                raise UsageError(
+                    f"compressor={codec!r} needs collectives, but the jobs of a SharedRun exchange "
+                    "files: choose 'int8' or 'top_k'"
+                )
+        called = {id(param): name for name, param in model.named_parameters()}
+        params = list(self.trained.values())
+        patterns = [called.get(id(param), "") for param in params]
+        codecs = compressors.assign_compressors(compressor, params, patterns)
+        self.codecs = {name: codecs.get(index) for index, name in enumerate(self.trained)}
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and persistent buffers, which a module may have replaced."""
+        named = self._named()
+        for name, layout in self.layout.items():
+            if name not in named or _layout(named[name]) != layout:
+                raise UsageError(
+                    f"{name!r} is no longer {layout}, and a SharedRun needs fixed shapes and "
+                    "dtypes: register a buffer that changes them with persistent=False"
+                )
+        return {name: named[name] for name in self.layout}
+
+    def write(self, flats: Mapping[str, Tensor]) -> None:
+        for name, tensor in self.tensors().items():
+            target = _real(tensor)
+            target.copy_(flats[name].view(target.shape))
+
+    def broadcast_model(self) -> None:
+        named = [(name, tensor.data) for name, tensor in self.tensors().items()]
+        broadcast_named(named, self._tools.comm, 0)
+
+    def broadcast_optimizer(self) -> None:
+        comm, self.loaded = self._tools.comm, False
+        if comm.size > 1:
+            state = None if comm.rank else names.optimizer_state(self._optimizer, self._model)
+            state = broadcast_tree(state, comm)
+            with self._keeping_rates():
+                names.load_optimizer(state, self._optimizer, self._model)
+
+    @contextmanager
+    def with_master_weights(self) -> Iterator[None]:
+        """Write the weights that the block changes to their copies in the optimizer's state."""
+        copies = find_copies(self._tools)
+        yield
+        for index, copy in copies:
+            param = self._tools.params[index].detach().to(copy.device).reshape(copy.shape)
+            copy.data.copy_(copy.data.where(copy.to(param.dtype) == param, param))
+
+    def save(self, directory: str, step: int, state: dict[str, Any]) -> None:
+        save(Alone(), Directory(directory), "shared", step, self._parts({KEY: state}))
+
+    def load(self, path: str) -> dict[str, Any]:
+        """Load a checkpoint on this rank, without its random state; return `save`'s `state`."""
+        index, extra = open_index(path), dict[str, Any]()
+        verify_blocks(index)
+        self.loaded = True
+        with rng.preserved(), self._keeping_rates():
+            load_parts(Alone(), index, self._parts(extra))
+        if KEY not in extra:
+            raise Mismatch(f"{path} is not of the SharedRun: move it to another directory")
+        return dict(extra[KEY])
+
+    def _parts(self, extra: dict[str, Any]) -> dict[str, Any]:
+        parts = {"model": self._model, "optimizer": self._optimizer, "extra": extra}
+        return dict.fromkeys(STATEFUL) | parts
+
+    def _named(self) -> dict[str, Tensor]:
+        model = names.unwrapped(self._model)
+        named = [*model.named_parameters(), *model.named_buffers()]
+        return dict(sorted((names.clean(name), tensor) for name, tensor in named))
+
+    @contextmanager
+    def _keeping_rates(self) -> Iterator[None]:
+        groups = self._optimizer.param_groups
+        rates = [{key: group[key] for key in RATES if key in group} for group in groups]
+        with keeping_param_groups(self._optimizer):
+            yield
+        for group, own in zip(self._optimizer.param_groups, rates, strict=True):
+            group.update(own)
+
+
+def _layout(tensor: Tensor) -> str:
+    return f"{tuple(tensor.shape)} of {tensor.dtype}"

@@ -1,0 +1,419 @@
+"""What one job does to join a shared run, end a round and leave.
+
+The first job to finish its steps marks the round as due, and every member hands in its delta. A job
+that sees all of them, or has waited long enough, writes their mean and proposes the verdict. All
+apply the mean that the verdict names. A job that cannot loads a state and applies the later means.
+
+Only the link of the verdict decides. Membership, elections and timeouts merely save time and work.
+"""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
+
+from mpitrain.checkpoint.agree import described
+from mpitrain.checkpoint.layout import file_name
+from mpitrain.errors import Damaged, Error, Mismatch, SaveFailed, Unreadable, UsageError
+from mpitrain.shared_run import blocks, decisions
+from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, Verdict, WorkFile, patience
+from mpitrain.shared_run.store import FINISHED, SETTINGS, Store, read_record, write_record
+
+LOG = logging.getLogger("mpitrain.shared_run")
+CACHE_SECONDS = 90.0  # until a client must see a new file; NFS's acdirmax is 60 by default
+RECENT_ROUNDS = 8  # whose times count
+T = TypeVar("T")
+
+
+class Delta(NamedTuple):
+    file: BinaryIO  # after the header
+    share: float
+    last: bool  # its job has left
+
+
+class BadDelta(Exception):
+    """The arguments are the job and the reason."""
+
+
+class Model(Protocol):
+    """The run's weights after the last round, and what this job has trained since."""
+
+    checksum: int
+
+    def write_delta(self, file: BinaryIO, last: bool) -> None: ...
+    def merge(self, deltas: Mapping[str, Delta], file: BinaryIO) -> None: ...
+    def apply(self, mean: BinaryIO) -> None: ...
+    def save(self, directory: str, rounds: int, samples: int) -> None: ...
+    def load(self, path: str) -> int: ...  # returns the samples
+
+
+class Member:
+    """One job of a run that ends after `total` samples. `clock` is like the module `time`."""
+
+    def __init__(
+        self, store: Store, model: Model, job: str, total: int, save_every: int, clock: Any = time
+    ) -> None:
+        self.job, self.round, self.samples, self.pace, self.stopped = job, 0, 0, 1.0, False
+        self.seconds = dict.fromkeys(("delta", "merge", "save", "load"), 0.0)  # the last of each
+        self._store, self._model, self._clock = store, model, clock
+        self._total, self._save_every, self._since = total, save_every, clock.time()
+        self._is_member = False
+        self._is_current = False  # the model has the weights after `self.round` rounds
+        self._damaged: set[int] = set()  # states
+        self._misses = 0
+        self._longest_steps = deque([0.0], RECENT_ROUNDS)  # seconds, by round
+        self._stepped_at = self._polled_at = clock.perf_counter()
+
+    @property
+    def finished(self) -> bool:
+        return self.samples >= self._total
+
+    def agree_on(self, settings: dict[str, Any]) -> dict[str, Any]:
+        """Return the settings of the run, which are these if it is new."""
+        store = self._store
+        if store.look().states and not self._wait(lambda: store.read(SETTINGS), patience(0)):
+            raise Mismatch(f"{store.path} has checkpoints of another run: give a new directory")
+        if store.read(SETTINGS) is None:
+            store.make_directory("work")
+            store.make_directory("verdicts")
+            blocks.create(store, self.job)
+            with self._unless(lambda: store.read(SETTINGS)):
+                store.propose(SETTINGS, settings, 0)
+        return self._expect(lambda: store.read(SETTINGS), SETTINGS)
+
+    def join(self) -> None:
+        """Get the run's state and enter the open round, unless the run is finished or stopped."""
+        listing = self._store.look()
+        self.stopped = listing.stopped
+        self._is_member = not (listing.stopped or listing.finished)
+        if not listing.states:
+            self._save_once(lambda: self._store.look().states or self._verdict())
+        self._catch_up()
+        listing = self._store.look()
+        deltas, others = listing.deltas(self.round), listing.members - {self.job}
+        is_full = len(deltas | others) >= MAX_JOBS
+        if self._is_member and not self.finished and (is_full or deltas and not others):
+            self.end_round({"samples": 0})  # drops dead members, and counts those that have left
+            if sum(each["since"] < self._since for each in self._members()) >= MAX_JOBS:
+                raise UsageError(
+                    f"{self._store.path} has {MAX_JOBS} running jobs, which is the limit: start "
+                    "fewer and larger jobs"
+                )
+
+    def claim(self, length: int, size: int, batches: int) -> list[Range]:
+        arguments = self._store, self.job, length, size, batches
+        return self._expect(lambda: blocks.claim(*arguments), "blocks")
+
+    def step(self) -> bool:
+        """Note a training step, and return whether another job ends the round."""
+        now = self._clock.perf_counter()
+        self._longest_steps[-1] = max(self._longest_steps[-1], now - self._stepped_at)
+        self._stepped_at = now
+        if now - self._polled_at < decisions.POLL_SECONDS:
+            return False
+        self._polled_at = now
+        return decisions.is_round_due(self._store.look(), self.round)
+
+    def end_round(self, work: dict[str, Any]) -> None:
+        """Hand in the delta, and enter the next open round. `work` is as in `Verdict.counted`."""
+        if not self._verdict():
+            self._store.touch(WorkFile(self.round, "due", "all").name)
+            self._hand_in(work)
+        verdict = self._decide()
+        self._note_misses(verdict, work)
+        self._catch_up()
+        listing = self._store.look()
+        self.stopped = listing.stopped
+        self.pace = decisions.pace(verdict, listing.members, self.job)
+        self._longest_steps.append(0.0)
+        if verdict.merger == self.job:
+            self._prune(listing)
+            is_due = decisions.is_state_due(listing, verdict.round + 1, self._save_every)
+            if is_due and not (self.finished or self.stopped):
+                self._register(self._save_seconds())
+                self._save()
+                self._catch_up()
+
+    def leave(self, work: dict[str, Any], unused: Sequence[Range]) -> None:
+        """Hand in the delta without ending the round. Any job merges it, even a much later one."""
+        self._is_member = False
+        try:
+            if not self._verdict():
+                self._hand_in(work)
+        finally:
+            self._store.remove(f"work/member.{self.job}")
+        blocks.give_back(self._store, self.job, unused)
+
+    def close(self) -> None:
+        """After `leave`, bring the newest state up to date, unless other jobs train on."""
+        if self._store.look().members and not (self.finished or self.stopped):
+            return
+        self._catch_up()
+        if self._store.look().deltas(self.round):
+            self._note_misses(self._decide(), {"samples": 0})
+            self._catch_up()
+        self._save_once(lambda: self._states_from(self.round))
+        if self.finished and not self._store.look().finished:
+            self._store.touch(FINISHED)
+
+    # -- deciding a round ------------------------------------------------------------------------
+
+    def _verdict(self) -> Verdict | None:
+        return self._store.verdict(self.round)
+
+    def _hand_in(self, work: dict[str, Any]) -> None:
+        name, last = WorkFile(self.round, "delta", self.job).name, not self._is_member
+        if last and not work["samples"]:
+            return
+        with self._unless(self._verdict), self._timed("delta"):
+            with self._store.publish(name, self.round, durable=last) as file:
+                write_record(file, {"work": work, "base": self._model.checksum, "last": last})
+                if work["samples"]:
+                    self._model.write_delta(file, last)
+
+    def _decide(self) -> Verdict:
+        def is_complete() -> bool:
+            listing = self._store.look()
+            return listing.members <= listing.deltas(self.round) or bool(self._verdict())
+
+        if not self._wait(is_complete, patience(0)):
+            self._wait(is_complete, patience(self._slowest()) - patience(0))
+        seconds = max(self.seconds["merge"], 2 * self.seconds["delta"])
+        self._once("merger", self._merge, self._verdict, seconds)
+        verdict = self._expect(self._verdict, f"verdicts/{self.round}")
+        if verdict.merger == self.job and verdict.checksum == self._model.checksum:
+            self._advance(verdict)
+        return verdict
+
+    def _merge(self) -> None:
+        store, listing = self._store, self._store.look()
+        if self._verdict():  # then the listing may lack its deltas
+            return
+        jobs, mean = listing.deltas(self.round), WorkFile(self.round, "mean", self.job).name
+        left_out = dict.fromkeys(sorted(listing.members - jobs), LATE)
+        for job in left_out:
+            store.remove(f"work/member.{job}")
+        with self._timed("merge"):
+            while True:
+                try:
+                    counted = self._write_mean(sorted(jobs - left_out.keys()), mean)
+                    break
+                except BadDelta as error:
+                    job, reason = error.args
+                    left_out[job] = reason
+            self._apply(mean)
+        verdict = Verdict(
+            round=self.round,
+            samples=self.samples + sum(work["samples"] for work in counted.values()),
+            merger=self.job,
+            checksum=self._model.checksum,
+            time=round(self._clock.time(), 3),
+            counted=counted,
+            left_out=left_out,
+            seconds=round(self.seconds["merge"], 3),
+        )
+        store.propose(f"verdicts/{self.round}", verdict._asdict(), self.round)
+
+    def _write_mean(self, jobs: Sequence[str], name: str) -> dict[str, Any]:
+        """Return the work of the jobs that count. Raises BadDelta."""
+        with ExitStack() as stack:
+            files, headers = {}, {}
+            for job in jobs:
+                with reading_delta(job):
+                    file = self._store.open(WorkFile(self.round, "delta", job).name)
+                    files[job] = stack.enter_context(file)
+                    headers[job] = read_record(file)
+                if headers[job]["base"] != self._model.checksum:
+                    raise BadDelta(job, "it starts from other weights")
+            shares = decisions.shares({job: headers[job]["work"]["samples"] for job in jobs})
+            deltas = {job: Delta(files[job], shares[job], headers[job]["last"]) for job in shares}
+            with self._store.publish(name, self.round, durable=True) as mean:
+                self._model.merge(deltas, mean)
+        return {job: headers[job]["work"] for job in shares}
+
+    def _note_misses(self, verdict: Verdict, work: dict[str, Any]) -> None:
+        left_out = dict(verdict.left_out)
+        if self.job in verdict.counted:
+            self._misses = 0
+        elif work["samples"]:
+            self._misses += 1
+            left_out.setdefault(self.job, LATE)
+        for job, reason in left_out.items():
+            LOG.warning("round %d leaves out the delta of job %s: %s", verdict.round, job, reason)
+        if left_out.get(self.job) == decisions.NOT_FINITE:
+            self._is_current = False  # the optimizer's state is not finite either
+        if self._misses >= decisions.MAX_MISSES:
+            raise Error(
+                f"{self._misses} deltas in a row of job {self.job} were left out, the last because "
+                f"{left_out[self.job]}: check its loss, its nodes and their access to "
+                f"{self._store.path}"
+            )
+
+    # -- following the verdicts ------------------------------------------------------------------
+
+    def _catch_up(self) -> None:
+        """Apply all verdicts, starting from a state if need be."""
+        failed, oldest, problem = -1, 0, "no checkpoint is valid"
+        while True:
+            if not self._is_current:
+                self._load(oldest, problem)
+            if (verdict := self._verdict()) is None:
+                break
+            if self.job not in verdict.counted:  # or the others might stay ahead for ever
+                self._register(self.seconds["load"] + verdict.seconds)
+            try:
+                self._apply(WorkFile(self.round, "mean", verdict.merger).name)
+                if self._model.checksum != verdict.checksum:
+                    raise Damaged(f"the result differs from that of job {verdict.merger}")
+                self._advance(verdict)
+            except (OSError, Damaged) as error:
+                problem = f"cannot apply the mean of round {self.round}: {described(error)}"
+                LOG.warning("%s; loading the newest checkpoint", problem)
+                oldest = self.round + 1 if failed == self.round else oldest
+                failed = self.round
+        self._register()
+        self._stepped_at = self._polled_at = self._clock.perf_counter()
+
+    def _apply(self, name: str) -> None:
+        self._is_current = False
+        with self._store.open(name) as mean:
+            self._model.apply(mean)
+
+    def _advance(self, verdict: Verdict) -> None:
+        self.round, self.samples, self._is_current = verdict.round + 1, verdict.samples, True
+        self.seconds["merge"] = verdict.seconds
+
+    def _load(self, oldest: int, problem: str) -> None:
+        while not self._is_current:
+            number = max(self._states_from(oldest) or self._ask_for_state(oldest, problem))
+            self._register(self.seconds["load"])
+            try:
+                with self._timed("load"):
+                    self.samples = self._model.load(self._store.locate(file_name(number)))
+                self.round, self._is_current = number, True
+            except (Damaged, Unreadable) as error:
+                if number in self._store.look().states:  # else it was pruned meanwhile
+                    if isinstance(error, Unreadable):
+                        raise
+                    LOG.warning("skipping a damaged checkpoint: %s", error)
+                self._damaged.add(number)
+
+    def _ask_for_state(self, oldest: int, problem: str) -> list[int]:
+        newest = max(0, oldest - 1, *self._damaged)
+        self._store.touch(WorkFile(newest, "wanted", self.job).name)
+        self._store.remove(f"work/member.{self.job}")
+        seconds = 3 * patience(self._slowest() + self._save_seconds())
+        if states := self._wait(lambda: self._states_from(oldest), seconds):
+            return states
+        raise Damaged(
+            f"{self._store.path}: {problem}, and no job has saved a newer checkpoint: start a run "
+            "in a new directory, after loading a checkpoint of this one with mt.Checkpoints"
+        )
+
+    # -- states ----------------------------------------------------------------------------------
+
+    def _states_from(self, oldest: int) -> list[int]:
+        return [x for x in self._store.look().states if x >= oldest and x not in self._damaged]
+
+    def _save_seconds(self) -> float:
+        return max(self.seconds["save"], self.seconds["load"])
+
+    def _save_once(self, is_saved: Callable[[], object]) -> None:
+        self._once("saver", self._save, is_saved, self._save_seconds())
+
+    def _save(self) -> None:
+        store, name = self._store, file_name(self.round)
+        partial = WorkFile(self.round, "state", self.job).name
+        with self._unless(lambda: self._states_from(self.round)), self._timed("save"):
+            try:
+                store.make_directory(partial)
+                self._model.save(store.locate(partial), self.round, self.samples)
+                while self._damaged:  # they must not count as one of the two that stay
+                    store.remove(file_name(self._damaged.pop()))
+                store.link(f"{partial}/{name}", name)
+            finally:
+                store.remove(partial)
+        self._prune(store.look())
+
+    def _prune(self, listing: decisions.Listing) -> None:
+        states, files = decisions.obsolete(listing, self.round)
+        for name in [*map(file_name, states), *(file.name for file in files)]:
+            self._store.remove(name)
+
+    # -- waiting for other jobs ------------------------------------------------------------------
+
+    def _register(self, busy: float = 0.0) -> None:
+        """Ask the others to wait for a step and a delta of this job, after `busy` seconds."""
+        if self._is_member:
+            step = decisions.typical(filter(None, self._longest_steps))
+            with self._store.create(f"work/member.{self.job}") as file:
+                seconds = busy + step + self.seconds["delta"]
+                write_record(file, {"since": self._since, "seconds": seconds})
+
+    def _members(self) -> Iterator[dict[str, Any]]:
+        for job in sorted(self._store.look().members):
+            with suppress(OSError, Damaged):  # it is being written or removed
+                if record := self._store.read(f"work/member.{job}"):
+                    yield record
+
+    def _slowest(self) -> float:
+        own = self._longest_steps[-1] + self.seconds["delta"] if len(self._longest_steps) < 2 else 0
+        return max([own, *(record["seconds"] for record in self._members())])
+
+    def _once(
+        self, role: str, action: Callable[[], None], is_done: Callable[[], object], seconds: float
+    ) -> None:
+        """Let one job run `action`, and another whenever it takes much longer than `seconds`."""
+        if is_done():
+            return
+        with self._unless(is_done):
+            for attempt in count(1):
+                name = WorkFile(self.round, role, str(attempt)).name
+                self._store.propose(name, {"job": self.job}, self.round, durable=False)
+                winner = None
+                with suppress(Damaged):  # by a crash of the file server
+                    winner = self._store.read(name)
+                if winner == {"job": self.job}:
+                    return action()
+                if self._wait(is_done, attempt * patience(seconds)):
+                    return
+
+    def _wait(self, probe: Callable[[], T], seconds: float) -> T:
+        for interval in decisions.poll_intervals(seconds):
+            if result := probe():
+                return result
+            self._clock.sleep(interval)
+        return probe()
+
+    def _expect(self, probe: Callable[[], T | None], name: str) -> T:
+        if result := self._wait(probe, CACHE_SECONDS):
+            return result
+        raise Damaged(f"{self._store.locate(name)} has disappeared: restore it, or start a new run")
+
+    @contextmanager
+    def _unless(self, is_done: Callable[[], object]) -> Iterator[None]:
+        """Ignore a failure if another job has done the work, and then pruned this job's files."""
+        try:
+            yield
+        except (OSError, SaveFailed):
+            if not self._wait(is_done, patience(0)):
+                raise
+
+    @contextmanager
+    def _timed(self, what: str) -> Iterator[None]:
+        start = self._clock.perf_counter()
+        yield
+        self.seconds[what] = self._clock.perf_counter() - start
+
+
+@contextmanager
+def reading_delta(job: str) -> Iterator[None]:
+    try:
+        yield
+    except Damaged:
+        raise BadDelta(job, "it is damaged") from None
+    except OSError as error:
+        raise BadDelta(job, f"it cannot be read ({error.strerror})") from None
