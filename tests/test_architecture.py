@@ -150,7 +150,7 @@ def test_every_part_has_a_layer():
 
 def test_the_top_level_stays_small():
     assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 8
-    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 16
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 17
 
 
 def test_modules_import_only_from_lower_layers():

@@ -67,6 +67,11 @@ def is_state_due(listing: Listing, rounds: int, save_every: int) -> bool:
     return rounds == 1 or rounds % save_every == 0 or is_state_wanted(listing)
 
 
+def can_follow(listing: Listing, mean: WorkFile) -> bool:
+    """Return whether a verdict's `mean` is visible yet, or else a state that includes it."""
+    return mean in listing.files or max(listing.states, default=0) > mean.round
+
+
 def obsolete(listing: Listing, rounds: int) -> tuple[list[int], list[WorkFile]]:
     """Return the states and work files that no job needs once so many `rounds` are decided.
 

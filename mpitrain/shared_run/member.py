@@ -97,7 +97,8 @@ class Member:
         is_full = len(deltas | others) >= MAX_JOBS
         if self._is_member and not self.finished and (is_full or deltas and not others):
             self.end_round({"samples": 0})  # drops dead members, and counts those that have left
-            if sum(each["since"] < self._since for each in self._members()) >= MAX_JOBS:
+            younger = sum(each["since"] > self._since for each in self._members())
+            if len(self._store.look().members) - younger > MAX_JOBS:
                 raise UsageError(
                     f"{self._store.path} has {MAX_JOBS} running jobs, which is the limit: start "
                     "fewer and larger jobs"
@@ -156,7 +157,8 @@ class Member:
             self._note_misses(self._decide(), {"samples": 0})
             self._catch_up()
         self._save_once(lambda: self._states_from(self.round))
-        if self.finished and not self._store.look().finished:
+        self._prune(listing := self._store.look())
+        if self.finished and not listing.finished:
             self._store.touch(FINISHED)
 
     # -- deciding a round ------------------------------------------------------------------------
@@ -265,10 +267,7 @@ class Member:
             if self.job not in verdict.counted:  # or the others might stay ahead for ever
                 self._register(self.seconds["load"] + verdict.seconds)
             try:
-                self._apply(WorkFile(self.round, "mean", verdict.merger).name)
-                if self._model.checksum != verdict.checksum:
-                    raise Damaged(f"the result differs from that of job {verdict.merger}")
-                self._advance(verdict)
+                self._follow(verdict)
             except (OSError, Damaged) as error:
                 problem = f"cannot apply the mean of round {self.round}: {described(error)}"
                 LOG.warning("%s; loading the newest checkpoint", problem)
@@ -276,6 +275,14 @@ class Member:
                 failed = self.round
         self._register()
         self._stepped_at = self._polled_at = self._clock.perf_counter()
+
+    def _follow(self, verdict: Verdict) -> None:
+        mean = WorkFile(self.round, "mean", verdict.merger)
+        self._wait(lambda: decisions.can_follow(self._store.look(), mean), CACHE_SECONDS)
+        self._apply(mean.name)
+        if self._model.checksum != verdict.checksum:
+            raise Damaged(f"the result differs from that of job {verdict.merger}")
+        self._advance(verdict)
 
     def _apply(self, name: str) -> None:
         self._is_current = False
@@ -349,9 +356,8 @@ class Member:
         """Ask the others to wait for a step and a delta of this job, after `busy` seconds."""
         if self._is_member:
             step = decisions.typical(filter(None, self._longest_steps))
-            with self._store.create(f"work/member.{self.job}") as file:
-                seconds = busy + step + self.seconds["delta"]
-                write_record(file, {"since": self._since, "seconds": seconds})
+            record = {"since": self._since, "seconds": busy + step + self.seconds["delta"]}
+            self._store.touch(f"work/member.{self.job}", record)
 
     def _members(self) -> Iterator[dict[str, Any]]:
         for job in sorted(self._store.look().members):
@@ -405,8 +411,10 @@ class Member:
     @contextmanager
     def _timed(self, what: str) -> Iterator[None]:
         start = self._clock.perf_counter()
-        yield
-        self.seconds[what] = self._clock.perf_counter() - start
+        try:
+            yield
+        finally:
+            self.seconds[what] = self._clock.perf_counter() - start
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data import Sampler
 from mpitrain.errors import Error, SaveFailed, UsageError
 from mpitrain.runtime import launch, steps
+from mpitrain.runtime.preemption.outcome import STOP, Outcome
 from mpitrain.shared_run import settings
 from mpitrain.shared_run.decisions import Range, join_ranges
 from mpitrain.shared_run.feed import Feed, reseed
@@ -162,10 +163,12 @@ class SharedRounds(JobRounds):
         if run.finished:
             monitor.finished()
             return
-        monitor.close()
         if self._stopped and self._comm.rank == 0:
             path = os.path.join(run.directory, STOPPED)
-            LOG.warning("the run is stopped; to continue, remove %s and start its jobs again", path)
+            why = f"the shared run is stopped; to continue, remove {path} and start its jobs again"
+            LOG.warning("%s", why)
+            monitor._ending._heed(Outcome(STOP, why))
+        monitor.close()
 
     def step(self) -> bool:
         if self.feed is None:

@@ -17,6 +17,7 @@ A complete file gets its name by link, which fails if the name is taken, so the 
 """
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -93,9 +94,15 @@ class Store:
         finally:
             self.remove(partial)
 
-    def touch(self, name: str) -> None:
-        with self.create(name):
-            pass
+    def touch(self, name: str, value: dict[str, Any] | None = None) -> None:
+        """Write a file in place, which another job may remove meanwhile."""
+        try:
+            with self.create(name) as file:
+                if value:
+                    write_record(file, value)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
 
     # -- single file operations ------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from mpitrain.synchronizers import DiLoCo
 from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.utils.digests import digest
 
-CHUNK = 1 << 18  # elements, which stay in the CPU's cache
+CHUNK = 1 << 18  # elements, which stay in the CPU's cache; part of the stored format
 ENTRY = struct.Struct("<qI")
 
 

@@ -135,3 +135,21 @@ def test_rows_of_an_embedding_travel_from_the_device(comm, device):
         oracle(torch.cat([indices(rank) for rank in range(comm.size)])).square().mean().backward()
         plain.step()
     assert_like(device, net, [oracle.weight.detach()])
+
+
+def test_a_shared_run_continues_in_a_later_job_as_one_process(comm, device, shared_path):
+    for last_round in 1, None:
+        net, run = model(device), mpitrain.SharedRun(shared_path, samples=4 * comm.size)
+        optimizer = mpitrain.DistributedOptimizer(
+            torch.optim.AdamW(net.parameters(), lr=0.01),
+            net,
+            synchronizer=mpitrain.LocalSGD(every=2, between=run),
+        )
+        sampler = mpitrain.Sampler(100, 1, shuffle=False)
+        for (index,) in run.batches(sampler, sampler):
+            optimizer.zero_grad()
+            next(losses(comm, device, net, 4, start=index // comm.size)).backward()
+            optimizer.step()
+            if run.round == last_round:
+                break
+    assert_like(device, net, alone(comm.size, "adamw", 4))

@@ -5,7 +5,8 @@ import os
 
 import pytest
 
-THREADED = {"compressors", "gradients", "optim", "synchronizers"}  # folders whose ranks are threads
+# The folders whose ranks or jobs are threads.
+THREADED = {"compressors", "gradients", "optim", "shared_run", "synchronizers"}
 
 
 @pytest.fixture(autouse=True)

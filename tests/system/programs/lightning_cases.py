@@ -312,6 +312,8 @@ def optimizers():
     assert_close(trainer.lightning_module, diloco_reference(accumulate=1, clip=math.inf))
     with pytest.raises(mt.errors.UsageError, match="start_method='spawn'"):
         MPITrainStrategy(start_method="spawn")
+    with pytest.raises(mt.errors.UsageError, match="SharedRun does not work with Lightning"):
+        MPITrainStrategy(synchronizer=mt.DiLoCo(between=mt.SharedRun("unused", 1)))
 
 
 def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, kind=Module, **options):

@@ -1,0 +1,379 @@
+"""Shared runs with real models. Where there are two jobs, they divide the ranks."""
+
+import contextlib
+import errno
+import math
+import random
+import shutil
+import signal
+from dataclasses import replace
+from itertools import count, islice, takewhile
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim import SGD, AdamW
+from torch.testing import assert_close
+from torch.utils.data import DataLoader
+
+import mpitrain as mt
+import mpitrain.checkpoint.checkpoints  # for the fixture `quick_listing`  # noqa: F401
+from mpitrain.errors import Error, Mismatch, SaveFailed, UsageError
+from mpitrain.shared_run import decisions, weights
+from mpitrain.shared_run.store import STOPPED, Store
+
+pytestmark = [pytest.mark.mpi, pytest.mark.long]
+DATA = torch.randn(101, 24, generator=torch.Generator().manual_seed(0))
+LOCAL, DILOCO = mt.LocalSGD(every=3), mt.DiLoCo(every=3)
+EXACT = {"rtol": 0, "atol": 0}
+
+
+@pytest.fixture(autouse=True)
+def no_timeouts(monkeypatch):
+    monkeypatch.setattr(decisions, "POLL_SECONDS", 60)
+    monkeypatch.setattr(decisions, "FIRST_POLL_SECONDS", 0.005)
+    monkeypatch.setattr(weights, "CHUNK", 512)
+
+
+@pytest.fixture(scope="module")
+def alone(comm):
+    return comm.split(comm.rank)
+
+
+@pytest.fixture(scope="module")
+def half(comm):
+    """Rank 0 is one job, and the other ranks are a second."""
+    return comm.split(min(comm.rank, 1))
+
+
+def network(seed=0, norm=nn.Identity):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(24, 33), nn.Tanh(), norm(33), nn.Linear(33, 24))
+
+
+def step(model, optimizer, indices, factor=1):
+    x = DATA[indices].to(next(model.parameters()).dtype)
+    optimizer.zero_grad()
+    (factor * (model(x) - x).square().mean()).backward()
+    optimizer.step()
+
+
+class Job:
+    def __init__(self, comm, path, samples=60, method=LOCAL, model=None, kind=AdamW, **options):
+        self.model = network() if model is None else model
+        self.run = mt.SharedRun(path, samples, experiment=options.pop("experiment", None))
+        self.sampler = mt.Sampler(
+            len(DATA), options.pop("batch", 4), options.pop("shuffle", False), comm=comm
+        )
+        self.loader = DataLoader(range(len(DATA)), batch_sampler=self.sampler)
+        self.optimizer = kind(self.model.parameters(), options.pop("lr", 0.02))
+        method = replace(method, between=self.run)
+        if isinstance(model, DDP):
+            mt.register_synchronizer(model, self.optimizer, method, **options)
+        else:
+            self.optimizer = mt.DistributedOptimizer(
+                self.optimizer, self.model, comm, synchronizer=method, **options
+            )
+
+    def steps(self, meet=None, factor=lambda: 1):
+        """Yield each batch after its step. The ranks of `meet` all join before the first."""
+        for number, indices in enumerate(self.run.batches(self.sampler, self.loader)):
+            if meet and not number:
+                meet.barrier()
+            step(self.model, self.optimizer, indices, factor())
+            yield indices
+
+    def train(self, *args):
+        return list(self.steps(*args))
+
+
+def verdicts(path):
+    return list(takewhile(bool, map(Store(path).verdict, count())))
+
+
+def flat(model):
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def assert_equal_on_all(comm, model):
+    for other in comm.all_gather_object(model.state_dict()):
+        assert_close(model.state_dict(), other, **EXACT)
+
+
+@pytest.mark.parametrize(
+    ("method", "dtype", "compressor"),
+    [
+        (DILOCO, torch.float32, None),
+        (DILOCO, torch.bfloat16, mt.TopK(1.0)),
+        (replace(DILOCO, nesterov=False), torch.float64, None),
+    ],
+)
+def test_a_lone_job_equals_diloco(alone, tmp_path, method, dtype, compressor):
+    job = Job(alone, tmp_path, 124, method, network().to(dtype), compressor=compressor, shuffle=True)
+    model, sampler = network().to(dtype), mt.Sampler(len(DATA), 4, comm=alone)
+    plain = AdamW(model.parameters(), 0.02)
+    optimizer = mt.DistributedOptimizer(plain, model, alone, synchronizer=method)
+    batches = (batch for _ in sampler.epochs() for _, batch in sampler.batches(sampler))
+    for number, (indices, _) in enumerate(zip(islice(batches, 31), job.steps(), strict=True), 1):
+        step(model, optimizer, indices)
+        assert job.run.progress == number / 31
+    optimizer.synchronize()
+    assert_close(job.model.state_dict(), model.state_dict(), **EXACT)
+
+
+@pytest.mark.many_ranks
+@pytest.mark.parametrize("compressor", [None, mt.Int8("stochastic")])
+def test_jobs_are_averaged_by_their_samples(comm, half, shared_path, compressor):
+    options = {"kind": SGD, "batch": 5 if comm.rank else 2, "compressor": compressor}
+    job = Job(half, shared_path, 150, DILOCO, **options)
+    job.train(comm)
+    model = network()
+    start, anchor, velocity = flat(model), flat(model), 0
+    for verdict in verdicts(shared_path):
+        assert len(verdict.counted) == min(comm.size, 2)
+        mean, total = 0, sum(work["samples"] for work in verdict.counted.values())
+        for work in verdict.counted.values():
+            nn.utils.vector_to_parameters(anchor.clone(), model.parameters())
+            size = work["samples"] // work["steps"]
+            for first, end in work["ranges"]:
+                while first < end:
+                    index = first % len(DATA)
+                    if index + size <= len(DATA):
+                        step(model, SGD(model.parameters(), 0.02), slice(index, index + size))
+                    first += min(size, len(DATA) - index)
+            mean += (flat(model) - anchor) * work["samples"] / total
+        velocity = 0.9 * velocity + mean
+        anchor += 0.7 * (mean + 0.9 * velocity)
+    error = (flat(job.model) - anchor).norm() / (anchor - start).norm()
+    assert 1e-4 < error < 4 / 127 if compressor else error < 1e-5
+    assert_equal_on_all(comm, job.model)
+
+
+@pytest.mark.many_ranks
+def test_all_hold_the_same_buffers_and_frozen_weights_after_a_round(comm, half, shared_path):
+    model = network(comm.rank, nn.BatchNorm1d)
+    model.register_buffer("mask", torch.tensor([0, -math.inf, comm.rank]))
+    model[0].requires_grad_(False)
+    job, frozen = Job(half, shared_path, 36 * comm.size, DILOCO, model, compressor="top_k"), None
+    for number, _ in enumerate(job.steps(comm), 1):
+        frozen = flat(model[0]) if frozen is None else frozen
+        if number % 3 == 0:
+            assert_equal_on_all(comm, model)
+    assert model[2].num_batches_tracked == 9 and torch.equal(flat(model[0]), frozen)
+    assert max(path.stat().st_size for path in shared_path.glob("work/*.mean.*")) < 2500
+
+
+@pytest.mark.parametrize("entry", ["optimizer", "mpitrain", "gloo"])
+def test_later_jobs_continue_as_one_process(comm, shared_path, entry, monkeypatch):
+    monkeypatch.delenv("MPITRAIN_RUN_DIR", raising=False)  # or the launcher would stop the tests
+    size, lengths = 4 * comm.size, []
+    with contextlib.ExitStack() as stack:
+        if entry != "optimizer":
+            store = {"init_method": f"file://{shared_path}/store"} if entry == "gloo" else {}
+            dist.init_process_group(entry, rank=comm.rank, world_size=comm.size, **store)
+            stack.callback(dist.destroy_process_group)
+        for start in range(3):
+            model = network(start) if entry == "optimizer" else DDP(network(start))
+            job = Job(comm, shared_path, 8 * size, mt.LocalSGD(every=4), model)
+            lengths.append(0)
+            for _ in job.steps():
+                lengths[-1] += 1
+                if lengths == [5] and comm.rank == comm.size - 1:
+                    signal.raise_signal(signal.SIGUSR1)
+            assert job.run.finished == (start > 0)
+            saved = network()
+            assert mt.Checkpoints(shared_path, comm=comm).load(model=saved) == job.run.round
+            assert torch.equal(flat(saved), flat(model))
+    assert lengths in ([5, 3, 0], [6, 2, 0])
+    optimizer = AdamW((expected := network()).parameters(), 0.02)
+    for number in range(8):
+        first = number % (len(DATA) // size) * size
+        step(expected, optimizer, slice(first, first + size))
+    assert_close(flat(model), flat(expected), rtol=0, atol=1e-4)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("fault", ["not finite", "damaged"])
+def test_a_bad_delta_is_left_out_and_its_job_recovers(
+    comm, half, shared_path, fault, monkeypatch, caplog
+):
+    def link(store, source, target, durable=True):
+        if "1.delta" in target:
+            data = bytearray((shared_path / source).read_bytes())
+            data[-50] ^= 1
+            (shared_path / source).write_bytes(data)
+        original(store, source, target, durable)
+
+    job, original = Job(half, shared_path, 48 * comm.size, compressor="int4"), Store.link
+    if comm.rank and fault == "damaged":
+        monkeypatch.setattr(Store, "link", link)
+    diverges = comm.rank and fault == "not finite"
+    job.train(comm, lambda: math.nan if diverges and job.run.round == 1 else 1)
+    name = comm.broadcast_object(job.run.job, 1)
+    assert [x.left_out for x in verdicts(shared_path)[:3]] == [{}, {name: f"it is {fault}"}, {}]
+    assert half.rank or f"round 1 leaves out the delta of job {name}: it is {fault}" in caplog.text
+    assert_equal_on_all(comm, job.model)
+
+
+def test_a_job_that_always_diverges_fails_on_all_ranks(comm, shared_path):
+    with pytest.raises(Error, match=r"5 deltas in a row .* not finite"):
+        Job(comm, shared_path).train(None, lambda: math.inf)
+    assert comm.rank or not Store(shared_path).look().members
+
+
+def test_the_last_delta_includes_the_residual(alone, tmp_path):
+    job = Job(alone, tmp_path, kind=SGD, compressor="top_k")
+    start, steps = flat(job.model), job.steps()
+    expected = 0
+    for _ in islice(steps, 7):
+        expected -= 0.02 * torch.cat([param.grad.flatten() for param in job.model.parameters()])
+    steps.close()
+    job.optimizer.synchronize()
+    assert job.run.round == 3
+    assert (flat(job.model) - start - expected).norm() < 2 / 127 * expected.norm()
+
+
+def test_an_evaluation_sees_the_runs_model_and_changes_nothing(comm, shared_path):
+    plain, job = (
+        Job(comm, shared_path / name, 28 * comm.size, DILOCO, network(0, nn.BatchNorm1d))
+        for name in "ab"
+    )
+    by_round = {0: {name: x.clone() for name, x in job.model.state_dict().items()}}
+    for _ in job.steps():
+        state = {name: x.clone() for name, x in job.model.state_dict().items()}
+        with job.optimizer.averaged_model():
+            assert_close(job.model.state_dict(), by_round.setdefault(job.run.round, state), **EXACT)
+    plain.train()
+    assert_close(job.model.state_dict(), plain.model.state_dict())
+
+
+def test_newcomers_have_random_numbers_and_a_learning_rate_of_their_own(alone, tmp_path):
+    draws = []
+    for number in range(1, 4):
+        job = Job(alone, tmp_path)
+        job.optimizer.param_groups[0]["lr"] = number / 100
+        random.seed(0)
+        numpy.random.seed(0)
+        next(job.steps())
+        draws += [torch.rand(()).item(), random.random(), numpy.random.rand()]
+        assert job.optimizer.param_groups[0]["lr"] == number / 100
+    assert len(set(draws)) == 9 and job.run.round == 2
+
+
+def test_master_weights_follow_the_outer_step(comm, shared_path):
+    class MasterSGD(SGD):
+        @torch.no_grad()
+        def step(self, closure=None):
+            for param in self.param_groups[0]["params"]:
+                master = self.state[param].setdefault("master", param.clone())
+                param.copy_(master.add_(param.grad, alpha=-0.02))
+
+    kinds = SGD, MasterSGD
+    jobs = [Job(comm, shared_path / x.__name__, 36 * comm.size, DILOCO, kind=x) for x in kinds]
+    for job in jobs:
+        job.train()
+    assert_close(*(flat(job.model) for job in jobs))
+
+
+def test_accumulation_counts_all_batches_and_workers_start_once(alone, tmp_path):
+    class Prefetcher:
+        num_workers, prefetch_factor, starts = 2, 2, 0
+
+        def __iter__(self):
+            self.starts += 1
+            queue = list(islice(source := iter(job.loader), 4))
+            while queue:
+                queue += islice(source, 1)
+                yield queue.pop(0)
+
+    job, loader, seen = Job(alone, tmp_path, 200), Prefetcher(), []
+    for number, indices in enumerate(job.run.batches(job.sampler, loader)):
+        seen += indices.tolist()
+        if number % 2:
+            step(job.model, job.optimizer, indices)
+    assert seen == 2 * list(range(100)) and loader.starts == 1 and job.run.round == 9
+
+
+def test_a_stopped_run_trains_nothing_until_the_request_is_removed(comm, half, shared_path):
+    job = Job(half, shared_path, 48 * comm.size)
+    for _ in job.steps(comm):
+        (shared_path / STOPPED).touch()
+    assert (job.run.round, job.run.finished) == (1, False)
+    assert not Job(comm, shared_path, 48 * comm.size).train()
+    (shared_path / STOPPED).unlink(missing_ok=True)
+    assert len(Job(comm, shared_path, 48 * comm.size).train()) == 9
+
+
+def test_a_full_disk_loses_no_finished_round(alone, tmp_path, monkeypatch):
+    def no_space(*args):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    whole, job = (Job(alone, tmp_path / name, method=DILOCO) for name in "ab")
+    list(islice(whole.steps(), 9))
+    list(islice(steps := job.steps(), 9))
+    with monkeypatch.context() as patch, pytest.raises(SaveFailed, match="no space left"):
+        patch.setattr(decisions, "POLL_SECONDS", 0.001)
+        patch.setattr(weights.Chunk, "write", no_space)
+        list(steps)
+    assert not list(tmp_path.glob("b/work/*partial*"))
+    later = Job(alone, tmp_path / "b", method=DILOCO)
+    next(later.run.batches(later.sampler, later.loader))
+    assert later.run.round == 3 and torch.equal(flat(later.model), flat(whole.model))
+
+
+def test_a_job_of_another_run_is_refused_before_it_changes_anything(comm, shared_path):
+    Job(comm, shared_path).train()
+    names = sorted(shared_path.rglob("*"))
+    for text, options in {
+        "experiment was": {"experiment": 2},
+        "samples was 60 and is 61": {"samples": 61},
+        "every was 3 and is 4": {"method": mt.LocalSGD(every=4)},
+        "synchronizer was": {"method": DILOCO},
+        "compressor was": {"compressor": "int8"},
+        "optimizer was 'AdamW'": {"kind": SGD},
+        "optimizer.lr was": {"lr": 0.5},
+        "model.2.bias was": {"model": network(0, nn.LayerNorm)},
+        "sampler.shuffle was": {"shuffle": True},
+    }.items():
+        with pytest.raises(Mismatch, match=text):
+            Job(comm, shared_path, **options).train()
+    assert sorted(shared_path.rglob("*")) == names
+    with contextlib.nullcontext() if comm.rank else pytest.warns(match="although optimizer.lr"):
+        Job(comm, shared_path, lr=0.5, batch=8).train()
+
+
+def test_mistakes_are_named(alone, tmp_path, monkeypatch):
+    monkeypatch.setattr(decisions, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr("mpitrain.shared_run.run.MAX_BATCHES_PER_STEP", 10)
+    run, job = mt.SharedRun(tmp_path, 1), Job(alone, tmp_path / "run")
+    for text, mistake in {
+        "samples=1000.0": lambda: mt.SharedRun(tmp_path, 1e3),
+        "fragments=2": lambda: mt.DiLoCo(fragments=2, between=run),
+        "start=2": lambda: mt.LocalSGD(start=2, between=run),
+        "has no optimizer": lambda: run.batches(job.sampler, job.loader),
+        "needs collectives": lambda: Job(alone, tmp_path, compressor="power_sgd"),
+        "lazy": lambda: Job(alone, tmp_path, model=nn.LazyLinear(3)),
+        "steps only inside": job.optimizer.step,
+        "leave out join": job.optimizer.join().__enter__,
+        "give an mt.Sampler": lambda: next(job.run.batches(job.loader, job.sampler)),
+        "batch_sampler=sampler": lambda: next(job.run.batches(job.sampler, DataLoader(DATA))),
+        "no step in 10 batches": lambda: list(job.run.batches(job.sampler, job.loader)),
+    }.items():
+        with pytest.raises(UsageError, match=text):
+            mistake()
+    mt.Checkpoints(tmp_path, comm="self").save(1, model=network())
+    with pytest.raises(Mismatch, match="checkpoints of another run"):
+        Job(alone, tmp_path).train()
+
+
+def test_a_stored_run_continues(alone, tmp_path, monkeypatch):
+    """It has a state, the int8 mean of the round after it, and the delta of a job that left."""
+    monkeypatch.undo()  # the size of a chunk is part of the format
+    shutil.copytree(Path(__file__).parents[1] / "pure/released/shared-run", tmp_path / "run")
+    job = Job(alone, tmp_path / "run", method=DILOCO, kind=SGD, compressor="int8")
+    assert torch.cat(job.train()).tolist() == list(range(28, 60))
+    assert not any(verdict.left_out for verdict in verdicts(tmp_path / "run"))
