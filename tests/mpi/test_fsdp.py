@@ -582,6 +582,7 @@ def test_mistakes_are_refused(mesh, meshes):
         (lambda: build(mesh, None, "stale"), "replaces optimizer.step"),
         (lambda: build(mesh, None, mt.LocalSGD(waiting=0.1)), "leave out between, waits, waiting"),
         (lambda: build(mesh, None, mt.DiLoCo(between="nodes")), "leave out between"),
+        (lambda: build(mesh, None, mt.DiLoCo(between=mt.SharedRun("x", 1))), "work with FSDP2"),
         (lambda: mt.register_compression(shard(empty, mesh), "int8"), "to_empty"),
         (lambda: mt.register_compression(frozen, "int8"), "unfreeze first"),
         (lambda: mt.register_compression(divided, "int8"), "scale the loss instead"),

@@ -25,6 +25,7 @@ import mpitrain.checkpoint.checkpoints  # for the fixture `quick_listing`  # noq
 from mpitrain.errors import Error, Mismatch, SaveFailed, UsageError
 from mpitrain.shared_run import decisions, weights
 from mpitrain.shared_run.store import STOPPED, Store
+from mpitrain.shared_run.weights import CHUNK
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 DATA = torch.randn(101, 24, generator=torch.Generator().manual_seed(0))
@@ -34,9 +35,15 @@ EXACT = {"rtol": 0, "atol": 0}
 
 @pytest.fixture(autouse=True)
 def no_timeouts(monkeypatch):
+    monkeypatch.delenv("MPITRAIN_RUN_DIR", raising=False)  # or the launcher would stop the tests
     monkeypatch.setattr(decisions, "POLL_SECONDS", 60)
     monkeypatch.setattr(decisions, "FIRST_POLL_SECONDS", 0.005)
     monkeypatch.setattr(weights, "CHUNK", 512)
+
+
+@pytest.fixture
+def shared_path(shared_path):
+    return Path(shared_path)
 
 
 @pytest.fixture(scope="module")
@@ -113,7 +120,9 @@ def assert_equal_on_all(comm, model):
     ],
 )
 def test_a_lone_job_equals_diloco(alone, tmp_path, method, dtype, compressor):
-    job = Job(alone, tmp_path, 124, method, network().to(dtype), compressor=compressor, shuffle=True)
+    job = Job(
+        alone, tmp_path, 124, method, network().to(dtype), compressor=compressor, shuffle=True
+    )
     model, sampler = network().to(dtype), mt.Sampler(len(DATA), 4, comm=alone)
     plain = AdamW(model.parameters(), 0.02)
     optimizer = mt.DistributedOptimizer(plain, model, alone, synchronizer=method)
@@ -168,8 +177,7 @@ def test_all_hold_the_same_buffers_and_frozen_weights_after_a_round(comm, half, 
 
 
 @pytest.mark.parametrize("entry", ["optimizer", "mpitrain", "gloo"])
-def test_later_jobs_continue_as_one_process(comm, shared_path, entry, monkeypatch):
-    monkeypatch.delenv("MPITRAIN_RUN_DIR", raising=False)  # or the launcher would stop the tests
+def test_later_jobs_continue_as_one_process(comm, shared_path, entry):
     size, lengths = 4 * comm.size, []
     with contextlib.ExitStack() as stack:
         if entry != "optimizer":
@@ -372,7 +380,7 @@ def test_mistakes_are_named(alone, tmp_path, monkeypatch):
 
 def test_a_stored_run_continues(alone, tmp_path, monkeypatch):
     """It has a state, the int8 mean of the round after it, and the delta of a job that left."""
-    monkeypatch.undo()  # the size of a chunk is part of the format
+    monkeypatch.setattr(weights, "CHUNK", CHUNK)
     shutil.copytree(Path(__file__).parents[1] / "pure/released/shared-run", tmp_path / "run")
     job = Job(alone, tmp_path / "run", method=DILOCO, kind=SGD, compressor="int8")
     assert torch.cat(job.train()).tolist() == list(range(28, 60))

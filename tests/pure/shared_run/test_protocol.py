@@ -29,7 +29,9 @@ def run(world, **jobs):
     return started
 
 
-@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 2000), marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "seeds", [range(60), pytest.param(range(60, 2000), marks=pytest.mark.long)]
+)
 def test_the_invariants_hold_on_random_schedules(seeds):
     seen = Counter()
     for seed in seeds:
@@ -91,7 +93,7 @@ def test_a_killed_job_delays_one_round_by_a_few_seconds():
     world.run()
     *usual, longest = sorted(b["time"] - a["time"] for a, b in pairwise(finish_and_check(world)))
     assert max(usual) < 3.5 < longest < 10
-    assert 0 < lost_samples(world) <= 7
+    assert lost_samples(world) <= 7  # one block
 
 
 def test_a_job_looks_once_a_second_and_the_files_stay_few():

@@ -634,6 +634,8 @@ def unusable_configurations_are_refused():
         train(make("refused", save_only_model=True))
     with pytest.raises(mt.errors.UsageError, match="int8"):
         train(make("refused"), compressor="int9")
+    with pytest.raises(mt.errors.UsageError, match="SharedRun does not work with Transformers"):
+        train(make("refused"), synchronizer=mt.DiLoCo(between=mt.SharedRun("unused", 1)))
     for name in ("fsdp", "deepspeed"):  # Accelerate enables neither on a CPU
         setattr(trainer := make("refused"), f"is_{name}_enabled", True)
         with pytest.raises(mt.errors.UsageError, match=f"remove {name}="):
