@@ -28,6 +28,12 @@ CHUNK = 1 << 18  # elements, which stay in the CPU's cache; part of the stored f
 ENTRY = struct.Struct("<qI")
 
 
+def _checksum(flat: Tensor) -> int:
+    """Sums of 8-byte words are several times as fast as those of bytes, or CRC32."""
+    is_whole = flat.nbytes and flat.nbytes % 8 == 0
+    return digest(flat.view(torch.int64) if is_whole else flat)
+
+
 @dataclass
 class Chunk:
     name: str
@@ -57,7 +63,7 @@ class Chunk:
                 self.residual = torch.empty_like(values)
             message = values.new_zeros(codec.length(len(values)), dtype=torch.uint8)
             codec.encode(values, message, self.residual if codec.feedback else None)
-        file.write(ENTRY.pack(len(message), digest(message)))
+        file.write(ENTRY.pack(len(message), _checksum(message)))
         file.write(message.numpy().data)
 
     def read(self, file: Any, final: bool) -> Tensor | None:
@@ -70,7 +76,7 @@ class Chunk:
         entry = file.read(ENTRY.size)
         if entry.startswith(bytes(8)):
             message = message[:0]
-        if entry != ENTRY.pack(file.readinto(message.numpy().data), digest(message)):
+        if entry != ENTRY.pack(file.readinto(message.numpy().data), _checksum(message)):
             raise Damaged(f"{file.name} is damaged in {self.name!r}")
         if codec is not None and len(message):
             codec.sum(message[None], values)
@@ -179,5 +185,5 @@ class Weights:
         return (chunk for chunks in self._chunks.values() for chunk in chunks)
 
     def _update_checksum(self) -> None:
-        digests = [digest(chunk.anchor) for chunk in self._all_chunks()]
+        digests = [_checksum(chunk.anchor) for chunk in self._all_chunks()]
         self.checksum = zlib.crc32(repr(digests).encode())
