@@ -60,6 +60,7 @@ nav:
       - launching.md
       - jobs.md
       - stopping.md
+      - shared-runs.md
       - checkpoints.md
       - resume.md
       - data.md

@@ -172,6 +172,7 @@ def test_all_hold_the_same_buffers_and_frozen_weights_after_a_round(comm, half, 
         frozen = flat(model[0]) if frozen is None else frozen
         if number % 3 == 0:
             assert_equal_on_all(comm, model)
+        assert number < 3 or job.run.progress == pytest.approx(number / 9)
     assert model[2].num_batches_tracked == 9 and torch.equal(flat(model[0]), frozen)
     assert max(path.stat().st_size for path in shared_path.glob("work/*.mean.*")) < 2500
 
@@ -385,3 +386,23 @@ def test_a_stored_run_continues(alone, tmp_path, monkeypatch):
     job = Job(alone, tmp_path / "run", method=DILOCO, kind=SGD, compressor="int8")
     assert torch.cat(job.train()).tolist() == list(range(28, 60))
     assert not any(verdict.left_out for verdict in verdicts(tmp_path / "run"))
+
+
+def test_all_ranks_end_a_round_that_another_job_has_marked(comm, shared_path, monkeypatch):
+    monkeypatch.setattr(decisions, "POLL_SECONDS", 0)
+    job = Job(comm, shared_path, 16 * comm.size)
+    for number, _ in enumerate(job.steps()):
+        if number == comm.rank == 0:
+            (shared_path / "work/0.due.all").touch()
+    assert [x.counted[job.run.job]["steps"] for x in verdicts(shared_path)] == [2, 2]
+
+
+def test_the_loop_of_the_manual_trains(comm, shared_path, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs/shared-runs.md").read_text()
+    code = page.split("```python")[1].split("```")[0].replace("10**9", "800")
+    model, sampler, loss_fn = network(), mt.Sampler(len(DATA), 2), nn.MSELoss()
+    loader = DataLoader([(x, x) for x in DATA], batch_sampler=sampler)
+    names = {"model": model, "sampler": sampler, "loader": loader, "loss_fn": loss_fn}
+    monkeypatch.chdir(shared_path)
+    exec(code, {"mt": mt, "adamw": AdamW(model.parameters()), **names})
+    assert loss_fn(model(DATA), DATA) < 0.95 * loss_fn(network()(DATA), DATA)
