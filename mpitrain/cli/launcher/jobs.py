@@ -7,11 +7,13 @@ import os
 import time
 
 from mpitrain import config
+from mpitrain.cli.common import shared_run
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher import history, logs, why
 from mpitrain.errors import UsageError
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
+from mpitrain.shared_run.store import STOPPED
 from mpitrain.utils import filesystem
 
 LINES = 20  # that `tail` shows
@@ -25,15 +27,23 @@ def main(argv):
                         help="status: progress and outcome; tail: the last output of a rank; why: "
                         "the last activity of each rank; stop: save and exit at the next step; "
                         "save-now: set optimizer.save_requested, and continue")
-    parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`")
+    parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`; for "
+                        "status and stop, also the directory of a shared run")
     parser.add_argument("--rank", type=int, default=0, help="of tail (%(default)s)")
     parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")
     parser.add_argument("--after-checkpoint", action="store_true",
                         help="no effect: stop always saves")
     options = parser.parse(argv)
     config.check_names([options.verb], VERBS, what="verb")
-    _check(options.run)
-    VERBS[options.verb](options)
+    shared = shared_run.is_shared_run(options.run)
+    if shared and options.verb == "status":
+        print("\n".join(shared_run.read(options.run)[0]))
+    elif shared and options.verb == "stop":
+        _ask(STOPPED, "running jobs end their round and leave; queued jobs train nothing")(options)
+        print(shared_run.TO_CONTINUE)
+    else:
+        _check(options.run)
+        VERBS[options.verb](options)
     return 0
 
 
@@ -43,6 +53,9 @@ def _check(run):
         raise UsageError(f"{run!r} is no directory; give the --run-dir of the launch")
     there = set(os.listdir(run))
     if there and not there & {*OF_A_RUN, outcome.OUTCOME, outcome.STARTS, records.STOP}:
+        if shared_run.is_shared_run(run):
+            raise UsageError(f"{run!r} is a shared run, which takes only status and stop; give "
+                             "the run directory of one of its jobs")
         raise UsageError(f"{run!r} is not the run directory of a launch; give its --run-dir")
 
 

@@ -16,8 +16,9 @@ from pathlib import Path
 from mpitrain import trace
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.common.format import format_table
+from mpitrain.cli.common.shared_run import is_shared_run
 from mpitrain.cli.launcher import history, why
-from mpitrain.cli.reports import curve, picture, read, repeats, restarts
+from mpitrain.cli.reports import curve, picture, read, repeats, restarts, shared_run
 from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
 from mpitrain.cli.reports.summary import stream, summarize
 from mpitrain.cli.reports.traffic import traffic
@@ -44,14 +45,21 @@ def main(argv):
     parser = Parser(prog="mpitrain report", allow_abbrev=False, usage="%(prog)s RUN [options]",
                     description="Summarize a run from its metrics, trace and restarts.")
     parser.add_argument("run", help="the directory with its metrics.jsonl or its trace, or its "
-                        "--run-dir")
+                        "--run-dir, or that of a shared run")
     parser.add_argument("--trace", default="", metavar="DIR", help="default: the one that "
                         "metrics.jsonl names, RUN/trace, or RUN itself")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="the --run-dir of the "
                         "launch; default RUN")
+    parser.add_argument("--picture", default="", metavar="FILE", help="of a shared run: draw "
+                        "which job took part in which round, as .png or .svg")
     chosen = parser.parse(argv)
     if not os.path.isdir(chosen.run):
         raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
+    if is_shared_run(chosen.run) and not (chosen.trace or chosen.run_dir):
+        print("\n".join(shared_run.report(chosen.run, chosen.picture)))
+        return 0
+    if chosen.picture:
+        raise UsageError("--picture needs a shared run's directory, without --trace or --run-dir")
     path = Path(chosen.run, "metrics.jsonl")
     summary = summarize(compress(stream(path), repeats.mask(stream(path))))
     rows, run_dir = summary.rows, chosen.run_dir or chosen.run

@@ -1,0 +1,48 @@
+"""Reads the progress of a shared run from its directory."""
+
+import os
+import time
+
+from mpitrain.errors import Damaged, UsageError
+from mpitrain.shared_run import blocks
+from mpitrain.shared_run.decisions import Verdict
+from mpitrain.shared_run.store import SETTINGS, STOPPED, Store
+
+SUBMITTED = "shared-run.submitted"  # marks the directory before the first job starts
+TO_CONTINUE = f"to continue, submit again, or remove the run's file {STOPPED!r} and start jobs"
+
+
+def is_shared_run(path: str) -> bool:
+    return any(os.path.exists(os.path.join(path, name)) for name in (SETTINGS, SUBMITTED))
+
+
+def read(path: str) -> tuple[list[str], list[Verdict]]:
+    """Return the lines of a summary, and the sound verdicts. Raises UsageError."""
+    store, verdicts, damaged = Store(path), [], []
+    try:
+        listing = store.look()
+        for number in sorted(map(int, filter(str.isdecimal, store.names("verdicts")))):
+            try:
+                if verdict := store.verdict(number):
+                    verdicts.append(verdict)
+            except Damaged as error:
+                damaged.append(f"{error}; its samples show as lost")
+        settings, claimed = store.read(SETTINGS), blocks.claimed(store)
+    except (OSError, Damaged) as error:
+        raise UsageError(f"cannot read the shared run: {error}") from None
+    state = f"stopped; {TO_CONTINUE}" if listing.stopped else "unfinished"
+    lines = [f"state     {'finished' if listing.finished else state}"]
+    if not (verdicts and settings):
+        return [*lines, "progress  no round yet", *damaged], []
+    last, total = verdicts[-1], settings["samples"]
+    works = [work for verdict in verdicts for work in verdict.counted.values()]
+    lost = claimed - sum(end - start for work in works for start, end in work["ranges"])
+    lines += [
+        f"progress  {last.samples:,} of {total:,} samples ({min(last.samples / total, 1):.1%})",
+        f"rounds    {last.round + 1}, the last on {time.ctime(last.time)}",
+        f"saved     step {max(listing.states, default=0)}",
+        f"members   {', '.join(sorted(listing.members)) or 'none'}",
+        f"lost      {max(lost, 0):,} samples of killed jobs and left-out deltas"
+        + ("" if listing.finished else ", or still in use"),
+    ]
+    return lines + damaged, verdicts
