@@ -11,7 +11,7 @@ from pathlib import Path
 
 from mpitrain import config
 from mpitrain.cli.common.args import Parser
-from mpitrain.cli.submit import plan, render, restarts
+from mpitrain.cli.submit import plan, render, restarts, shared_run
 from mpitrain.cli.submit.toml import read
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources
@@ -32,6 +32,8 @@ def main(argv):
     config.check_choice(f"site {options.site!r}: scheduler", site.scheduler, plan.TEMPLATES)
     table = read(options.config)
     run = plan.made(plan.Run, table, options.config)
+    if run.shared_run:
+        options.array = shared_run.array(options.array)
     if options.nodes is None:
         options.nodes = run.nodes
     if options.time is None:
@@ -50,6 +52,10 @@ def main(argv):
     text = render.render(folder, template, values, options.explain)
     if values["own_run_dir"] not in text:
         raise UsageError(f"run_dir={run.run_dir!r}: {folder / template} does not use it; copy the "
+                         "templates from mpitrain again")
+    shared = run.shared_run if kind in restarts.KINDS else ""
+    if shared and not ("shared_run=" in text and "shared_run_ended()" in text):
+        raise UsageError(f"shared_run={shared!r}: {folder / template} does not use it; copy the "
                          "templates from mpitrain again")
     restarts.check_script(text, values, folder / template)
     for warning in _warnings(run, options, text, "expand" in table):
@@ -71,6 +77,8 @@ def main(argv):
     except OSError as error:
         raise UsageError(f"{str(script)!r}: {error.strerror}; submit again where that can be "
                          "written") from None
+    if shared:
+        shared_run.prepare(shared)
     return submit(command, script, site.scheduler, options.chain)
 
 
@@ -78,6 +86,11 @@ def _warnings(run, options, text, chose_expand):
     """Yield what is allowed in the script `text`, but probably not meant."""
     if plan.misread(options.time):
         yield plan.misread(options.time)
+    if options.array.isdigit() and (count := int(options.array)) > 1:
+        yield (f"--array={count} is one task, with the index {count}; for {count} tasks give "
+               f"--array=0-{count - 1}, or set shared_run if they train one model")
+    if not run.shared_run and "{shared_run}" in text:
+        yield f"{{shared_run}} stays literal; set shared_run in {options.config}"
     if run.spare_nodes and not (run.max_restarts or run.preflight):
         yield (f"spare_nodes={run.spare_nodes} stay idle; give --max-restarts, or set preflight = "
                "true")
@@ -151,7 +164,8 @@ def _options(argv):
     add("--chain", type=int, default=1, metavar="K", help="submit K jobs, each resuming the one "
         "before: for sites without requeue")
     add("--array", default="", metavar="TASKS", help="a job array: 0-9, 1,3,5, or 0-9%%2 for two "
-        "at a time; {task} in the program's arguments is the task's index")
+        "at a time; {task} in the program's arguments is the task's index; with CONFIG's "
+        "shared_run, 8 means eight tasks")
     add("--kind", default="train", help=f"which template: {', '.join(plan.KINDS)}")
     add("--print", action="store_true", help="print the script and nothing else")
     add("--explain", action="store_true", help="print it with the reason above each line")

@@ -27,6 +27,7 @@ KINDS = {
 PBS_KINDS = {"chain": "pbs/chain.pbs.j2"}
 # what a word of the program may hold: the shell's word for it
 PLACES = {"{run_dir}": '"$run_dir"', "{task}": '"$SLURM_ARRAY_TASK_ID"'}
+SHARED_PLACES = {**PLACES, "{shared_run}": '"$shared_run"'}
 VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~(?=/|\Z)"
 # Written as escapes: sbatch refuses a carriage return, bsub reads #BSUB on any line of a script.
 UNPRINTABLE = re.compile("[\x00-\x1f\x7f\udc80-\udcff]")
@@ -81,6 +82,7 @@ class Run:
     min_nodes: int = 0       # on which restarted ranks may go on; 0: as many as `nodes`
     standby: str = ""        # modules that the next attempt's ranks import ahead
     stage_env: str = ""      # node-local directory for the environment; expanded like run_dir
+    shared_run: str = ""     # the directory of the program's mt.SharedRun; expanded like run_dir
 
 
 class Quoted(str):
@@ -132,6 +134,11 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     if run.stage_env and kind == "apptainer":
         raise UsageError(f"stage_env={run.stage_env!r}: an image is a single file, which needs no "
                          "staging; leave it out")
+    if any(place in run.shared_run for place in SHARED_PLACES):
+        raise UsageError(f"shared_run={run.shared_run!r}: give one path for all jobs")
+    if run.shared_run and kind in ("scaling", "apptainer"):
+        raise UsageError(f"--kind={kind} cannot join a shared run; leave out it or shared_run")
+    places = SHARED_PLACES if run.shared_run else PLACES
     directives = [*_site_directives(site, run), *_queue(site, run, nodes), *run.directives]
     _check_text(run, site, site_name, directives)
     env = {name: quote(value, True) if run.expand else value for name, value in run.env.items()}
@@ -144,8 +151,9 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "time": clock(time), "time_hhmm": clock(time).rpartition(":")[0],
         "directives": directives, "setup": [*site.setup, *run.setup],
         "env": {**site.env, **env}, "python": quote(run.python, run.expand),
-        "own_run_dir": run.run_dir and quote(run.run_dir, True),
-        "program": words(run.program, run.expand), "preflight": run.preflight,
+        "own_run_dir": run.run_dir and quote(run.run_dir, True, places),
+        "shared_run": run.shared_run and quote(run.shared_run, True),
+        "program": words(run.program, run.expand, places), "preflight": run.preflight,
         "stage_option": run.stage_env and f" --stage-env={quote(run.stage_env, True)}",
         "has_colon": ":" in run.program,
         "max_requeues": run.max_requeues, "warn_seconds": run.warn_seconds,
@@ -169,7 +177,8 @@ def _check_text(run, site, site_name, directives):
                              "give one line of text" + " for each" * (key == "directives"))
     texts = {"program": run.program, "python": [run.python], "run_dir": [run.run_dir],
              "setup": [*site.setup, *run.setup], "env": [*site.env.values(), *run.env.values()],
-             "launch_by": [site.launch_by], "stage_env": [run.stage_env]}
+             "launch_by": [site.launch_by], "stage_env": [run.stage_env],
+             "shared_run": [run.shared_run]}
     for key, given in texts.items():
         if text := next((text for text in map(str, given) if "\0" in text), None):
             raise UsageError(f"{key}: {text!r} has a NUL character, which no program can be "
@@ -211,17 +220,17 @@ def _launch_line(site, kind, per_node, cpus, stage_option):
     return line + f' \\\n    {keep}--run-dir "$run_dir" "${{program[@]}}"'
 
 
-def words(program, expand=False):
+def words(program, expand=False, places=PLACES):
     """Return the words as bash reads them inside (...); {run_dir} and {task} become variables."""
-    return " ".join(quote(word, expand) for word in program)
+    return " ".join(quote(word, expand, places) for word in program)
 
 
-def quote(word, expand):
+def quote(word, expand, places=PLACES):
     """Return one word for bash. expand: $NAME, ${NAME} and ~ are variables; nothing else is."""
-    pattern = "|".join([*map(re.escape, PLACES), *[VARIABLE] * expand])
+    pattern = "|".join([*map(re.escape, places), *[VARIABLE] * expand])
     parts = re.split(f"({pattern})", str(word))
     parts[::2] = [text and literal(text) for text in parts[::2]]
-    parts[1::2] = [{**PLACES, "~": '"$HOME"'}.get(name, f'"{name}"') for name in parts[1::2]]
+    parts[1::2] = [{**places, "~": '"$HOME"'}.get(name, f'"{name}"') for name in parts[1::2]]
     return Quoted("".join(parts) or "''")
 
 
