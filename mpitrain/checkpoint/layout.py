@@ -101,6 +101,7 @@ loader does not trust; `history.jsonl`, a line for each commit, load, failure an
 import re
 from typing import NamedTuple
 
+SHARED_RUN = "shared-run.json"  # marks a directory whose checkpoints belong to a SharedRun
 FORMAT = "mpitrain-checkpoint"
 VERSION = 4          # the newest format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads a file without typed values

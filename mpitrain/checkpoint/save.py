@@ -9,12 +9,13 @@ touched. Of the time 95 % is writing: agreements, fsyncs and checksums are not w
 
 import hashlib
 import json
+import os
 
 from mpitrain.checkpoint import collective, differing, fence, files, per_rank, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.gather import Gather
 from mpitrain.checkpoint.job import Job
-from mpitrain.checkpoint.layout import BLOCK, file_name, first_blocks
+from mpitrain.checkpoint.layout import BLOCK, SHARED_RUN, file_name, first_blocks
 from mpitrain.checkpoint.rawbytes import bytes_of
 from mpitrain.checkpoint.state import collect
 from mpitrain.errors import Disagreement, SaveFailed
@@ -89,6 +90,8 @@ def _prepare(form, task, kept):
 
 def _name(directory, state, step, owner):
     """Return a temporary name; raises SaveFailed if there is too little space."""
+    if os.path.exists(directory.file(SHARED_RUN)):
+        raise SaveFailed(f"{directory.path} belongs to a SharedRun: save in another directory")
     _, blocks = first_blocks(state.entries, BLOCK)
     needed = (sum(entry.nbytes for entry in state.entries) + 4 * blocks
               + (len(state.entries) << 12) + (1 << 20))

@@ -3,11 +3,12 @@
 What it has seen may be outdated. That can delay a round or cost a delta, but cannot fork the run.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 MAX_JOBS = 16  # one job reads all deltas while the others wait
 MAX_MISSES = 5  # deltas in a row that are left out, before their job fails
+MAX_SECONDS = 240.0  # longer measured times are taken for suspensions
 POLL_SECONDS = 1.0
 FIRST_POLL_SECONDS = 0.125
 LATE, NOT_FINITE = "it did not arrive in time", "it is not finite"
@@ -91,7 +92,7 @@ def shares(samples: Mapping[str, int]) -> dict[str, float]:
 
 def patience(seconds: float) -> float:
     """Return how long to wait for another job's work that is expected to take `seconds`."""
-    return 3 * POLL_SECONDS + 2 * seconds
+    return 3 * POLL_SECONDS + 2 * min(seconds, MAX_SECONDS)
 
 
 def typical(seconds: Iterable[float]) -> float:
@@ -108,10 +109,8 @@ def poll_intervals(seconds: float) -> Iterator[float]:
         interval = min(2 * interval, POLL_SECONDS)
 
 
-def pace(verdict: Verdict, members: Iterable[str], job: str) -> float:
-    """Return the samples of all `members` for each one of `job`, as in the round of `verdict`."""
-    samples = {name: verdict.counted.get(name, {}).get("samples", 0) for name in {*members, job}}
-    return sum(samples.values()) / samples[job] if samples[job] else 1.0
+def samples_of(verdict: Verdict, jobs: Container[str]) -> int:
+    return sum(work["samples"] for job, work in verdict.counted.items() if job in jobs)
 
 
 def cut_batches(block: Range, length: int, size: int) -> Iterator[Range]:

@@ -18,7 +18,7 @@ from mpitrain.checkpoint.state import STATEFUL
 from mpitrain.checkpoint.verify import verify_blocks
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
-from mpitrain.errors import Mismatch, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.synchronizers.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import has_mean
@@ -45,14 +45,13 @@ class Learner:
         self._tools, self._model = tools, model
         self._optimizer = names.as_one_optimizer(tools.optimizer)
         self.loaded = False  # on rank 0, since the last `broadcast_optimizer`
-        for name, tensor in self._named().items():
-            if is_lazy(tensor) or is_dtensor(tensor):
+        for name, tensor in (named := self._named()).items():
+            if is_lazy(tensor) or is_dtensor(tensor) or tensor.layout is not torch.strided:
                 raise UsageError(
-                    f"{name!r} is lazy or sharded, and a SharedRun needs the whole model: run a "
-                    "forward pass of lazy modules first, and use DDP instead of FSDP2"
+                    f"{name!r} is lazy, sparse or sharded, but a SharedRun needs whole, dense "
+                    "tensors: run a forward pass first, pass persistent=False, or leave out FSDP2"
                 )
-        saved = names.model_state(model).keys() | names.parameter_names(model)
-        self.layout = {name: _layout(x) for name, x in self._named().items() if name in saved}
+        self.layout = _layout(named)
         stepped = {name for group in names.group_names(self._optimizer, model) for name in group}
         self.trained = {
             name: tensor
@@ -74,13 +73,12 @@ class Learner:
     def tensors(self) -> dict[str, Tensor]:
         """Return the parameters and persistent buffers, which a module may have replaced."""
         named = self._named()
-        for name, layout in self.layout.items():
-            if name not in named or _layout(named[name]) != layout:
-                raise UsageError(
-                    f"{name!r} is no longer {layout}, and a SharedRun needs fixed shapes and "
-                    "dtypes: register a buffer that changes them with persistent=False"
-                )
-        return {name: named[name] for name in self.layout}
+        for name, _ in sorted(self.layout.items() ^ _layout(named).items()):
+            raise UsageError(
+                f"{name!r} is new or has changed, but a SharedRun needs fixed names, shapes and "
+                "dtypes: register such a buffer with persistent=False"
+            )
+        return named
 
     def write(self, flats: Mapping[str, Tensor]) -> None:
         for name, tensor in self.tensors().items():
@@ -109,6 +107,10 @@ class Learner:
             copy.data.copy_(copy.data.where(copy.to(param.dtype) == param, param))
 
     def save(self, directory: str, step: int, state: dict[str, Any]) -> None:
+        for slots in self._optimizer.state.values():
+            if any(torch.is_tensor(x) and x.isnan().any() for x in slots.values()):
+                slots.clear()  # this job has diverged, and every newcomer would
+                self.loaded = True
         save(Alone(), Directory(directory), "shared", step, self._parts({KEY: state}))
 
     def load(self, path: str) -> dict[str, Any]:
@@ -118,8 +120,6 @@ class Learner:
         self.loaded = True
         with rng.preserved(), self._keeping_rates():
             load_parts(Alone(), index, self._parts(extra))
-        if KEY not in extra:
-            raise Mismatch(f"{path} is not of the SharedRun: move it to another directory")
         return dict(extra[KEY])
 
     def _parts(self, extra: dict[str, Any]) -> dict[str, Any]:
@@ -128,7 +128,9 @@ class Learner:
 
     def _named(self) -> dict[str, Tensor]:
         model = names.unwrapped(self._model)
-        named = [*model.named_parameters(), *model.named_buffers()]
+        saved = model.state_dict(keep_vars=True)
+        buffers = [(name, buffer) for name, buffer in model.named_buffers() if name in saved]
+        named = [*model.named_parameters(), *buffers]
         return dict(sorted((names.clean(name), tensor) for name, tensor in named))
 
     @contextmanager
@@ -141,5 +143,5 @@ class Learner:
             group.update(own)
 
 
-def _layout(tensor: Tensor) -> str:
-    return f"{tuple(tensor.shape)} of {tensor.dtype}"
+def _layout(named: Mapping[str, Tensor]) -> dict[str, str]:
+    return {name: f"{tuple(tensor.shape)} of {tensor.dtype}" for name, tensor in named.items()}

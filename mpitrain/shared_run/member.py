@@ -7,12 +7,13 @@ apply the mean that the verdict names. A job that cannot loads a state and appli
 Only the link of the verdict decides. Membership, elections and timeouts merely save time and work.
 """
 
+import io
 import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import count
+from itertools import chain, count
 from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
 
 from mpitrain.checkpoint.agree import described
@@ -56,7 +57,8 @@ class Member:
     def __init__(
         self, store: Store, model: Model, job: str, total: int, save_every: int, clock: Any = time
     ) -> None:
-        self.job, self.round, self.samples, self.pace, self.stopped = job, 0, 0, 1.0, False
+        self.job, self.round, self.samples, self.stopped = job, 0, 0, False
+        self.others = 0  # the samples of the other members in the last round
         self.seconds = dict.fromkeys(("delta", "merge", "save", "load"), 0.0)  # the last of each
         self._store, self._model, self._clock = store, model, clock
         self._total, self._save_every, self._since = total, save_every, clock.time()
@@ -64,7 +66,8 @@ class Member:
         self._is_current = False  # the model has the weights after `self.round` rounds
         self._damaged: set[int] = set()  # states
         self._misses = 0
-        self._longest_steps = deque([0.0], RECENT_ROUNDS)  # seconds, by round
+        self._longest_steps = deque[list[float]]([[]], RECENT_ROUNDS)  # two of each round
+        self._written: dict[str, bytes] = {}  # in this round; NFS would fetch them again
         self._stepped_at = self._polled_at = clock.perf_counter()
 
     @property
@@ -81,8 +84,9 @@ class Member:
             store.make_directory("verdicts")
             blocks.create(store, self.job)
             with self._unless(lambda: store.read(SETTINGS)):
-                store.propose(SETTINGS, settings, 0)
-        return self._expect(lambda: store.read(SETTINGS), SETTINGS)
+                store.propose(SETTINGS, {**settings, "first job": self.job}, 0)
+        self._settings: dict[str, Any] = self._expect(lambda: store.read(SETTINGS), SETTINGS)
+        return self._settings
 
     def join(self) -> None:
         """Get the run's state and enter the open round, unless the run is finished or stopped."""
@@ -111,29 +115,30 @@ class Member:
     def step(self) -> bool:
         """Note a training step, and return whether another job ends the round."""
         now = self._clock.perf_counter()
-        self._longest_steps[-1] = max(self._longest_steps[-1], now - self._stepped_at)
+        self._longest_steps[-1] = sorted([*self._longest_steps[-1], now - self._stepped_at])[-2:]
         self._stepped_at = now
         if now - self._polled_at < decisions.POLL_SECONDS:
             return False
         self._polled_at = now
-        return decisions.is_round_due(self._store.look(), self.round)
+        listing = self._store.look()
+        self.stopped = listing.stopped
+        return decisions.is_round_due(listing, self.round)
 
     def end_round(self, work: dict[str, Any]) -> None:
         """Hand in the delta, and enter the next open round. `work` is as in `Verdict.counted`."""
-        if not self._verdict():
-            self._store.touch(WorkFile(self.round, "due", "all").name)
-            self._hand_in(work)
+        self._hand_in(work)
         verdict = self._decide()
         self._note_misses(verdict, work)
         self._catch_up()
         listing = self._store.look()
         self.stopped = listing.stopped
-        self.pace = decisions.pace(verdict, listing.members, self.job)
-        self._longest_steps.append(0.0)
-        if verdict.merger == self.job:
+        self.others = decisions.samples_of(verdict, listing.members - {self.job})
+        self._longest_steps.append([])
+        if self.finished:
+            self.close()
+        elif verdict.merger == self.job:
             self._prune(listing)
-            is_due = decisions.is_state_due(listing, verdict.round + 1, self._save_every)
-            if is_due and not (self.finished or self.stopped):
+            if decisions.is_state_due(listing, verdict.round + 1, self._save_every):
                 self._register(self._save_seconds())
                 self._save()
                 self._catch_up()
@@ -142,18 +147,17 @@ class Member:
         """Hand in the delta without ending the round. Any job merges it, even a much later one."""
         self._is_member = False
         try:
-            if not self._verdict():
+            if work["samples"]:
                 self._hand_in(work)
         finally:
             self._store.remove(f"work/member.{self.job}")
         blocks.give_back(self._store, self.job, unused)
 
     def close(self) -> None:
-        """After `leave`, bring the newest state up to date, unless other jobs train on."""
-        if self._store.look().members and not (self.finished or self.stopped):
-            return
+        """Save a state, because the other members may be dead. The last job first merges."""
         self._catch_up()
-        if self._store.look().deltas(self.round):
+        listing = self._store.look()
+        if listing.deltas(self.round) and (self.stopped or not listing.members):
             self._note_misses(self._decide(), {"samples": 0})
             self._catch_up()
         self._save_once(lambda: self._states_from(self.round))
@@ -167,14 +171,29 @@ class Member:
         return self._store.verdict(self.round)
 
     def _hand_in(self, work: dict[str, Any]) -> None:
-        name, last = WorkFile(self.round, "delta", self.job).name, not self._is_member
-        if last and not work["samples"]:
+        store, last = self._store, self.stopped or not self._is_member
+        if store.read(SETTINGS) != self._settings:
+            raise Mismatch(f"{store.path} was removed or replaced: start this job again")
+        if self._verdict():
             return
-        with self._unless(self._verdict), self._timed("delta"):
-            with self._store.publish(name, self.round, durable=last) as file:
-                write_record(file, {"work": work, "base": self._model.checksum, "last": last})
-                if work["samples"]:
-                    self._model.write_delta(file, last)
+        if self._is_member:
+            store.touch(WorkFile(self.round, "due", "all").name)
+        with self._unless(self._verdict), self._timed("delta"), self._write("delta", last) as file:
+            write_record(file, {"work": work, "base": self._model.checksum, "last": last})
+            if work["samples"]:
+                self._model.write_delta(file, last)
+
+    @contextmanager
+    def _write(self, kind: str, durable: bool) -> Iterator[BinaryIO]:
+        name, buffer = WorkFile(self.round, kind, self.job).name, io.BytesIO()
+        yield buffer
+        self._written[name] = buffer.getvalue()
+        with self._store.publish(name, self.round, durable) as file:
+            file.write(self._written[name])
+
+    def _open(self, kind: str, job: str) -> BinaryIO:
+        name = WorkFile(self.round, kind, job).name
+        return io.BytesIO(self._written[name]) if name in self._written else self._store.open(name)
 
     def _decide(self) -> Verdict:
         def is_complete() -> bool:
@@ -186,6 +205,7 @@ class Member:
         seconds = max(self.seconds["merge"], 2 * self.seconds["delta"])
         self._once("merger", self._merge, self._verdict, seconds)
         verdict = self._expect(self._verdict, f"verdicts/{self.round}")
+        self._written.clear()
         if verdict.merger == self.job and verdict.checksum == self._model.checksum:
             self._advance(verdict)
         return verdict
@@ -194,19 +214,19 @@ class Member:
         store, listing = self._store, self._store.look()
         if self._verdict():  # then the listing may lack its deltas
             return
-        jobs, mean = listing.deltas(self.round), WorkFile(self.round, "mean", self.job).name
+        jobs = listing.deltas(self.round)
         left_out = dict.fromkeys(sorted(listing.members - jobs), LATE)
         for job in left_out:
             store.remove(f"work/member.{job}")
         with self._timed("merge"):
             while True:
                 try:
-                    counted = self._write_mean(sorted(jobs - left_out.keys()), mean)
+                    counted = self._write_mean(sorted(jobs - left_out.keys()))
                     break
                 except BadDelta as error:
                     job, reason = error.args
                     left_out[job] = reason
-            self._apply(mean)
+            self._apply(self.job)
         verdict = Verdict(
             round=self.round,
             samples=self.samples + sum(work["samples"] for work in counted.values()),
@@ -219,20 +239,19 @@ class Member:
         )
         store.propose(f"verdicts/{self.round}", verdict._asdict(), self.round)
 
-    def _write_mean(self, jobs: Sequence[str], name: str) -> dict[str, Any]:
+    def _write_mean(self, jobs: Sequence[str]) -> dict[str, Any]:
         """Return the work of the jobs that count. Raises BadDelta."""
         with ExitStack() as stack:
             files, headers = {}, {}
             for job in jobs:
                 with reading_delta(job):
-                    file = self._store.open(WorkFile(self.round, "delta", job).name)
-                    files[job] = stack.enter_context(file)
-                    headers[job] = read_record(file)
+                    files[job] = stack.enter_context(self._open("delta", job))
+                    headers[job] = read_record(files[job])
                 if headers[job]["base"] != self._model.checksum:
                     raise BadDelta(job, "it starts from other weights")
             shares = decisions.shares({job: headers[job]["work"]["samples"] for job in jobs})
             deltas = {job: Delta(files[job], shares[job], headers[job]["last"]) for job in shares}
-            with self._store.publish(name, self.round, durable=True) as mean:
+            with self._write("mean", durable=True) as mean:
                 self._model.merge(deltas, mean)
         return {job: headers[job]["work"] for job in shares}
 
@@ -271,7 +290,8 @@ class Member:
             except (OSError, Damaged) as error:
                 problem = f"cannot apply the mean of round {self.round}: {described(error)}"
                 LOG.warning("%s; loading the newest checkpoint", problem)
-                oldest = self.round + 1 if failed == self.round else oldest
+                if failed == self.round or isinstance(error, FileNotFoundError):
+                    oldest = self.round + 1
                 failed = self.round
         self._register()
         self._stepped_at = self._polled_at = self._clock.perf_counter()
@@ -279,14 +299,14 @@ class Member:
     def _follow(self, verdict: Verdict) -> None:
         mean = WorkFile(self.round, "mean", verdict.merger)
         self._wait(lambda: decisions.can_follow(self._store.look(), mean), CACHE_SECONDS)
-        self._apply(mean.name)
+        self._apply(verdict.merger)
         if self._model.checksum != verdict.checksum:
             raise Damaged(f"the result differs from that of job {verdict.merger}")
         self._advance(verdict)
 
-    def _apply(self, name: str) -> None:
+    def _apply(self, merger: str) -> None:
         self._is_current = False
-        with self._store.open(name) as mean:
+        with self._open("mean", merger) as mean:
             self._model.apply(mean)
 
     def _advance(self, verdict: Verdict) -> None:
@@ -355,8 +375,7 @@ class Member:
     def _register(self, busy: float = 0.0) -> None:
         """Ask the others to wait for a step and a delta of this job, after `busy` seconds."""
         if self._is_member:
-            step = decisions.typical(filter(None, self._longest_steps))
-            record = {"since": self._since, "seconds": busy + step + self.seconds["delta"]}
+            record = {"since": self._since, "seconds": busy + self._response_seconds()}
             self._store.touch(f"work/member.{self.job}", record)
 
     def _members(self) -> Iterator[dict[str, Any]]:
@@ -365,9 +384,11 @@ class Member:
                 if record := self._store.read(f"work/member.{job}"):
                     yield record
 
+    def _response_seconds(self) -> float:
+        return decisions.typical(chain(*self._longest_steps)) + self.seconds["delta"]
+
     def _slowest(self) -> float:
-        own = self._longest_steps[-1] + self.seconds["delta"] if len(self._longest_steps) < 2 else 0
-        return max([own, *(record["seconds"] for record in self._members())])
+        return max([self._response_seconds(), *(each["seconds"] for each in self._members())])
 
     def _once(
         self, role: str, action: Callable[[], None], is_done: Callable[[], object], seconds: float

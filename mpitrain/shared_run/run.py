@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import re
 import socket
-import sys
 import time
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import torch
@@ -21,7 +22,7 @@ from mpitrain.errors import Error, SaveFailed, UsageError
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption.outcome import STOP, Outcome
 from mpitrain.shared_run import settings
-from mpitrain.shared_run.decisions import Range, join_ranges
+from mpitrain.shared_run.decisions import MAX_SECONDS, Range, join_ranges
 from mpitrain.shared_run.feed import Feed, reseed
 from mpitrain.shared_run.learner import Learner
 from mpitrain.shared_run.member import LOG, Member
@@ -108,7 +109,9 @@ class SharedRun(JobGroup):
                 "this SharedRun has no optimizer: create one with "
                 "synchronizer=mt.LocalSGD(between=run) before batches()"
             )
-        return self._rounds.batches(sampler, loader)
+        reference = weakref.ref(loop := self._rounds.batches(sampler, loader))
+        atexit.register(lambda: (unfinished := reference()) and unfinished.close())
+        return loop
 
     def _attach(self, tools: Tools, model: torch.nn.Module, options: dict[str, Any]) -> JobRounds:
         if self._rounds is not None and self._rounds.feed is not None:
@@ -137,7 +140,7 @@ class SharedRounds(JobRounds):
         self._joined = False  # until `finish` follows the loop
         self._due = torch.zeros(1, dtype=torch.int64, device="cpu")
 
-    def batches(self, sampler: Sampler, loader: Any) -> Iterator[Any]:
+    def batches(self, sampler: Sampler, loader: Any) -> Generator[Any, None, None]:
         if not isinstance(sampler, Sampler) or sampler.size != self._comm.size:
             raise UsageError(
                 f"sampler={sampler!r:.60}: give an mt.Sampler over the optimizer's "
@@ -152,8 +155,8 @@ class SharedRounds(JobRounds):
         try:
             self._act(Member.join)
             self._joined = True
-            monitor.resumed(run.round * self._method.every)
-            steps.note_loaded(run.round * self._method.every)
+            monitor.resumed(self._samples // self._batch_size)
+            steps.note_loaded(self._samples // self._batch_size)
             yield from self._train(feed, sampler.length)
         except BaseException:  # `break`, or an error: the other ranks may not be here
             self._abandon(self._take_leave(feed))
@@ -257,8 +260,6 @@ class SharedRounds(JobRounds):
         return lambda: self._member.leave(work, unused)
 
     def _abandon(self, leave: Callable[[], None]) -> None:
-        if sys.is_finalizing():
-            return
         try:
             if self._comm.rank == 0:
                 leave()
@@ -266,15 +267,16 @@ class SharedRounds(JobRounds):
             LOG.warning("job %s cannot hand in its delta: %s", self._run.job, described(error))
         self._monitor.release()
 
+    @torch.inference_mode(False)
     def _act(self, action: Callable[[Member], None]) -> None:
         """Run `action` on rank 0, and give all ranks the run's weights and position."""
 
         def act() -> tuple[Any, ...]:
             action(member := self._member)
-            return member.round, member.samples, member.pace, member.stopped, self._learner.loaded
+            return member.round, member.samples, member.others, member.stopped, self._learner.loaded
 
         run = self._run
-        run.round, self._samples, self._pace, self._stopped, loaded = self._on_root(act)
+        run.round, self._samples, self._others, self._stopped, loaded = self._on_root(act)
         run.finished = self._samples >= run.samples
         self._estimate_progress()
         with self._learner.with_master_weights():
@@ -283,7 +285,8 @@ class SharedRounds(JobRounds):
             self._learner.broadcast_optimizer()
 
     def _estimate_progress(self) -> float:
-        samples = self._samples + self._pace * len(self._trained) * self._batch_size
+        others = self._others * self._steps / self._method.every
+        samples = self._samples + others + len(self._trained) * self._batch_size
         estimate = min(samples / self._run.samples, 1.0)
         self._run.progress = max(self._run.progress, estimate)
         return float(estimate)
@@ -291,7 +294,7 @@ class SharedRounds(JobRounds):
     def _note_saved(self) -> None:
         """Tell the launcher of the progress, and leave time to close before the time limit."""
         seconds = 0.0 if self._comm.rank else sum(self._member.seconds.values())
-        self._monitor.saved(self._run.round * self._method.every, seconds)
+        self._monitor.saved(self._samples // self._batch_size, min(seconds, MAX_SECONDS))
 
     def _on_root(self, function: Callable[[], Any]) -> Any:
         def call() -> Any:

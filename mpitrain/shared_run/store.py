@@ -26,12 +26,12 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from mpitrain.checkpoint import files
-from mpitrain.checkpoint.layout import step_of
+from mpitrain.checkpoint.layout import SHARED_RUN, step_of
 from mpitrain.errors import Damaged
 from mpitrain.shared_run.decisions import Listing, Verdict, WorkFile
 from mpitrain.utils import filesystem
 
-SETTINGS, STOPPED, FINISHED = "shared-run.json", "stopped", "finished"
+SETTINGS, STOPPED, FINISHED = SHARED_RUN, "stopped", "finished"
 MAX_LINE = 1 << 26
 
 
@@ -46,7 +46,7 @@ def read_record(file: BinaryIO) -> dict[str, Any]:
         value: dict[str, Any] = json.loads(file.readline(MAX_LINE))
         if value.pop("crc32") == zlib.crc32(json.dumps(value).encode()):
             return value
-    raise Damaged(f"{file.name} is damaged, or was edited")
+    raise Damaged(f"{file.name} is damaged or was edited: restore it, or start a new run")
 
 
 class Store:

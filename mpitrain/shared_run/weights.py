@@ -59,10 +59,10 @@ class Chunk:
         else:
             if with_seed := compressors.traits_of(codec).with_seed:
                 codec = with_seed(digest(values))
-            if codec.feedback and self.residual is None:
+            if codec.feedback and not final:
                 self.residual = torch.empty_like(values)
             message = values.new_zeros(codec.length(len(values)), dtype=torch.uint8)
-            codec.encode(values, message, self.residual if codec.feedback else None)
+            codec.encode(values, message, None if final else self.residual)
         file.write(ENTRY.pack(len(message), _checksum(message)))
         file.write(message.numpy().data)
 
@@ -112,6 +112,7 @@ class Weights:
                     values = values.to(wide_dtype(values)) - chunk.anchor
                 if chunk.residual is not None:
                     values += chunk.residual
+                    chunk.residual = None
                 chunk.write(file, values, last)
 
     def merge(self, deltas: Mapping[str, Delta], file: BinaryIO) -> None:

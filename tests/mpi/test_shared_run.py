@@ -215,7 +215,8 @@ def test_a_bad_delta_is_left_out_and_its_job_recovers(
             data = bytearray((shared_path / source).read_bytes())
             data[-50] ^= 1
             (shared_path / source).write_bytes(data)
-        original(store, source, target, durable)
+        if "merger" not in target:  # a job that merges has its own delta in memory
+            original(store, source, target, durable)
 
     job, original = Job(half, shared_path, 48 * comm.size, compressor="int4"), Store.link
     if comm.rank and fault == "damaged":
@@ -234,11 +235,15 @@ def test_a_job_that_always_diverges_fails_on_all_ranks(comm, shared_path):
     assert comm.rank or not Store(shared_path).look().members
 
 
-def test_the_last_delta_includes_the_residual(alone, tmp_path):
+@pytest.mark.parametrize("stopped", [False, True])
+def test_the_last_delta_includes_the_residual(alone, tmp_path, monkeypatch, stopped):
+    monkeypatch.setattr(decisions, "POLL_SECONDS", 0)
     job = Job(alone, tmp_path, kind=SGD, compressor="top_k")
     start, steps = flat(job.model), job.steps()
     expected = 0
     for _ in islice(steps, 7):
+        if stopped and job.run.round == 2:
+            (tmp_path / STOPPED).touch()
         expected -= 0.02 * torch.cat([param.grad.flatten() for param in job.model.parameters()])
     steps.close()
     job.optimizer.synchronize()
@@ -321,17 +326,17 @@ def test_a_full_disk_loses_no_finished_round(alone, tmp_path, monkeypatch):
     def no_space(*args):
         raise OSError(errno.ENOSPC, "No space left on device")
 
+    monkeypatch.setattr(decisions, "POLL_SECONDS", 0.001)
     whole, job = (Job(alone, tmp_path / name, method=DILOCO) for name in "ab")
-    list(islice(whole.steps(), 9))
+    list(islice(whole.steps(), 12))
     list(islice(steps := job.steps(), 9))
     with monkeypatch.context() as patch, pytest.raises(SaveFailed, match="no space left"):
-        patch.setattr(decisions, "POLL_SECONDS", 0.001)
-        patch.setattr(weights.Chunk, "write", no_space)
+        patch.setattr("mpitrain.checkpoint.files.sync", no_space)
         list(steps)
     assert not list(tmp_path.glob("b/work/*partial*"))
     later = Job(alone, tmp_path / "b", method=DILOCO)
     next(later.run.batches(later.sampler, later.loader))
-    assert later.run.round == 3 and torch.equal(flat(later.model), flat(whole.model))
+    assert later.run.round == 4 and torch.equal(flat(later.model), flat(whole.model))
 
 
 def test_a_job_of_another_run_is_refused_before_it_changes_anything(comm, shared_path):
@@ -374,6 +379,11 @@ def test_mistakes_are_named(alone, tmp_path, monkeypatch):
     }.items():
         with pytest.raises(UsageError, match=text):
             mistake()
+    with pytest.raises(SaveFailed, match="belongs to a SharedRun"):
+        mt.Checkpoints(tmp_path / "run", comm="self").save(100, model=network())
+    with pytest.raises(UsageError, match="'late' is new"):
+        for _ in job.steps():
+            job.model.register_buffer("late", torch.ones(1))
     mt.Checkpoints(tmp_path, comm="self").save(1, model=network())
     with pytest.raises(Mismatch, match="checkpoints of another run"):
         Job(alone, tmp_path).train()
@@ -406,3 +416,31 @@ def test_the_loop_of_the_manual_trains(comm, shared_path, monkeypatch):
     monkeypatch.chdir(shared_path)
     exec(code, {"mt": mt, "adamw": AdamW(model.parameters()), **names})
     assert loss_fn(model(DATA), DATA) < 0.95 * loss_fn(network()(DATA), DATA)
+
+
+def test_a_diverged_job_beside_a_dead_one_leaves_a_sound_checkpoint(alone, tmp_path):
+    job = Job(alone, tmp_path)
+    list(islice(job.steps(None, lambda: math.nan if job.run.round == 2 else 1), 7))
+    (tmp_path / "work/member.dead").touch()
+    job.optimizer.synchronize()
+    optimizer = AdamW((model := network()).parameters())
+    assert mt.Checkpoints(tmp_path, comm="self").load(model, optimizer) == 2
+    step(model, optimizer, slice(4))
+    assert flat(model).isfinite().all()
+
+
+def test_the_last_step_saves_the_model(alone, tmp_path):
+    job = Job(alone, tmp_path, 12, DILOCO)
+    next(steps := job.steps())
+    with torch.inference_mode():
+        job.optimizer.synchronize()
+    list(islice(steps, 2))
+    assert (tmp_path / "finished").exists() and Store(tmp_path).look().states == [1, 2]
+
+
+def test_a_job_does_not_write_into_a_new_run_at_the_same_path(alone, tmp_path):
+    next(steps := Job(alone, tmp_path).steps())
+    shutil.rmtree(tmp_path)
+    Job(alone, tmp_path).train()
+    with pytest.raises(Mismatch, match="removed or replaced"):
+        list(steps)
