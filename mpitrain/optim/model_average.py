@@ -140,8 +140,8 @@ class ModelAverage:
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
         if isinstance(self._rounds, JobRounds):
-            known = {id(param): name for name, param in self._params.items()}
-            tensors = {known.get(id(x), name): x for name, x in self._rounds.tensors().items()}
+            named = *self._model.named_parameters(), *self._model.named_buffers()
+            tensors = {name: x for name, x in named if x.layout is torch.strided}
             self._replica = _copies(tensors)
             self._rounds.put_shared_model()
         else:

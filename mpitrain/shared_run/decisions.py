@@ -3,7 +3,7 @@
 What it has seen may be outdated. That can delay a round or cost a delta, but cannot fork the run.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 MAX_JOBS = 16  # one job reads all deltas while the others wait
@@ -107,10 +107,6 @@ def poll_intervals(seconds: float) -> Iterator[float]:
         yield min(interval, seconds)
         seconds -= interval
         interval = min(2 * interval, POLL_SECONDS)
-
-
-def samples_of(verdict: Verdict, jobs: Container[str]) -> int:
-    return sum(work["samples"] for job, work in verdict.counted.items() if job in jobs)
 
 
 def cut_batches(block: Range, length: int, size: int) -> Iterator[Range]:

@@ -22,7 +22,6 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import has_mean
-from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.flatten import memory_of
 
 KEY = "shared_run"  # in a checkpoint's `extra`
@@ -46,10 +45,10 @@ class Learner:
         self._optimizer = names.as_one_optimizer(tools.optimizer)
         self.loaded = False  # on rank 0, since the last `broadcast_optimizer`
         for name, tensor in (named := self._named()).items():
-            if is_lazy(tensor) or is_dtensor(tensor) or tensor.layout is not torch.strided:
+            if is_lazy(tensor) or tensor.layout is not torch.strided:
                 raise UsageError(
-                    f"{name!r} is lazy, sparse or sharded, but a SharedRun needs whole, dense "
-                    "tensors: run a forward pass first, pass persistent=False, or leave out FSDP2"
+                    f"{name!r} is lazy or sparse, but a SharedRun needs dense tensors: run a "
+                    "forward pass first, or register it with persistent=False"
                 )
         self.layout = _layout(named)
         stepped = {name for group in names.group_names(self._optimizer, model) for name in group}

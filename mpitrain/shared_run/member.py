@@ -59,7 +59,7 @@ class Member:
     ) -> None:
         self.job, self.round, self.samples, self.stopped = job, 0, 0, False
         self.others = 0  # the samples of the other members in the last round
-        self.seconds = dict.fromkeys(("delta", "merge", "save", "load"), 0.0)  # the last of each
+        self.seconds = dict.fromkeys(("delta", "merge", "state"), 0.0)  # the last of each
         self._store, self._model, self._clock = store, model, clock
         self._total, self._save_every, self._since = total, save_every, clock.time()
         self._is_member = False
@@ -93,8 +93,7 @@ class Member:
         listing = self._store.look()
         self.stopped = listing.stopped
         self._is_member = not (listing.stopped or listing.finished)
-        if not listing.states:
-            self._save_once(lambda: self._store.look().states or self._verdict())
+        self._save_if_missing()
         self._catch_up()
         listing = self._store.look()
         deltas, others = listing.deltas(self.round), listing.members - {self.job}
@@ -132,14 +131,15 @@ class Member:
         self._catch_up()
         listing = self._store.look()
         self.stopped = listing.stopped
-        self.others = decisions.samples_of(verdict, listing.members - {self.job})
+        others = verdict.counted.keys() & listing.members - {self.job}
+        self.others = sum(verdict.counted[job]["samples"] for job in others)
         self._longest_steps.append([])
         if self.finished:
             self.close()
         elif verdict.merger == self.job:
             self._prune(listing)
             if decisions.is_state_due(listing, verdict.round + 1, self._save_every):
-                self._register(self._save_seconds())
+                self._register(self.seconds["state"])
                 self._save()
                 self._catch_up()
 
@@ -147,20 +147,21 @@ class Member:
         """Hand in the delta without ending the round. Any job merges it, even a much later one."""
         self._is_member = False
         try:
-            if work["samples"]:
-                self._hand_in(work)
+            self._hand_in(work)
         finally:
             self._store.remove(f"work/member.{self.job}")
         blocks.give_back(self._store, self.job, unused)
 
     def close(self) -> None:
         """Save a state, because the other members may be dead. The last job first merges."""
+        if self._verdict() and self._store.look().members:  # they are alive, and ahead
+            return
         self._catch_up()
         listing = self._store.look()
         if listing.deltas(self.round) and (self.stopped or not listing.members):
             self._note_misses(self._decide(), {"samples": 0})
             self._catch_up()
-        self._save_once(lambda: self._states_from(self.round))
+        self._save_if_missing()
         self._prune(listing := self._store.look())
         if self.finished and not listing.finished:
             self._store.touch(FINISHED)
@@ -174,7 +175,7 @@ class Member:
         store, last = self._store, self.stopped or not self._is_member
         if store.read(SETTINGS) != self._settings:
             raise Mismatch(f"{store.path} was removed or replaced: start this job again")
-        if self._verdict():
+        if self._verdict() or not (self._is_member or work["samples"]):
             return
         if self._is_member:
             store.touch(WorkFile(self.round, "due", "all").name)
@@ -206,7 +207,7 @@ class Member:
         self._once("merger", self._merge, self._verdict, seconds)
         verdict = self._expect(self._verdict, f"verdicts/{self.round}")
         self._written.clear()
-        if verdict.merger == self.job and verdict.checksum == self._model.checksum:
+        if not self._is_current and verdict.checksum == self._model.checksum:  # it has merged
             self._advance(verdict)
         return verdict
 
@@ -284,7 +285,7 @@ class Member:
             if (verdict := self._verdict()) is None:
                 break
             if self.job not in verdict.counted:  # or the others might stay ahead for ever
-                self._register(self.seconds["load"] + verdict.seconds)
+                self._register(self.seconds["state"] + verdict.seconds)
             try:
                 self._follow(verdict)
             except (OSError, Damaged) as error:
@@ -316,9 +317,9 @@ class Member:
     def _load(self, oldest: int, problem: str) -> None:
         while not self._is_current:
             number = max(self._states_from(oldest) or self._ask_for_state(oldest, problem))
-            self._register(self.seconds["load"])
+            self._register(self.seconds["state"])
             try:
-                with self._timed("load"):
+                with self._timed("state"):
                     self.samples = self._model.load(self._store.locate(file_name(number)))
                 self.round, self._is_current = number, True
             except (Damaged, Unreadable) as error:
@@ -332,7 +333,7 @@ class Member:
         newest = max(0, oldest - 1, *self._damaged)
         self._store.touch(WorkFile(newest, "wanted", self.job).name)
         self._store.remove(f"work/member.{self.job}")
-        seconds = 3 * patience(self._slowest() + self._save_seconds())
+        seconds = 3 * patience(self._slowest() + self.seconds["state"])
         if states := self._wait(lambda: self._states_from(oldest), seconds):
             return states
         raise Damaged(
@@ -345,16 +346,16 @@ class Member:
     def _states_from(self, oldest: int) -> list[int]:
         return [x for x in self._store.look().states if x >= oldest and x not in self._damaged]
 
-    def _save_seconds(self) -> float:
-        return max(self.seconds["save"], self.seconds["load"])
+    def _save_if_missing(self) -> None:
+        def is_needless() -> object:
+            return self._states_from(self.round) or self._verdict()
 
-    def _save_once(self, is_saved: Callable[[], object]) -> None:
-        self._once("saver", self._save, is_saved, self._save_seconds())
+        self._once("saver", self._save, is_needless, self.seconds["state"])
 
     def _save(self) -> None:
         store, name = self._store, file_name(self.round)
         partial = WorkFile(self.round, "state", self.job).name
-        with self._unless(lambda: self._states_from(self.round)), self._timed("save"):
+        with self._unless(lambda: self._states_from(self.round)), self._timed("state"):
             try:
                 store.make_directory(partial)
                 self._model.save(store.locate(partial), self.round, self.samples)

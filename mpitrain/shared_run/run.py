@@ -8,13 +8,13 @@ import re
 import socket
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
 from mpitrain import trace
-from mpitrain.checkpoint.agree import described, on_root
+from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.experiment import check_name
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data import Sampler
@@ -109,8 +109,8 @@ class SharedRun(JobGroup):
                 "this SharedRun has no optimizer: create one with "
                 "synchronizer=mt.LocalSGD(between=run) before batches()"
             )
-        reference = weakref.ref(loop := self._rounds.batches(sampler, loader))
-        atexit.register(lambda: (unfinished := reference()) and unfinished.close())
+        reference: Any = weakref.ref(loop := self._rounds.batches(sampler, loader))
+        atexit.register(lambda: reference() and reference().close())  # if a variable holds it
         return loop
 
     def _attach(self, tools: Tools, model: torch.nn.Module, options: dict[str, Any]) -> JobRounds:
@@ -140,7 +140,7 @@ class SharedRounds(JobRounds):
         self._joined = False  # until `finish` follows the loop
         self._due = torch.zeros(1, dtype=torch.int64, device="cpu")
 
-    def batches(self, sampler: Sampler, loader: Any) -> Generator[Any, None, None]:
+    def batches(self, sampler: Sampler, loader: Any) -> Iterator[Any]:
         if not isinstance(sampler, Sampler) or sampler.size != self._comm.size:
             raise UsageError(
                 f"sampler={sampler!r:.60}: give an mt.Sampler over the optimizer's "
@@ -154,14 +154,17 @@ class SharedRounds(JobRounds):
         self._monitor = monitor = StopMonitor(self._comm)
         try:
             self._act(Member.join)
-            self._joined = True
             monitor.resumed(self._samples // self._batch_size)
             steps.note_loaded(self._samples // self._batch_size)
             yield from self._train(feed, sampler.length)
         except BaseException:  # `break`, or an error: the other ranks may not be here
-            self._abandon(self._take_leave(feed))
+            try:
+                self._leave(feed)
+            except Exception as error:  # it must not hide the program's own
+                LOG.warning("job %s cannot hand in its delta: %s", run.job, described(error))
+            monitor.release()
             raise
-        self._on_root(self._take_leave(feed))
+        on_all(self._comm, lambda: self._leave(feed), SaveFailed)
         self.finish()
         if run.finished:
             monitor.finished()
@@ -180,16 +183,15 @@ class SharedRounds(JobRounds):
         self._pending, self._steps = [], self._steps + 1
         if self._comm.rank == 0:
             self._due[0] = self._member.step()
-        if self._comm.size > 1:
-            self._comm.broadcast(self._due, 0)
+        self._comm.broadcast(self._due, 0)
         if self._estimate_progress() >= 1 or self._steps >= self._method.every or self._due.item():
             self.finish()
         return True
 
     def finish(self) -> None:
         if self.feed is None and self._joined:
-            self._joined = False
             self._act(Member.close)
+            self._joined = False
             self._note_saved()
         elif self._trained and not self._run.finished:
             start, work = time.perf_counter(), self._take_work()
@@ -201,15 +203,8 @@ class SharedRounds(JobRounds):
     def before_join(self) -> None:
         raise UsageError("a SharedRun gives all ranks the same number of batches: leave out join()")
 
-    def tensors(self) -> dict[str, torch.Tensor]:
-        return self._learner.tensors()
-
     def put_shared_model(self) -> None:
-        if self._joined:
-            self._restore()
-
-    def _restore(self) -> None:
-        if self._comm.rank == 0:
+        if self._comm.rank == 0 and self._joined:
             self._weights.restore()
         self._learner.broadcast_model()
 
@@ -253,19 +248,11 @@ class SharedRounds(JobRounds):
         self._trained, self._steps = [], 0
         return work
 
-    def _take_leave(self, feed: Feed) -> Callable[[], None]:
-        """End the loop on this rank, and return what rank 0 has to do."""
+    def _leave(self, feed: Feed) -> None:
         work, unused = self._take_work(), [*self._pending, *feed.claimed]
         self.feed, self._pending = None, []
-        return lambda: self._member.leave(work, unused)
-
-    def _abandon(self, leave: Callable[[], None]) -> None:
-        try:
-            if self._comm.rank == 0:
-                leave()
-        except Exception as error:  # it must not hide the program's own
-            LOG.warning("job %s cannot hand in its delta: %s", self._run.job, described(error))
-        self._monitor.release()
+        if self._comm.rank == 0:
+            self._member.leave(work, unused)
 
     @torch.inference_mode(False)
     def _act(self, action: Callable[[Member], None]) -> None:
@@ -277,10 +264,10 @@ class SharedRounds(JobRounds):
 
         run = self._run
         run.round, self._samples, self._others, self._stopped, loaded = self._on_root(act)
-        run.finished = self._samples >= run.samples
+        run.finished, self._joined = self._samples >= run.samples, True
         self._estimate_progress()
         with self._learner.with_master_weights():
-            self._restore()
+            self.put_shared_model()
         if loaded:
             self._learner.broadcast_optimizer()
 

@@ -10,7 +10,6 @@ from mpitrain.shared_run.learner import Learner
 from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.user_code import warn
 
-FORMAT = 1
 BATCH = "global batch"
 ORDER = "length", "seed", "shuffle", "order", "weights", "chunks"  # of `Sampler.state_dict`
 
@@ -19,7 +18,7 @@ def of_training(learner: Learner, optimizer: Any, options: dict[str, Any]) -> di
     synchronizer, optimizers = options["synchronizer"], members_of(optimizer)
     fields = {name: x for name, x in vars(synchronizer).items() if name != "between"}
     return {
-        "format": FORMAT,
+        "format": 1,
         "synchronizer": {type(synchronizer).__name__: plain(fields)},
         "compressor": plain(options["compressor"]),
         "optimizer": [type(each).__name__ for each in optimizers],

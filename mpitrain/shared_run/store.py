@@ -32,7 +32,6 @@ from mpitrain.shared_run.decisions import Listing, Verdict, WorkFile
 from mpitrain.utils import filesystem
 
 SETTINGS, STOPPED, FINISHED = SHARED_RUN, "stopped", "finished"
-MAX_LINE = 1 << 26
 
 
 def write_record(file: BinaryIO, value: dict[str, Any]) -> None:
@@ -43,7 +42,7 @@ def write_record(file: BinaryIO, value: dict[str, Any]) -> None:
 
 def read_record(file: BinaryIO) -> dict[str, Any]:
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-        value: dict[str, Any] = json.loads(file.readline(MAX_LINE))
+        value: dict[str, Any] = json.loads(file.readline())
         if value.pop("crc32") == zlib.crc32(json.dumps(value).encode()):
             return value
     raise Damaged(f"{file.name} is damaged or was edited: restore it, or start a new run")

@@ -115,12 +115,8 @@ class JobRounds(Rounds, ABC):
     """Bulk synchronous training within a job, whose model is a replica of that of a `JobGroup`."""
 
     @abstractmethod
-    def tensors(self) -> dict[str, torch.Tensor]:
-        """Return the parameters and buffers that the jobs share."""
-
-    @abstractmethod
     def put_shared_model(self) -> None:
-        """Write the result of the last round between the jobs to `tensors`. Collective."""
+        """Write the result of the last round between the jobs to the model. Collective."""
 
 
 class JobGroup(ABC):
