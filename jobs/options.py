@@ -3,6 +3,7 @@ those are keyword arguments, see `mpitrain.config`.
 """
 
 import argparse
+import dataclasses
 import os
 import shlex
 import sys
@@ -10,6 +11,16 @@ import sys
 from mpitrain.cli.common import method_spec
 from mpitrain.config import check_names
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import DiLoCo, LocalSGD
+
+ROUND_STEPS = 25
+NOT_SHARED = {
+    "--out": "its directory holds the checkpoints and metrics",
+    "--fresh": "every job continues the run",
+    "--steps": "--samples is its length",
+    "--log-every": "it logs every round",
+    **dict.fromkeys(("--save-every", "--snapshot-every", "--snapshot-dir"), "it keeps every round"),
+}
 
 
 class Parser(argparse.ArgumentParser):
@@ -62,6 +73,11 @@ def parser():
         "and others, joined by +; see mpitrain compare (%(default)s)")
     add("--trace", default="", metavar="DIR", help="write a trace to this directory; see mpitrain "
         "trace and mpitrain report")
+    add("--shared-run", default="", metavar="DIR", help="train one model with all jobs that name "
+        f"this directory; they average it every {ROUND_STEPS} steps, or as --method "
+        "local_sgd(every=N) or diloco says")
+    add("--samples", type=at_least(1), default=32_000, help="windows that all jobs of a "
+        "--shared-run train on together (%(default)s)")
     return options
 
 
@@ -77,12 +93,29 @@ def options(argv=None, quiet=False):
     args, unknown = all_options.parse_known_args(argv)
     known = [name for action in all_options._actions for name in action.option_strings]
     check_names([word.partition("=")[0] for word in unknown], known)
+    given = {word.partition("=")[0] for word in argv}
+    if given & {"--samples", "--shared-run"} and not args.shared_run:
+        raise UsageError("a shared run needs a directory: give --shared-run DIR, or for a single "
+                         "job --steps instead of --samples")
+    for name, reason in NOT_SHARED.items():
+        if args.shared_run and name in given:
+            raise UsageError(f"{name} does not apply to a --shared-run: {reason}; leave it out")
     return args
 
 
-def method_options(method):
-    """Return the compressor and synchronizer that --method names, as `mpitrain compare` does."""
-    return method_spec.options(method)
+def method_options(method, run=None):
+    """Return the compressor and synchronizer that --method names, as `mpitrain compare` does.
+
+    run: the SharedRun between whose jobs they work.
+    """
+    chosen = method_spec.options(method)
+    if run is None:
+        return chosen
+    synchronizer = chosen.get("synchronizer", LocalSGD(every=ROUND_STEPS))
+    if not isinstance(synchronizer, LocalSGD | DiLoCo) or synchronizer.between != "ranks":
+        raise UsageError(f"--method {method!r} does not apply to a --shared-run: give local_sgd or "
+                         "diloco without `between`, a compressor, or both")
+    return {**chosen, "synchronizer": dataclasses.replace(synchronizer, between=run)}
 
 
 def command_line(args, size, out):
@@ -95,7 +128,7 @@ def command_line(args, size, out):
                if name not in ("out", "fresh", "time_limit")
                and value != defaults.get_default(name)]
     return shlex.join([python, "-m", "mpitrain", "launch", "-n", str(size), sys.argv[0], *changed,
-                       f"--out={out}"])
+                       *([] if args.shared_run else [f"--out={out}"])])
 
 
 def at_least(least):

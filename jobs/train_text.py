@@ -4,11 +4,12 @@
     mpitrain launch -n 2 jobs/train_text.py --data FILE_OR_FOLDER --out runs/mine
     mpitrain launch -n 2 jobs/train_text.py --out runs/mine            goes on where it stopped
     python jobs/train_text.py                                          one process is n = 1
+    mpitrain launch -n 2 jobs/train_text.py --shared-run runs/ours     in several terminals or jobs
 
 A signal, the batch job's time limit, or a file `stop` in the launcher's run directory: all ranks
 save after the same step, print the command to go on with, and end; the exit code says whether to
 run the job again (75) or not (76). A run of the same options on the same number of ranks gives the
-same bits, however often it was stopped or killed.
+same bits, however often it was stopped or killed. A shared run depends on its jobs' timing.
 
 The text is in `text`, the model in `model`, the options in `options`; none of them knows of ranks.
 """
@@ -18,6 +19,8 @@ import os
 import random
 import sys
 import time
+from contextlib import closing
+from itertools import chain, islice
 
 import numpy as np
 import torch
@@ -36,6 +39,8 @@ def main():
     """Train, evaluate and save, in the order in which it happens; return the exit code."""
     args = options(quiet=os.environ.get("RANK", "0") != "0")
     comm = mt.init(trace=args.trace or None)
+    if args.shared_run:
+        return join_shared_run(args, comm)
     resumes = os.path.isdir(os.path.join(args.out or "", "checkpoints"))
     new = None if resumes else usable_text(args, comm)  # bad --data leaves no directory behind
     model, opt, scheduler = learner(args, comm.device)
@@ -79,10 +84,7 @@ def main():
                              f"{command_line(args, comm.size, out)}")
                 return ending.stopped(step)
             if step % args.eval_every == 0 and not last:
-                with opt.averaged_model():
-                    bits = held_out_bits(model, held_out, comm)
-                progress.record("validation", step=step, bits_per_byte=bits)
-                progress.say(f"step {step}: {bits:.3f} bits per byte on held-out text")
+                validate(progress, step, model, opt, held_out, comm)
         bits = held_out_bits(model, held_out, comm)
         if comm.rank == 0:
             summarise(progress, args, comm, opt, out, first, bits, bigram_bits(train, held_out),
@@ -90,16 +92,66 @@ def main():
     return ending.done()
 
 
+def join_shared_run(args, comm):
+    """Train as one of the jobs of --shared-run; return the exit code."""
+    text, about = usable_text(args, comm)
+    check_same_text(text, args, comm)
+    experiment = {"text": digest(text), "context": args.context, "heads": args.heads}
+    run = mt.SharedRun(args.shared_run, args.samples, experiment=experiment)
+    model, opt = model_and_optimizer(args, comm.device, run)
+    train, held_out = split(text, args.context, args.batch * comm.size)
+    sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
+    loader = DataLoader(train, batch_sampler=sampler, num_workers=args.workers)
+    ending = mt.Ending(comm, None, args.time_limit)
+
+    batches = run.batches(sampler, loader)
+    first = list(islice(batches, 1))  # joining gives the job its name and the run's progress
+    scheduler = LambdaLR(opt, lambda _: warm_up_and_cosine(int(1000 * run.progress), 1000))
+    out = os.path.join(args.shared_run, "jobs", run.job)
+    step, losses, logged = 0, [], run.round
+    with closing(batches), mt.Progress(0, os.path.join(out, "metrics.jsonl"),
+                                       rank=comm.rank) as progress:
+        introduce(progress, args, comm, model, text, about, out, 0)
+        for step, (read, told) in enumerate(chain(first, batches), 1):
+            losses.append(train_step(step, model, opt, scheduler, read, told))
+            if run.round != logged:
+                loss = comm.all_reduce(torch.stack(losses), "mean").mean().item()
+                progress.record("step", step=step, loss=loss, rounds=run.round,
+                                progress=run.progress, lr=scheduler.get_last_lr()[0])
+                progress.say(f"round {run.round - 1}  {run.progress:.0%} done  loss {loss:.3f}")
+                losses, logged = [], run.round
+            if step % args.eval_every == 0 and not run.finished:
+                validate(progress, step, model, opt, held_out, comm)
+        if not run.finished:
+            progress.record("stopped", step=step)
+            progress.say(f"left the run at {run.progress:.0%}; to join it again:\n"
+                         f"{command_line(args, comm.size, out)}")
+            return ending.decide().code
+        bits = held_out_bits(model, held_out, comm)
+        progress.record("summary", step=step, seconds=progress.seconds, paused_seconds=run.waited,
+                        bits_per_byte=bits)
+        progress.say(f"the run is finished after {run.round} rounds; this job made {step} steps\n"
+                     f"bits per byte {bits:.2f} on held-out text")
+    return ending.done()
+
+
 def learner(args, device):
     """Return the model on `device`, its distributed optimizer and the scheduler. Collective."""
+    model, opt = model_and_optimizer(args, device)
+    return model, opt, LambdaLR(opt, lambda step: warm_up_and_cosine(step, args.steps))
+
+
+def model_and_optimizer(args, device, run=None):
+    """Return the model on `device` and its distributed optimizer. Collective."""
     random.seed(args.seed)
     np.random.seed(args.seed)
     torch.manual_seed(args.seed)
     model = GPT(args.layers, args.width, args.heads, args.context).to(device)
     adamw = torch.optim.AdamW(model.parameters(), lr=args.lr, betas=(0.9, 0.95), weight_decay=0.1)
     opt = mt.DistributedOptimizer(adamw, model, schedule=args.schedule,
-                                  bucket_bytes=args.bucket_bytes, **method_options(args.method))
-    return model, opt, LambdaLR(opt, lambda step: warm_up_and_cosine(step, args.steps))
+                                  bucket_bytes=args.bucket_bytes,
+                                  **method_options(args.method, run))
+    return model, opt
 
 
 def warm_up_and_cosine(step, steps, least=0.05):
@@ -136,6 +188,14 @@ def endless(train, sampler, workers):
     for _ in sampler.epochs():
         for _, batch in sampler.batches(loader):
             yield batch
+
+
+def validate(progress, step, model, opt, held_out, comm):
+    """Evaluate the averaged model, and report the result. Collective."""
+    with opt.averaged_model():
+        bits = held_out_bits(model, held_out, comm)
+    progress.record("validation", step=step, bits_per_byte=bits)
+    progress.say(f"step {step}: {bits:.3f} bits per byte on held-out text")
 
 
 @torch.no_grad()
@@ -181,10 +241,15 @@ def text_of(checkpoints, new, args, comm):
         told = f"{args.data}: read as at the start of this run"
         if not text:
             raise problem
+    check_same_text(text, args, comm)
+    return text, told
+
+
+def check_same_text(text, args, comm):
+    """Raise Disagreement if the ranks have read different texts. Collective."""
     if len(set(comm.all_gather_object(digest(text)))) > 1:
         raise mt.errors.Disagreement(f"--data {args.data!r} is not the same text on every rank; "
                                      "give a file or folder that all nodes share")
-    return text, told
 
 
 def read_as_before(path, encoding, wanted):

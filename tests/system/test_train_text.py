@@ -21,6 +21,7 @@ from launched import LIMIT
 from mpitrain.data import Sampler
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
+from mpitrain.shared_run.store import Store
 
 ROOT = Path(__file__).parents[2]
 JOB = ROOT / "jobs" / "train_text.py"
@@ -191,6 +192,23 @@ def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, h
     assert again.returncode == 0, again.out + again.err
     assert f"resuming from step {step}" in again.out
     assert rows(out, "summary")[0]["step"] == 60 and checkpoint(out, 60).exists()
+
+
+@pytest.mark.long
+def test_a_job_of_another_size_finishes_the_shared_run_that_a_stopped_one_began(tmp_path):
+    store, run = Store(tmp_path / "shared"), tmp_path / "run"
+    options = *SMALL[:-1], f"--shared-run={store.path}", "--samples=400", "--method=local_sgd(4)"
+    first = launched(*options, ranks=1, launcher=("--run-dir", run), job=PACED, PACE="0.2")
+    until(lambda: store.verdict(0), first)
+    os.kill(records.processes(run)[0].pid, signal.SIGUSR1)
+    assert ended(first).returncode == outcome.read(run).code == 75, first.out + first.err
+    assert "--out" not in first.out.partition("to join it again:")[2]
+    assert "the run is finished" in finished(*options, "--eval-every=40")
+
+    jobs = {rows(job, "start")[0]["ranks"]: job for job in tmp_path.glob("shared/jobs/*")}
+    steps = rows(jobs[1], "stopped")[0]["step"] + RANKS * rows(jobs[RANKS], "summary")[0]["step"]
+    assert 400 <= steps * BATCH < 400 + RANKS * BATCH
+    assert rows(jobs[RANKS], "step")[-1]["lr"] == pytest.approx(0.05 * 0.01)  # the cosine's end
 
 
 @pytest.fixture(scope="module")

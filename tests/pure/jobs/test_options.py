@@ -19,9 +19,11 @@ from options import options  # noqa: E402
         ("--lr=inf", "'inf': give a number above"),
         ("--bucket-bytes=all", "'all': give a number of bytes, or auto"),
         ("--bach=4", "unknown option '--bach'; did you mean '--batch'"),
+        ("--samples=9", "give --shared-run DIR"),
+        ("--shared-run=a --steps 600", "--steps does not apply to a --shared-run: --samples is"),
     ],
 )
 def test_a_wrong_option_is_refused_with_what_to_give(word, said):
     with pytest.raises(UsageError, match=said) as refusal:
-        options([word])
+        options(word.split())
     assert "\n" not in str(refusal.value)
