@@ -79,6 +79,13 @@ class Bed:
         """Run a program of programs/ on both nodes; return its output."""
         return self.run(self.launch_command(HERE / "programs" / program, *arguments, **options))
 
+    def on_both(self, program, *arguments, seconds=SECONDS):
+        """Run a program of programs/ as a separate job on each node; return their output."""
+        words = "timeout", "-s9", seconds, "env", f"PYTHONPATH={HERE.parent}/support/startup"
+        words += plans.python("mpich"), HERE / "programs" / program, *arguments
+        command = shlex.join(map(str, words))
+        return self.run(f"ssh node2 {command} & {command} && wait $!")
+
     def server_copy(self, name):
         """Return a copy on the host of what the NFS server has on its disk under `name`."""
         self.run(f"tar -C /export -cf /out/{name}.tar {name}")
