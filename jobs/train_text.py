@@ -128,8 +128,8 @@ def join_shared_run(args, comm):
                          f"{command_line(args, comm.size, out)}")
             return ending.decide().code
         bits = held_out_bits(model, held_out, comm)
-        progress.record("summary", step=step, seconds=progress.seconds, paused_seconds=run.waited,
-                        bits_per_byte=bits)
+        progress.record("summary", step=step, steps=step, seconds=progress.seconds,
+                        paused_seconds=run.waited, bits_per_byte=bits)
         progress.say(f"the run is finished after {run.round} rounds; this job made {step} steps\n"
                      f"bits per byte {bits:.2f} on held-out text")
     return ending.done()

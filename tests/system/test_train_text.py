@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 from launched import LIMIT
 
+from mpitrain.cli.reports import report
 from mpitrain.data import Sampler
 from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
@@ -209,6 +210,7 @@ def test_a_job_of_another_size_finishes_the_shared_run_that_a_stopped_one_began(
     steps = rows(jobs[1], "stopped")[0]["step"] + RANKS * rows(jobs[RANKS], "summary")[0]["step"]
     assert 400 <= steps * BATCH < 400 + RANKS * BATCH
     assert rows(jobs[RANKS], "step")[-1]["lr"] == pytest.approx(0.05 * 0.01)  # the cosine's end
+    assert all(report.main([str(job)]) == 0 for job in jobs.values())
 
 
 @pytest.fixture(scope="module")
