@@ -9,6 +9,7 @@
 # node1 serves its /export, which both nodes mount as /nfs4 (NFS 4.2) and /nfs3. /out is DIR/out
 # of the host. The nodes cache the folders: reboot after editing a file. Their only link is to each
 # other. The host needs Debian 12 on x86-64; nothing is installed on it.
+# BED_MEGABYTES sets the memory of each node.
 set -euo pipefail
 
 PACKAGES=(qemu-system-x86 ibverbs-providers ibverbs-utils librdmacm1 iproute2 dropbear-bin
@@ -104,7 +105,7 @@ up() {
     unpacked mkfs.ext4 -q "$dir/disk"
     common+=(-nodefaults -display none -no-reboot -accel tcg,tb-size=1024 -cpu Nehalem
              -L "$tree/usr/share/qemu" -L "$tree/usr/share/seabios"
-             -m 2048 -smp 1 -device virtio-rng-pci
+             -m "${BED_MEGABYTES:-2048}" -smp 1 -device virtio-rng-pci
              -kernel "$tree/boot/vmlinuz-$(< "$dir/release")" -initrd "$dir/initrd"
              -virtfs "local,path=$dir/out,mount_tag=out,security_model=mapped-file"
              -virtfs "local,path=/usr,mount_tag=host,$readonly"
