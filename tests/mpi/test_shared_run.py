@@ -34,8 +34,13 @@ EXACT = {"rtol": 0, "atol": 0}
 
 
 @pytest.fixture(autouse=True)
-def no_timeouts(monkeypatch):
+def own_stop_requests(comm, monkeypatch):
+    monkeypatch.setattr(comm.control, "ending", None)  # that of another module would keep a stop
     monkeypatch.delenv("MPITRAIN_RUN_DIR", raising=False)  # or the launcher would stop the tests
+
+
+@pytest.fixture(autouse=True)
+def no_timeouts(monkeypatch):
     monkeypatch.setattr(decisions, "POLL_SECONDS", 60)
     monkeypatch.setattr(decisions, "FIRST_POLL_SECONDS", 0.005)
     monkeypatch.setattr(weights, "CHUNK", 512)
