@@ -131,7 +131,9 @@ def test_only_variables_are_expanded_in_the_path(submit):
     assert f"train.py there/{text}\n" in run_task(script, SCRATCH="there")[2]
 
 
-@pytest.mark.skipif(not shutil.which("shellcheck"), reason="apt-get install shellcheck")
+@pytest.mark.skipif(
+    not shutil.which("shellcheck") and "CI" not in os.environ, reason="apt-get install shellcheck"
+)
 def test_shellcheck_accepts_the_script(submit):
     script = submit("--explain", "--array=2")[1]
     subprocess.run(["shellcheck", "--severity=warning", "-"], input=script, text=True, check=True)
