@@ -124,9 +124,7 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         if home:
             globals()[name] = getattr(importlib.import_module(f"mpitrain.{home}"), name)
             return globals()[name]
-        if name in _compat.MOVED:
-            return importlib.import_module(f"mpitrain.{name}")
-        raise AttributeError(f"module 'mpitrain' has no attribute {name!r}")
+        return _compat.moved_module(__name__, name)
 
 
 def __dir__():

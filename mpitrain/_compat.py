@@ -30,6 +30,51 @@ MOVED = {
     "backend.summed": "backend.ops",
     "backend.way": "backend.context",
     "backend.works": "backend.work",
+    # checkpoint
+    "checkpoint.background": "checkpoint.writing.background",
+    "checkpoint.blocks": "checkpoint.snapshots.blocks",
+    "checkpoint.bulk": "checkpoint.format.bulk",
+    "checkpoint.claims": "checkpoint.storage.claims",
+    "checkpoint.classes": "checkpoint.format.classes",
+    "checkpoint.collective": "checkpoint.writing.collective",
+    "checkpoint.communication": "checkpoint.contents.communication",
+    "checkpoint.compare": "checkpoint.reading.compare",
+    "checkpoint.convert": "checkpoint.reading.convert",
+    "checkpoint.crew": "checkpoint.reading.crew",
+    "checkpoint.differing": "checkpoint.contents.differing",
+    "checkpoint.directory": "checkpoint.storage.directory",
+    "checkpoint.dtensors": "checkpoint.contents.dtensors",
+    "checkpoint.dtypes": "checkpoint.format.dtypes",
+    "checkpoint.exchange": "checkpoint.writing.exchange",
+    "checkpoint.fence": "checkpoint.storage.fence",
+    "checkpoint.files": "checkpoint.storage.files",
+    "checkpoint.gather": "checkpoint.writing.gather",
+    "checkpoint.hdf5": "checkpoint.format.hdf5",
+    "checkpoint.interpreter": "checkpoint.writing.interpreter",
+    "checkpoint.job": "checkpoint.writing.job",
+    "checkpoint.layout": "checkpoint.format.layout",
+    "checkpoint.modules": "checkpoint.contents.modules",
+    "checkpoint.names": "checkpoint.contents.names",
+    "checkpoint.opening": "checkpoint.reading.opening",
+    "checkpoint.output": "checkpoint.writing.output",
+    "checkpoint.per_rank": "checkpoint.contents.per_rank",
+    "checkpoint.prune": "checkpoint.storage.prune",
+    "checkpoint.rawbytes": "checkpoint.format.rawbytes",
+    "checkpoint.read_errors": "checkpoint.reading.read_errors",
+    "checkpoint.reader": "checkpoint.reading.reader",
+    "checkpoint.removal": "checkpoint.storage.removal",
+    "checkpoint.rng": "checkpoint.contents.rng",
+    "checkpoint.sharded": "checkpoint.writing.sharded",
+    "checkpoint.shared": "checkpoint.writing.shared",
+    "checkpoint.snapshot_directory": "checkpoint.snapshots.snapshot_directory",
+    "checkpoint.snapshot_load": "checkpoint.snapshots.snapshot_load",
+    "checkpoint.snapshot_write": "checkpoint.snapshots.snapshot_write",
+    "checkpoint.state": "checkpoint.contents.state",
+    "checkpoint.streams": "checkpoint.contents.streams",
+    "checkpoint.training_state": "checkpoint.contents.training_state",
+    "checkpoint.tree": "checkpoint.format.tree",
+    "checkpoint.verify": "checkpoint.reading.verify",
+    "checkpoint.writer": "checkpoint.writing.writer",
     # cli
     "advise": "cli.advise",
     "advise.apart": "cli.perfmodel.step_model",
@@ -253,6 +298,10 @@ RENAMED = {
     "backend.way": "Way=Context",
     "backend.works": "Act=AsyncWork Done=CompletedWork Failed=FailedTensor "
     "Follower=CallbackThread follow=schedule together=combine_works",
+    # checkpoint
+    "checkpoint.snapshots": "RECORD=checkpoint.snapshots.snapshots:RECORD "
+    "Snapshots=checkpoint.snapshots.snapshots:Snapshots "
+    "is_failure=checkpoint.snapshots.snapshots:is_failure",
     # comm
     "alone": "communicator_or_alone=comm.ranks:find",
     "comm.alone": "communicator_or_alone=comm.ranks:find",
@@ -458,6 +507,13 @@ def resolve(name: str) -> str:
     parent, _, child = name.rpartition(".")
     path = f"{resolve(parent)}.{child}" if parent else child
     return MOVED.get(name) or MOVED.get(_released_name(path), path)
+
+
+def moved_module(package: str, name: str) -> ModuleType:
+    """Serve as `__getattr__` of a package, whose modules were its attributes before they moved."""
+    if f"{package}.{name}".partition(".")[2] not in MOVED:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")
 
 
 def _released_name(name: str) -> str:

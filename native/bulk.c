@@ -2,7 +2,7 @@
  *
  * The polynomial is that of IEEE 802.3, as zlib and gzip have it, so that a checkpoint can be
  * verified without this file. It knows nothing of checkpoints: who calls it, and what is done
- * without it, is in mpitrain/checkpoint/bulk.py.
+ * without it, is in mpitrain/checkpoint/format/bulk.py.
  *
  * Ways with the same result. The table: eight bytes a step (Kounavis and Berry, A systematic
  * approach to building high performance software-based CRC generators, 2005). Folding, where the

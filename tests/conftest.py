@@ -111,7 +111,7 @@ def quick_listing(shared_lister):
     """test_damage.py and the programs of the system tests use the real listing process."""
     with pytest.MonkeyPatch.context() as patch:  # the fixture would undo a test's patches later
         if "mpitrain.checkpoint.checkpoints" in sys.modules:
-            for module in ("opening", "checkpoints"):
+            for module in ("reading.opening", "checkpoints"):
                 patch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
         yield
 

@@ -6,31 +6,24 @@ import os
 import time
 
 from mpitrain import trace
-from mpitrain.checkpoint import (
-    collective,
-    dtensors,
-    exchange,
-    fence,
-    files,
-    names,
-    per_rank,
-    ranks,
-    streams,
-)
+from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.background import Background
-from mpitrain.checkpoint.claims import Claims
-from mpitrain.checkpoint.directory import LOG, Directory
-from mpitrain.checkpoint.gather import Gather
-from mpitrain.checkpoint.layout import file_name, step_of
+from mpitrain.checkpoint.contents import dtensors, names, per_rank, streams
+from mpitrain.checkpoint.contents.training_state import TrainingState
+from mpitrain.checkpoint.format.layout import file_name, step_of
 from mpitrain.checkpoint.load import load_parts, newest_sound
-from mpitrain.checkpoint.opening import Lister
-from mpitrain.checkpoint.prune import Pruner
-from mpitrain.checkpoint.removal import Removal
+from mpitrain.checkpoint.reading.opening import Lister
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
-from mpitrain.checkpoint.snapshots import Snapshots, is_failure
-from mpitrain.checkpoint.training_state import TrainingState
+from mpitrain.checkpoint.snapshots.snapshots import Snapshots, is_failure
+from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.directory import LOG, Directory
+from mpitrain.checkpoint.storage.prune import Pruner
+from mpitrain.checkpoint.storage.removal import Removal
+from mpitrain.checkpoint.writing import collective, exchange
+from mpitrain.checkpoint.writing.background import Background
+from mpitrain.checkpoint.writing.gather import Gather
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.ranks import REMEDY, in_job

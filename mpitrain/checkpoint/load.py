@@ -11,8 +11,8 @@ from functools import cache
 
 from torch.nn import Module
 
-from mpitrain.checkpoint import (
-    classes,
+from mpitrain.checkpoint.agree import described, on_all, on_root
+from mpitrain.checkpoint.contents import (
     communication,
     dtensors,
     modules,
@@ -21,16 +21,16 @@ from mpitrain.checkpoint import (
     rng,
     streams,
 )
-from mpitrain.checkpoint.agree import described, on_all, on_root
-from mpitrain.checkpoint.crew import spare
-from mpitrain.checkpoint.directory import LOG
-from mpitrain.checkpoint.modules import check_model
-from mpitrain.checkpoint.opening import open_index
-from mpitrain.checkpoint.read_errors import reading
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.state import STATEFUL
-from mpitrain.checkpoint.tree import decode
-from mpitrain.checkpoint.verify import verify_blocks
+from mpitrain.checkpoint.contents.modules import check_model
+from mpitrain.checkpoint.contents.state import STATEFUL
+from mpitrain.checkpoint.format import classes
+from mpitrain.checkpoint.format.tree import decode
+from mpitrain.checkpoint.reading.crew import spare
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.read_errors import reading
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_blocks
+from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Damaged, Error, Mismatch, Unreadable, UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from mpitrain.checkpoint import dtensors, per_rank
+from mpitrain.checkpoint.contents import dtensors, per_rank
 from mpitrain.comm import ranks
 from mpitrain.comm.process_group import comm_of
 from mpitrain.runtime import launch

@@ -11,13 +11,15 @@ import hashlib
 import json
 import os
 
-from mpitrain.checkpoint import collective, differing, fence, files, per_rank, sharded, shared
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.gather import Gather
-from mpitrain.checkpoint.job import Job
-from mpitrain.checkpoint.layout import BLOCK, SHARED_RUN, file_name, first_blocks
-from mpitrain.checkpoint.rawbytes import bytes_of
-from mpitrain.checkpoint.state import collect
+from mpitrain.checkpoint.contents import differing, per_rank
+from mpitrain.checkpoint.contents.state import collect
+from mpitrain.checkpoint.format.layout import BLOCK, SHARED_RUN, file_name, first_blocks
+from mpitrain.checkpoint.format.rawbytes import bytes_of
+from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.writing import collective, sharded, shared
+from mpitrain.checkpoint.writing.gather import Gather
+from mpitrain.checkpoint.writing.job import Job
 from mpitrain.errors import Disagreement, SaveFailed
 
 MODES = {"shared": shared, "sharded": sharded, "collective": collective}

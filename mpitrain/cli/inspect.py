@@ -11,13 +11,13 @@ import json
 import os
 import sys
 
-from mpitrain.checkpoint.crew import spare
-from mpitrain.checkpoint.directory import Directory
-from mpitrain.checkpoint.layout import PARTS, step_of
-from mpitrain.checkpoint.opening import open_index
-from mpitrain.checkpoint.prune import Pruner
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_blocks, verify_file
+from mpitrain.checkpoint.format.layout import PARTS, step_of
+from mpitrain.checkpoint.reading.crew import spare
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_blocks, verify_file
+from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.checkpoint.storage.prune import Pruner
 from mpitrain.config import nearest
 from mpitrain.errors import CheckpointError, Damaged, Unreadable, UsageError
 
@@ -128,7 +128,7 @@ def diff(argv):
     parser = _parser("diff", diff, "a")
     parser.add_argument("b", metavar="CHECKPOINT")
     arguments = parser.parse_args(argv)
-    from mpitrain.checkpoint.compare import differences
+    from mpitrain.checkpoint.reading.compare import differences
 
     found = 0
     for line in differences(opened(arguments.a), opened(arguments.b)):
@@ -184,7 +184,7 @@ def export(argv):
     arguments = parser.parse_args(argv)
     if arguments.tied_once and arguments.torch:
         raise UsageError("--tied-once applies only to --safetensors; leave it out")
-    from mpitrain.checkpoint import convert as conversion
+    from mpitrain.checkpoint.reading import convert as conversion
 
     out = arguments.safetensors or arguments.torch
     if not os.path.isdir(os.path.dirname(out) or "."):
@@ -214,7 +214,7 @@ def convert(argv):
     parser.add_argument("--mode", choices=("shared", "sharded"), default="shared",
                         help="one shared file (default), or a directory of shards")
     arguments = parser.parse_args(argv)
-    from mpitrain.checkpoint import convert as conversion
+    from mpitrain.checkpoint.reading import convert as conversion
 
     index = verified(arguments.checkpoint)
     print(conversion.rewrite(index, arguments.out, arguments.world or index.world_size,

@@ -17,8 +17,9 @@ import torch
 import torch.distributed as dist
 
 from mpitrain import config
-from mpitrain.checkpoint import fence, rng
+from mpitrain.checkpoint.contents import rng
 from mpitrain.checkpoint.experiment import check_name, note_result
+from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
 from mpitrain.optim.ddp import register_compression, register_synchronizer

@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import WeightAveraging
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing, differing
 from mpitrain.optim.registered import RegisteredMethod
 from mpitrain.utils.digests import digest

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch.utilities import rank_zero_warn
 
-from mpitrain.checkpoint import fence
+from mpitrain.checkpoint.storage import fence
 from mpitrain.utils.filesystem import revalidate
 
 HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first

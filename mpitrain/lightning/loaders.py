@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint.contents import rng
 from mpitrain.data import Sampler
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy
 import torch
 
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint.contents import rng
 from mpitrain.data import Sampler, worker_signals
 from mpitrain.errors import UsageError
 from mpitrain.shared_run.decisions import Range

@@ -9,13 +9,13 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from mpitrain import compressors
-from mpitrain.checkpoint import names, rng
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.contents import names, rng
+from mpitrain.checkpoint.contents.state import STATEFUL
 from mpitrain.checkpoint.load import load_parts
-from mpitrain.checkpoint.opening import open_index
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.save import save
-from mpitrain.checkpoint.state import STATEFUL
-from mpitrain.checkpoint.verify import verify_blocks
+from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
 from mpitrain.errors import UsageError

@@ -17,7 +17,7 @@ from itertools import chain, count
 from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
 
 from mpitrain.checkpoint.agree import described
-from mpitrain.checkpoint.layout import file_name
+from mpitrain.checkpoint.format.layout import file_name
 from mpitrain.errors import Damaged, Error, Mismatch, SaveFailed, Unreadable, UsageError
 from mpitrain.shared_run import blocks, decisions
 from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, Verdict, WorkFile, patience

@@ -25,8 +25,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
-from mpitrain.checkpoint import files
-from mpitrain.checkpoint.layout import SHARED_RUN, step_of
+from mpitrain.checkpoint.format.layout import SHARED_RUN, step_of
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged
 from mpitrain.shared_run.decisions import Listing, Verdict, WorkFile
 from mpitrain.utils import filesystem

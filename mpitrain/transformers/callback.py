@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_utils import SaveStrategy, TrainOutput
 
-from mpitrain.checkpoint import rng
+from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import SaveFailed, UsageError

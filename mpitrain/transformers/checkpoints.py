@@ -34,9 +34,10 @@ from accelerate.utils import save_fsdp_model
 from safetensors import SafetensorError, safe_open
 from transformers import Trainer
 
-from mpitrain.checkpoint import fence, rng
 from mpitrain.checkpoint.agree import on_root
 from mpitrain.checkpoint.checkpoints import Checkpoints
+from mpitrain.checkpoint.contents import rng
+from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem

@@ -12,7 +12,7 @@ import torch
 
 import mpitrain as mt
 from mpitrain.backend.work import schedule
-from mpitrain.checkpoint.crew import share
+from mpitrain.checkpoint.reading.crew import share
 from mpitrain.executors.watchdog.watch import Watch
 from mpitrain.synchronizers.background import BackgroundThread
 

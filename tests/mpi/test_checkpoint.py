@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import mpitrain as mt
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint.storage import files
 from mpitrain.collectives import TABLE
 from mpitrain.errors import Damaged, Disagreement, SaveFailed, UsageError
 
@@ -296,7 +296,7 @@ def flip(path, at):
 
 @pytest.mark.skipif(not h5py.get_config().mpi, reason="this h5py was built without MPI")
 def test_the_collective_path_leaves_the_bytes_of_the_shared_one(comm, shared_path, monkeypatch):
-    monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {})
+    monkeypatch.setattr("mpitrain.checkpoint.contents.state.provenance", lambda size: {})
     run = Run(comm, 1).train(3)
     large = torch.arange(3 << 20).reshape(3, 1 << 10, -1)
     paths = [

@@ -16,8 +16,10 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import mpitrain as mt
 from mpitrain import backend
-from mpitrain.checkpoint import dtensors, files, save
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import save
+from mpitrain.checkpoint.contents import dtensors
+from mpitrain.checkpoint.reading.verify import verify_file
+from mpitrain.checkpoint.storage import files
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import Disagreement, Mismatch, SaveFailed, UsageError
 

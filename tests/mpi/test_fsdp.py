@@ -26,7 +26,7 @@ from torch.utils.checkpoint import checkpoint
 
 import mpitrain as mt
 from mpitrain import backend, compressors
-from mpitrain.checkpoint.reader import Reader
+from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim import fsdp_hook, fsdp_internals
 

@@ -7,7 +7,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
 import mpitrain as mt
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.comm import stopping, world
 from mpitrain.errors import UsageError
 

@@ -336,7 +336,7 @@ def test_a_full_disk_loses_no_finished_round(alone, tmp_path, monkeypatch):
     list(islice(whole.steps(), 12))
     list(islice(steps := job.steps(), 9))
     with monkeypatch.context() as patch, pytest.raises(SaveFailed, match="no space left"):
-        patch.setattr("mpitrain.checkpoint.files.sync", no_space)
+        patch.setattr("mpitrain.checkpoint.storage.files.sync", no_space)
         list(steps)
     assert not list(tmp_path.glob("b/work/*partial*"))
     later = Job(alone, tmp_path / "b", method=DILOCO)

@@ -7,11 +7,11 @@ import plans
 import pytest
 from rdma.programs import saves
 
-from mpitrain.checkpoint import hdf5
-from mpitrain.checkpoint.compare import differences
-from mpitrain.checkpoint.opening import open_index
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_blocks, verify_file
+from mpitrain.checkpoint.format import hdf5
+from mpitrain.checkpoint.reading.compare import differences
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_blocks, verify_file
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,11 @@ import torch
 from checkpoint_ranks import together
 
 from mpitrain import errors
-from mpitrain.checkpoint import Checkpoints, hdf5, layout, opening
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_blocks
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import hdf5, layout
+from mpitrain.checkpoint.reading import opening
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_blocks
 
 
 def parts(seed=1):

@@ -11,7 +11,8 @@ import pytest
 import torch
 from checkpoint_ranks import ThreadComm, together
 
-from mpitrain.checkpoint import Checkpoints, layout, save
+from mpitrain.checkpoint import Checkpoints, save
+from mpitrain.checkpoint.format import layout
 from mpitrain.data import Sampler
 
 

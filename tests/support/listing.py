@@ -26,7 +26,7 @@ class Lister:
         if self.process is None:
             code = (
                 "import sys, json; sys.path[:] = json.loads(sys.argv[1])\n"
-                "import io\nfrom mpitrain.checkpoint import opening\n"
+                "import io\nfrom mpitrain.checkpoint.reading import opening\n"
                 "for line in sys.stdin:\n"
                 "    sys.stdout, out = io.StringIO(), sys.stdout\n"
                 "    opening.main(json.loads(line))\n"

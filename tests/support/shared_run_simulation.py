@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 
-from mpitrain.checkpoint.layout import file_name
+from mpitrain.checkpoint.format.layout import file_name
 from mpitrain.errors import Damaged, Error
 from mpitrain.shared_run import blocks
 from mpitrain.shared_run.decisions import NOT_FINITE, join_ranges

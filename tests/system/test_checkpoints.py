@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from launched import COMMAND, PROGRAMS, execute, mpitrain, until
 
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint.reading.verify import verify_file
 
 pytestmark = pytest.mark.restarts
 

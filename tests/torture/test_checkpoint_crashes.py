@@ -18,8 +18,8 @@ import pytest
 from checkpoint_damage import content
 from listing import Lister
 
-from mpitrain.checkpoint.directory import Directory
-from mpitrain.checkpoint.layout import step_of
+from mpitrain.checkpoint.format.layout import step_of
+from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.errors import CheckpointError
 
 HERE = Path(__file__).resolve().parent

@@ -15,11 +15,14 @@ import time
 
 sys.path[:0] = json.loads(sys.argv[1])
 
-from mpitrain.checkpoint import exchange, files, hdf5, opening, writer  # noqa: E402
-from mpitrain.checkpoint.directory import Directory  # noqa: E402
-from mpitrain.checkpoint.job import Job  # noqa: E402
-from mpitrain.checkpoint.layout import Entry, file_name  # noqa: E402
-from mpitrain.checkpoint.prune import Pruner  # noqa: E402
+from mpitrain.checkpoint.format import hdf5  # noqa: E402
+from mpitrain.checkpoint.format.layout import Entry, file_name  # noqa: E402
+from mpitrain.checkpoint.reading import opening  # noqa: E402
+from mpitrain.checkpoint.storage import files  # noqa: E402
+from mpitrain.checkpoint.storage.directory import Directory  # noqa: E402
+from mpitrain.checkpoint.storage.prune import Pruner  # noqa: E402
+from mpitrain.checkpoint.writing import exchange, writer  # noqa: E402
+from mpitrain.checkpoint.writing.job import Job  # noqa: E402
 
 BLOCK = 256
 open_direct = files.open_direct  # memory has none: there it is the same way with a plain descriptor

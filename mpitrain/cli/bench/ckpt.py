@@ -24,7 +24,7 @@ import time
 
 import numpy
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint.storage import files
 from mpitrain.cli.common.args import BenchParser, parse_names
 from mpitrain.cli.common.statistics import median, quartiles, ratios
 from mpitrain.errors import UsageError

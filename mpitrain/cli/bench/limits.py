@@ -14,7 +14,7 @@ import time
 import numpy
 
 from mpitrain import config
-from mpitrain.checkpoint import bulk
+from mpitrain.checkpoint.format import bulk
 
 CROSSING = 256 << 10  # bytes: in cache, and what the slots exchange at a time
 WIRE = 1 << 20        # bytes: enough for the rate of 10 Gbit/s, and 8 ms at 1 Gbit/s

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint.storage import files
 from mpitrain.utils import filesystem
 
 if TYPE_CHECKING:

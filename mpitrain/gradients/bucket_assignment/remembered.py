@@ -4,7 +4,7 @@ A program that continues a run need not try layouts again: its first step has th
 the run went on. That is so only where everything agrees that the choice was made for: the options,
 the ranks and their nodes, and the parameters, in names, bytes and the order in which their
 gradients become ready. Otherwise nothing is taken up and the trials run as in a new program, which
-is no error. It is not concerned with who keeps the values: see `mpitrain.checkpoint.communication`.
+is no error. It is not concerned with who keeps the values: see `checkpoint.contents.communication`.
 """
 
 from typing import NamedTuple

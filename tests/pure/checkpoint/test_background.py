@@ -16,8 +16,9 @@ import torch
 from checkpoint_ranks import together
 from patience import PATIENCE, until
 
-from mpitrain.checkpoint import Checkpoints, exchange
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading.verify import verify_file
+from mpitrain.checkpoint.writing import exchange
 from mpitrain.errors import SaveFailed
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
@@ -62,7 +63,7 @@ def test_what_is_changed_after_the_call_is_not_in_the_checkpoint(tmp_path, mode,
 
 @pytest.mark.long
 def test_the_same_file_comes_from_both_ways_to_save(tmp_path, monkeypatch):
-    monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {})
+    monkeypatch.setattr("mpitrain.checkpoint.contents.state.provenance", lambda size: {})
     net, contents = model(1.0), []
     for blocking in (True, False):
 
@@ -248,7 +249,7 @@ def test_a_process_that_is_not_needed_is_not_started(tmp_path):
 def test_the_writer_knows_neither_mpi_nor_torch(tmp_path):
     text = (
         "import sys, json; sys.path[:] = json.loads(sys.argv[1]);"
-        "import mpitrain.checkpoint.writer;"
+        "import mpitrain.checkpoint.writing.writer;"
         "print([name for name in ('torch', 'numpy', 'h5py', 'mpi4py') if name in sys.modules])"
     )
     done = subprocess.run(

@@ -9,7 +9,10 @@ import zlib
 import pytest
 from patience import Clock
 
-from mpitrain.checkpoint import bulk, crew, files, output
+from mpitrain.checkpoint.format import bulk
+from mpitrain.checkpoint.reading import crew
+from mpitrain.checkpoint.storage import files
+from mpitrain.checkpoint.writing import output
 
 MIB = 1 << 20
 

@@ -60,7 +60,9 @@ def test_the_file_does_not_depend_on_the_number_of_ranks_that_wrote_it(tmp_path)
 
 
 def test_two_saves_of_one_state_are_the_same_bytes(tmp_path, monkeypatch):
-    monkeypatch.setattr("mpitrain.checkpoint.state.provenance", lambda size: {"size": size})
+    monkeypatch.setattr(
+        "mpitrain.checkpoint.contents.state.provenance", lambda size: {"size": size}
+    )
     run = Run().train(2)
     first, second = (saved(tmp_path / name, run, 7, 2) for name in "ab")
     with open(first, "rb") as a, open(second, "rb") as b:

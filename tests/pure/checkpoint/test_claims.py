@@ -10,8 +10,8 @@ import pytest
 from checkpoint_runs import steps_in
 
 from mpitrain.checkpoint import Checkpoints, ranks
-from mpitrain.checkpoint.claims import Claims
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.errors import SaveFailed
 from mpitrain.runtime import launch
 

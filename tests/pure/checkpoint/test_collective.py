@@ -9,10 +9,12 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, collective, hdf5
-from mpitrain.checkpoint.dtypes import DTYPES
-from mpitrain.checkpoint.job import Job
-from mpitrain.checkpoint.layout import Entry
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import hdf5
+from mpitrain.checkpoint.format.dtypes import DTYPES
+from mpitrain.checkpoint.format.layout import Entry
+from mpitrain.checkpoint.writing import collective
+from mpitrain.checkpoint.writing.job import Job
 from mpitrain.errors import UsageError
 
 

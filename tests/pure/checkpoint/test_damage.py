@@ -16,7 +16,8 @@ import torch
 from checkpoint_damage import content, flips, parts, parts_of, reseal, sample
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, opening
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading import opening
 from mpitrain.errors import CheckpointError, Damaged, Unreadable
 
 

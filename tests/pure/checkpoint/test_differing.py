@@ -7,8 +7,9 @@ from checkpoint_ranks import together
 from checkpoint_runs import bits, small_blocks  # noqa: F401
 
 import mpitrain as mt
-from mpitrain.checkpoint import Checkpoints, convert
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading import convert
+from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.comm import threaded
 from mpitrain.errors import Mismatch
 

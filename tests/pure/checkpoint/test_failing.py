@@ -12,7 +12,8 @@ from checkpoint_runs import (
     small_blocks,  # noqa: F401
 )
 
-from mpitrain.checkpoint import Checkpoints, files
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Disagreement, SaveFailed, UsageError
 
 

@@ -12,9 +12,10 @@ import torch
 from checkpoint_ranks import together
 from patience import PATIENCE
 
-from mpitrain.checkpoint import Checkpoints, fence, files
-from mpitrain.checkpoint.background import Background
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.checkpoint.writing.background import Background
 from mpitrain.cli.launcher import tree
 from mpitrain.errors import SaveFailed
 from mpitrain.runtime.attempts import Attempt

@@ -14,7 +14,8 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, layout
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import layout
 from mpitrain.data import Sampler
 
 GOLDEN = sorted((Path(__file__).parents[1] / "golden").iterdir())

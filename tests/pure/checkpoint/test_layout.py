@@ -3,8 +3,8 @@
 import pytest
 from line_counts import count_lines
 
-from mpitrain.checkpoint import layout
-from mpitrain.checkpoint.layout import BLOCK, Entry, Span
+from mpitrain.checkpoint.format import layout
+from mpitrain.checkpoint.format.layout import BLOCK, Entry, Span
 
 SIZES = [0, 1, 7, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 5, 10 * BLOCK]
 

@@ -9,7 +9,9 @@ import pytest
 from checkpoint_runs import Run, loaded, saved, steps_in
 from patience import PATIENCE
 
-from mpitrain.checkpoint import convert, files, load, verify
+from mpitrain.checkpoint import load
+from mpitrain.checkpoint.reading import convert, verify
+from mpitrain.checkpoint.storage import files
 from mpitrain.cli import inspect
 from mpitrain.errors import SaveFailed, Unreadable
 

@@ -15,9 +15,9 @@ from methods import optimizer_for
 
 import mpitrain as mt
 from mpitrain import compressors, synchronizers
-from mpitrain.checkpoint import convert
-from mpitrain.checkpoint.compare import differences
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint.reading import convert
+from mpitrain.checkpoint.reading.compare import differences
+from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.comm.threaded import run
 
 RELEASED = Path(__file__).parents[1] / "released" / "methods"

@@ -4,7 +4,8 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, names
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.contents import names
 from mpitrain.runtime.preemption import outcome
 
 

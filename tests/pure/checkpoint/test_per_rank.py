@@ -10,8 +10,9 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, convert
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading import convert
+from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.errors import Disagreement, Mismatch, UsageError
 
 GOLDEN = Path(__file__).parents[1] / "released" / "per-rank"

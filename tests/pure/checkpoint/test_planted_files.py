@@ -5,8 +5,8 @@ import os
 import pytest
 
 from mpitrain import trace
-from mpitrain.checkpoint import files
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.storage import files
+from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.cli import main
 
 

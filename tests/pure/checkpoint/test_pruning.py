@@ -16,8 +16,10 @@ from checkpoint_runs import (
     steps_in,
 )
 
-from mpitrain.checkpoint import Checkpoints, files, layout, prune
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import layout
+from mpitrain.checkpoint.reading.verify import verify_file
+from mpitrain.checkpoint.storage import files, prune
 from mpitrain.cli import inspect
 from mpitrain.errors import UsageError
 

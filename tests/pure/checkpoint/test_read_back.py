@@ -7,8 +7,10 @@ import numpy
 import pytest
 import torch
 
-from mpitrain.checkpoint import Checkpoints, files, hdf5
-from mpitrain.checkpoint.verify import read_back
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import hdf5
+from mpitrain.checkpoint.reading.verify import read_back
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged
 
 

@@ -18,7 +18,8 @@ from checkpoint_runs import (
     small_blocks,  # noqa: F401
 )
 
-from mpitrain.checkpoint import Checkpoints, hdf5, layout
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import hdf5, layout
 from mpitrain.data import Sampler
 from mpitrain.errors import CheckpointError, Damaged, Mismatch, UsageError
 

@@ -13,8 +13,9 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel
 
 import mpitrain as mt
-from mpitrain.checkpoint import Checkpoints, names
-from mpitrain.checkpoint.tree import decode
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.contents import names
+from mpitrain.checkpoint.format.tree import decode
 from mpitrain.errors import Mismatch, UsageError
 
 Best = namedtuple("Best", "score step")

@@ -8,9 +8,11 @@ import torch
 from checkpoint_ranks import ThreadComm, together
 from checkpoint_runs import Run, loaded, saved, small_blocks, steps_in  # noqa: F401
 
-from mpitrain.checkpoint import Checkpoints, files, job, prune
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_file
+from mpitrain.checkpoint.storage import files, prune
+from mpitrain.checkpoint.writing import job
 from mpitrain.cli import inspect
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.utils import filesystem

@@ -9,7 +9,9 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, files, layout, save
+from mpitrain.checkpoint import Checkpoints, save
+from mpitrain.checkpoint.format import layout
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged, SaveFailed
 
 

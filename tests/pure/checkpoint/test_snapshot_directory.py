@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from mpitrain.checkpoint import snapshot_directory
-from mpitrain.checkpoint.snapshot_directory import SnapshotDirectory
+from mpitrain.checkpoint.snapshots import snapshot_directory
+from mpitrain.checkpoint.snapshots.snapshot_directory import SnapshotDirectory
 from mpitrain.runtime import records
 
 

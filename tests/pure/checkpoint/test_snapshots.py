@@ -16,8 +16,11 @@ import torch
 from checkpoint_runs import flip, offset_of, small_blocks, steps_in  # noqa: F401
 
 import mpitrain as mt
-from mpitrain.checkpoint import Checkpoints, blocks, files, hdf5
-from mpitrain.checkpoint.verify import read_back
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.format import hdf5
+from mpitrain.checkpoint.reading.verify import read_back
+from mpitrain.checkpoint.snapshots import blocks
+from mpitrain.checkpoint.storage import files
 from mpitrain.comm import threaded
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.runtime import attempts, cleanup, launch

@@ -9,7 +9,8 @@ import pytest
 import torch
 from checkpoint_ranks import together
 
-from mpitrain.checkpoint import Checkpoints, rng
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.contents import rng
 from mpitrain.cli import inspect
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch, UsageError

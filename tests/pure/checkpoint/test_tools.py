@@ -10,7 +10,7 @@ import torch
 from checkpoint_ranks import together
 
 from mpitrain.checkpoint import Checkpoints
-from mpitrain.checkpoint.dtypes import DTYPES
+from mpitrain.checkpoint.format.dtypes import DTYPES
 
 VALUES = [0.0, 1.0, 2.0, 0.5, 4.0, 8.0]  # exact in every type that has fractions
 

@@ -8,7 +8,7 @@ import numpy
 import pytest
 import torch
 
-from mpitrain.checkpoint.tree import Tensors, decode, encode
+from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.errors import Damaged, UsageError
 
 

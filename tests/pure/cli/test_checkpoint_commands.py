@@ -13,9 +13,9 @@ from checkpoint_ranks import together
 from safetensors.torch import load_file
 
 from mpitrain.checkpoint import Checkpoints
-from mpitrain.checkpoint.opening import open_index
-from mpitrain.checkpoint.reader import Reader
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.cli import inspect
 from mpitrain.errors import UsageError
 

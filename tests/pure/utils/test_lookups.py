@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.checkpoint import exchange
+from mpitrain.checkpoint.writing import exchange
 from mpitrain.executors.engine import control
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem

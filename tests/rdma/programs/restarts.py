@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from mpitrain.checkpoint import fence
+from mpitrain.checkpoint.storage import fence
 from mpitrain.config import child_environment
 from mpitrain.runtime import attempts
 

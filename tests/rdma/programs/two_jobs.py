@@ -5,8 +5,8 @@ import signal
 import time
 from pathlib import Path
 
-from mpitrain.checkpoint.claims import Claims
-from mpitrain.checkpoint.directory import Directory
+from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.errors import SaveFailed
 
 HOST, NAME, ROOT = os.uname().nodename, "step-00000001.h5", Path("/nfs4/two_jobs")

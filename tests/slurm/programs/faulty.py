@@ -52,7 +52,7 @@ def inject(kind, pid):
 
 def inject_in_next_write(kind, pid):
     """Inject the fault when half of this process's next write to a checkpoint is in the file."""
-    from mpitrain.checkpoint import files
+    from mpitrain.checkpoint.storage import files
 
     write_at = files.write_at
 
@@ -68,7 +68,7 @@ def inject_in_next_write(kind, pid):
 
 def inject_in_writer(kind, checkpoints):
     """Make the next background save start a writer process that injects the fault."""
-    from mpitrain.checkpoint import background
+    from mpitrain.checkpoint.writing import background
 
     checkpoints._background.close()
     hook = f"import faulty; faulty.inject_in_next_write({kind!r}, {os.getpid()}); "

@@ -13,7 +13,7 @@ import sys
 import torch
 
 import mpitrain as mt
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint.storage import files
 
 directory, mode, what, *numbers = sys.argv[1:]
 numbers = [int(number) for number in numbers]

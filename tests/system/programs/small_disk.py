@@ -10,8 +10,9 @@ import sys
 
 import torch
 
-from mpitrain.checkpoint import Checkpoints, files
-from mpitrain.checkpoint.verify import verify_file
+from mpitrain.checkpoint import Checkpoints
+from mpitrain.checkpoint.reading.verify import verify_file
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import SaveFailed, UsageError
 
 directory = sys.argv[1]

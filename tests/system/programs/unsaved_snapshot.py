@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import mpitrain as mt
-from mpitrain.checkpoint import files
+from mpitrain.checkpoint.storage import files
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
 

@@ -1,0 +1,1 @@
+"""Collects and restores the parts of a training run. Read `state` first."""

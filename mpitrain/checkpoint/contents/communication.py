@@ -1,0 +1,111 @@
+"""How gradients travel between the ranks, and what each rank keeps back of them.
+
+An optimizer that has such state offers it; checkpoints know nothing of buckets or compressors:
+
+    communication_state()             {"plan": plain values, the same on every rank, "rows": name ->
+                                      1-d tensor of this rank, of one length on all}; local
+    check_communication_state(state)  raise Mismatch if it cannot be loaded; change nothing
+    load_communication_state(state)   take it; return None, or in a list of words what it drops
+
+What is in rows, say the residual of error feedback of a bucket, becomes a dataset of shape (world,
+n). On another number of ranks every rank gets the mean of the rows: the mean over the ranks, which
+is what the updates lack, is then the same. An optimizer that keeps nothing back may still have a
+plan to go on with:
+
+    communication_plan()              plain values, the same on every rank; local
+    resume_plan(plan)                 take it, or leave it where it is for other ranks; local
+"""
+
+import torch
+
+from mpitrain.checkpoint.format.layout import quoted
+from mpitrain.checkpoint.format.rawbytes import empty
+from mpitrain.checkpoint.format.tree import decode
+from mpitrain.checkpoint.storage.directory import LOG
+
+FOLDER = "/communication/"
+
+
+def state_of(optimizer):
+    """Return {"plan", "rows"} of `optimizer`, None if it does not communicate. Local."""
+    if hasattr(optimizer, "communication_state"):
+        return optimizer.communication_state()
+    if hasattr(optimizer, "communication_plan"):
+        return {"plan": optimizer.communication_plan(), "rows": {}}
+    return None
+
+
+def path_of(name):
+    """Return where the rows called `name` are."""
+    return FOLDER + quoted(name)
+
+
+def check(reader, optimizer):
+    """Raise Mismatch if `optimizer` cannot take what the file holds; change nothing."""
+    if hasattr(optimizer, "check_communication_state"):
+        state = _read(reader, lambda stored: reader.outline(stored.path)[0])
+        if state is not None:
+            optimizer.check_communication_state(state)
+
+
+def restore(comm, reader, optimizer):
+    """Give `optimizer` what it held on this rank, if the file has it and the optimizer takes it."""
+    saved = reader.index.world_size
+    document = reader.document("communication")
+    rows = list(document["rows"]) if isinstance(document, dict) else []
+    if isinstance(document, dict) and hasattr(optimizer, "resume_plan"):
+        optimizer.resume_plan(document.get("plan"))
+    if not hasattr(optimizer, "load_communication_state"):
+        if rows and comm.rank == 0:
+            LOG.warning("%s holds per-rank error-feedback state (%s), which this optimizer cannot "
+                        "load", reader.index.name, rows[0])
+        kept = _kept(reader, document) if comm.rank == 0 else ()
+        if kept:
+            LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
+                        "cannot load: wrap it in DistributedOptimizer, with the compressor and "
+                        "synchronizer of the saved run", reader.index.name, ", ".join(kept))
+        return
+    if rows and comm.rank == 0 and comm.size != saved:
+        LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
+                    comm.size)
+    state = _read(reader, lambda stored: row_of(reader, stored, comm.rank, comm.size))
+    if state is not None:
+        dropped = optimizer.load_communication_state(state)
+        if dropped and comm.rank == 0:
+            LOG.warning("%s holds state that this run does not use, so it is dropped: %s",
+                        reader.index.name, "; ".join(dropped))
+
+
+def _kept(reader, document):
+    """Return what a DistributedOptimizer kept by parameter, where it is not zero."""
+    found = decode(document["plan"], lambda path: path) if document else None
+    for name in ("method", "kept"):  # other optimizers have plans of their own
+        found = found.get(name) if isinstance(found, dict) else None
+    return [what for what, paths in (found or {}).items()
+            if any(name != ":turn" and reader.tensor(path).any() for name, path in paths.items())]
+
+
+def row_of(reader, stored, rank, size):
+    """Return what `rank` of `size` gets of a dataset: its row, or the mean of all. 1-d tensor."""
+    saved = reader.index.world_size
+    if size == saved:
+        return _row(reader, stored, rank)
+    total = torch.zeros(stored.shape[1:], dtype=torch.float64, device="cpu")
+    for row in range(saved):
+        total += _row(reader, stored, row)
+    return (total / saved).to(getattr(torch, stored.dtype))
+
+
+def _row(reader, stored, row):
+    data = bytearray(reader.row(stored.path, row))
+    return (torch.frombuffer(data, dtype=getattr(torch, stored.dtype)) if data
+            else empty(stored.dtype, stored.shape[1:]))
+
+
+def _read(reader, row):
+    """Return the state with row(stored) for each dataset; None if the file has none."""
+    document = reader.document("communication")
+    if document is None:
+        return None
+    return {"plan": decode(document["plan"], reader.tensor),
+            "rows": {name: row(reader.stored(path)) for name, path in document["rows"].items()}}

@@ -1,0 +1,180 @@
+"""Finds the tensors that a save takes for replicated but that differ between ranks.
+
+A rank writes only its share of them, so reading all would cost more than the save on many ranks.
+Of the parameters that training keeps equal and their optimizer state, the ranks compare a sample,
+and every byte only if the samples differ. Buffers and other parameters are compared whole.
+"""
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
+
+from mpitrain.checkpoint.agree import on_all
+from mpitrain.checkpoint.contents import dtensors, per_rank
+from mpitrain.checkpoint.contents.names import clean, unwrapped
+from mpitrain.checkpoint.format import bulk
+from mpitrain.checkpoint.format.layout import BLOCK, Entry, quoted
+from mpitrain.checkpoint.format.rawbytes import bytes_of
+from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.errors import Disagreement, SaveFailed
+
+WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
+RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
+REPLICAS = "replicas"  # marks the group of one shard of HSDP
+PASS_METHOD = "with a synchronizer, pass state={'method': method}"
+
+
+def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
+    """Return a checksum for each group of tensors that other ranks should hold too. Local."""
+    if size == 1:
+        return {}
+    groups: dict[Any, list[Any]] = {"replicated": [], "buffers": []}
+    for name, value in state.buffers.items():
+        groups.setdefault(_group_of(name), []).append(value)
+    weights, whole = set(), set(map(id, state.buffers.values()))
+    kept_equal = _kept_equal(parts["model"], parts["optimizer"], size)
+    first_paths: dict[Any, str] = {}
+    for entry, tensor in zip(state.entries, state.sources, strict=True):
+        if entry.path.startswith("/model/"):
+            weights.add(id(tensor))
+        if entry.held == "all":
+            groups["replicated"].append(tensor)
+            _, part, name, *_ = entry.path.split("/")
+            if part != "state" and name not in kept_equal:  # a method has averaged its state
+                whole.add(id(tensor))
+        elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
+            place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
+            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
+        elif entry.held == "shards" and mesh.ndim == 2 and tensor.placements[0].is_replicate():
+            place = (
+                REPLICAS,
+                f"{first_paths.setdefault(mesh, entry.path)} {mesh.get_coordinate()[1]}",
+            )
+            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
+    return {group: _sample(values, weights, whole) for group, values in groups.items()}
+
+
+def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
+    """Return the quoted names of the parameters that DistributedOptimizer or DDP keeps equal."""
+    if model is None:
+        return set()
+    spans = getattr(getattr(optimizer, "comm", None), "size", 0) == size
+    groups = optimizer.param_groups if spans and hasattr(optimizer, "communication_plan") else []
+    ids = {id(param) for group in groups for param in group["params"]}
+    for ddp in model.modules():
+        if isinstance(ddp, DistributedDataParallel) and ddp.process_group.size() == size:
+            ignored = ddp.parameters_to_ignore
+            ids |= {id(x) for name, x in ddp.module.named_parameters() if name not in ignored}
+    named = unwrapped(model).named_parameters()
+    return {quoted(clean(name)) for name, x in named if id(x) in ids and x.requires_grad}
+
+
+def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
+    """Make `state` save per rank what differs, and return its paths. Collective.
+
+    sampled: The `samples` of all ranks.
+    """
+    first: dict[Any, int] = {}
+    groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
+    shards = {group for group in groups if group[0] == REPLICAS}
+    if shards and comm.rank == 0:  # not an error: a mixture is better than no checkpoint
+        LOG.warning("the replicas differ, so this checkpoint mixes their values; %s", PASS_METHOD)
+    if meshes := groups - shards - {"replicated", "buffers", *per_rank.STATISTICS}:
+        raise Disagreement(
+            f"the DTensors on the mesh of {min(meshes)[0]} differ from those of the same names on "
+            "another mesh; give each stage or group of experts its own directory and comm, "
+            f"or {PASS_METHOD}"
+        )
+    paths = []
+    if "replicated" in groups:
+        held = {k: state.sources[k] for k, entry in enumerate(state.entries) if entry.held == "all"}
+        for number in _compare(comm, held):
+            path, dtype, shape, itemsize, _ = state.entries[number]
+            rows = Entry(per_rank.TENSORS + path, dtype, (comm.size, *shape), itemsize, "rows")
+            state.entries[number] = state.entries[number]._replace(held="root")
+            state.entries.insert(state.shared, rows)
+            state.sources.insert(state.shared, held[number])
+            paths.append(path)
+    names = set(_compare(comm, state.buffers) if "buffers" in groups else ())
+    if statistics := groups.intersection(per_rank.STATISTICS):  # cheaper to save than to compare
+        names |= {name for name in state.buffers if _group_of(name) in statistics}
+    if names or statistics:
+        own = {name: value for name, value in state.buffers.items() if name in names}
+        row = per_rank.Row(own, "/model")
+        state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
+        paths += sorted(f"/model/{x}" for x in names if not x.endswith(per_rank.STATISTICS))
+    return paths
+
+
+def derived_weights(comm: Any, rows: list[per_rank.Row], parts: Mapping[str, Any]) -> list[str]:
+    """Return the differing tensors in `rows` that look like weights, unlike a meter. Collective."""
+    owners = parts["model"], *(parts.get("state") or {}).values()
+    modules = (owner for owner in owners if isinstance(owner, torch.nn.Module))
+    shapes = {x.shape for module in modules for x in module.parameters() if not is_lazy(x)}
+    shapes = {shape for shape in shapes if len(shape) > 1} or shapes
+    tensors = {path: x for row in rows for path, x in row.tensors.items() if x.shape in shapes}
+    return _compare(comm, tensors)
+
+
+def warn(paths: list[str]) -> None:
+    LOG.warning(
+        "the ranks differ in %s (tensors that differ: %d), so each rank's values are saved. If "
+        "they should be equal, average them before the save; with a synchronizer, pass its "
+        "optimizer=, or under DDP state={'method': method}",
+        paths[0],
+        len(paths),
+    )
+
+
+def _group_of(buffer_name: str) -> str:
+    kind = buffer_name.rpartition(".")[2]
+    return kind if kind in per_rank.STATISTICS else "buffers"
+
+
+def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
+    """Return the keys whose values are not those of rank 0 on some rank. Collective."""
+    own: dict[Any, int] = {}
+    on_all(comm, lambda: own.update({key: checksum(x) for key, x in values.items()}), SaveFailed)
+    first = comm.broadcast_object(own)
+    flags = comm.all_gather_object(bytes(own.get(key) != crc for key, crc in first.items()))
+    return [key for key, *differs in zip(first, *set(flags), strict=True) if any(differs)]
+
+
+def checksum(value: Any) -> int:
+    if not isinstance(value, torch.Tensor):
+        return zlib.crc32(per_rank.Row(value, "/model").digest)
+    data = bytes_of(value, 0, value.nbytes) if value.nbytes else b""
+    return hash((*value.shape, *bulk.sums(data, BLOCK)))
+
+
+@torch.no_grad()
+def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
+    """Return a checksum of a part of each tensor, with few copies from a device.
+
+    weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
+    whole: The ids of the tensors of which every element counts.
+    """
+    tensors = [value for value in values if isinstance(value, torch.Tensor)]
+    others = [value for value in values if not isinstance(value, torch.Tensor)]
+    small = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES
+    pieces: dict[Any, list[torch.Tensor]] = {}
+    for tensor in tensors:
+        count = tensor.numel()
+        if count > RUNS * RUN_LENGTH and id(tensor) in whole:
+            others.append(tensor)
+            continue
+        if tensor.ndim == 2 and count and id(tensor) in weights:
+            pieces.setdefault((tensor.device, tensor.dtype, "column"), []).append(tensor[:, 0])
+        if not tensor.is_contiguous():  # in memory order, channels_last needs no copy
+            dims = sorted(range(tensor.ndim), key=tensor.stride().__getitem__, reverse=True)
+            tensor = tensor.permute(dims).contiguous()
+        if count > RUNS * RUN_LENGTH and not small:
+            tensor = tensor.as_strided((RUNS, RUN_LENGTH), ((count - RUN_LENGTH) // (RUNS - 1), 1))
+        elif tensor.ndim != 1:
+            tensor = tensor.view(count)
+        pieces.setdefault((tensor.device, tensor.dtype, tensor.ndim), []).append(tensor)
+    return hash(tuple(map(checksum, [*others, *map(torch.cat, pieces.values())])))

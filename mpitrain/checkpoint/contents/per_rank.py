@@ -1,0 +1,189 @@
+"""Saves and loads the state that may differ between ranks: `data` and the objects in `state`.
+
+Rank 0's state is always in the documents. If another rank's differs, /per_rank has one row per
+rank, in the format that `layout` describes.
+"""
+
+import hashlib
+import json
+import math
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from mpitrain.checkpoint.contents.names import settle
+from mpitrain.checkpoint.contents.optimizers import whole_state_dict
+from mpitrain.checkpoint.format import classes
+from mpitrain.checkpoint.format.dtypes import DTYPES, dtype_name
+from mpitrain.checkpoint.format.layout import quoted
+from mpitrain.checkpoint.format.rawbytes import bytes_of, check_plain, empty, fill
+from mpitrain.checkpoint.format.tree import Tensors, decode, encode
+from mpitrain.checkpoint.reading.opening import Index
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.errors import UsageError
+from mpitrain.utils.optimizer_list import is_zero
+
+FOLDER = "/per_rank/"
+DATA = FOLDER + "data"
+TENSORS = FOLDER + "tensors"
+BUFFERS = FOLDER + "buffers"
+# BatchNorm's buffers differ between the ranks of any DDP program.
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+ROUNDING = 1e-5  # relative to the norm of the parameters that differ
+LENGTH_BYTES = 8
+
+
+def path_of(name: str) -> str:
+    return f"{FOLDER}state/{quoted(name)}"
+
+
+def check_objects(objects: object) -> None:
+    """Validate the `state` argument."""
+    if objects is None:
+        return
+    if not isinstance(objects, Mapping) or not all(isinstance(name, str) for name in objects):
+        hint = "give a dict of objects by name, such as {'meter': meter}"
+        raise UsageError(f"state={objects!r:.60}: {hint}")
+    for name, item in objects.items():
+        stateful = hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
+        if not stateful and not isinstance(item, dict):
+            raise UsageError(
+                f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded in place: "
+                "put it into a dict, or give it state_dict() and load_state_dict()"
+            )
+
+
+def with_schedulers(scheduler: Any, objects: Any) -> tuple[Any, Any]:
+    """Return the arguments `scheduler` and `state`, with all but one scheduler in `state`."""
+    check_objects(objects)
+    if hasattr(scheduler, "state_dict") or not isinstance(scheduler, list | tuple):
+        return scheduler, objects
+    others = {f"scheduler[{number}]": each for number, each in enumerate(scheduler) if number}
+    check_objects(others)
+    return next(iter(scheduler), None), {**others, **(objects or {})}
+
+
+def is_collective(item: object) -> bool:
+    """Return whether all ranks must call `item.full_state_dict()`, which is then equal on all."""
+    return bool(getattr(item, "collective_state", False)) and hasattr(item, "full_state_dict")
+
+
+def get_state(item: Any) -> Any:
+    """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
+    if hasattr(item, "full_state_dict"):
+        settle(item)
+        return item.full_state_dict()
+    if is_zero(item):
+        return whole_state_dict(item)
+    return item.state_dict() if hasattr(item, "state_dict") else dict(item)
+
+
+def set_state(item: Any, state: Any) -> None:
+    """Load what `get_state` returned, in place."""
+    if classes.lacks_factory(state):
+        classes.adopt_factories(state, item.state_dict() if hasattr(item, "state_dict") else item)
+    if hasattr(item, "load_state_dict"):
+        item.load_state_dict(state)
+    else:
+        _assign(item, state if type(state) is type(item) else dict(state), set())
+
+
+def _assign(old: Any, new: Any, seen: set[int]) -> Any:
+    """Copy `new` into `old` where possible, so that aliases see it. Return the one to keep."""
+    if id(old) in seen or old is new:
+        return new
+    seen.add(id(old))
+    if type(new) not in (dict, list, torch.Tensor):  # older files have no other types
+        if type(old) is not type(new):
+            return new
+        if isinstance(new, (dict, list)) and getattr(new, "__dict__", new) is not new:
+            vars(old).update(vars(new))
+    if isinstance(old, dict) and isinstance(new, dict):
+        items = {key: _assign(old.get(key), value, seen) for key, value in new.items()}
+        old.clear()
+        for key, value in items.items():  # update() of a Counter would add
+            old[key] = value
+    elif isinstance(old, list) and isinstance(new, list):
+        old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
+    elif isinstance(old, deque) and isinstance(new, deque):
+        deque.__init__(old, new, new.maxlen)
+    elif torch.is_tensor(old) and torch.is_tensor(new) and old.requires_grad == new.requires_grad:
+        if not old.is_contiguous() or (old.shape, old.dtype) != (new.shape, new.dtype):
+            return new
+        old.detach().copy_(new.detach())
+    else:
+        return new
+    return old
+
+
+class Row:
+    """One rank's `state` as bytes. Errors refer to it as `place`."""
+
+    def __init__(self, state: Any, place: str) -> None:
+        self.tensors = tensors = Tensors()
+        header = {"tree": encode(state, place, tensors), "tensors": []}
+        self._buffers = []
+        for path, tensor in sorted(tensors.items()):
+            check_plain(tensor, path)
+            header["tensors"].append([path, dtype_name(tensor, path)[0], list(tensor.shape)])
+            self._buffers.append(bytes_of(tensor, 0, tensor.nbytes) if tensor.nbytes else b"")
+        digest = hashlib.sha256(json.dumps(header, sort_keys=True).encode())
+        for buffer in self._buffers:
+            digest.update(buffer)
+        text = json.dumps(header).encode()
+        self._buffers.insert(0, len(text).to_bytes(LENGTH_BYTES, "little") + text)
+        self.digest, self.nbytes = digest.digest(), sum(map(len, self._buffers))
+
+    def padded(self, nbytes: int) -> bytes:
+        return b"".join(self._buffers).ljust(nbytes, b"\0")
+
+
+def read(reader: Reader, path: str, rank: int) -> Any:
+    """Return the state in one row. Raises ValueError or LookupError if it is malformed."""
+    row = memoryview(reader.row(path, rank))
+    start = LENGTH_BYTES + int.from_bytes(row[:LENGTH_BYTES], "little")
+    header, tensors = json.loads(bytes(row[LENGTH_BYTES:start])), {}
+    for name, dtype, shape in header["tensors"]:
+        nbytes = DTYPES[dtype][0] * math.prod(shape)
+        if min(shape, default=0) < 0 or start + nbytes > len(row):
+            raise ValueError(f"{name} does not fit into row {rank} of {path}")
+        tensors[name] = empty(dtype, shape)
+        fill(tensors[name], lambda buffer, data=row[start : start + nbytes]: _copy(buffer, data))
+        start += nbytes
+    return decode(header["tree"], tensors.__getitem__)
+
+
+def differing_tensors(index: Index) -> list[str]:
+    """Return the paths of the parameters and optimizer state that are saved per rank."""
+    return [path for path in index.datasets if TENSORS + path in index.datasets]
+
+
+def differ_by_rounding(reader: Reader) -> bool:
+    """Return whether every rank's parameters are within ROUNDING of rank 0's."""
+    paths = [path for path in differing_tensors(reader.index) if path.startswith("/model/")]
+    rows = [reader.stored(TENSORS + path) for path in paths]
+    if any(sum(hi - lo for lo, hi, *_ in one.pieces) < one.nbytes for one in rows):
+        return False  # a snapshot, with some ranks' values on other nodes
+    limit = ROUNDING * math.hypot(*(reader.tensor(path).abs().double().norm() for path in paths))
+    for rank in range(1, reader.index.world_size):
+        with Reader(own_view(reader.index, rank)) as other:
+            gaps = (other.tensor(path) - reader.tensor(path) for path in paths)
+            if not math.hypot(*(gap.abs().double().norm() for gap in gaps)) <= limit:
+                return False
+    return True
+
+
+def own_view(index: Index, rank: int) -> Index:
+    """Return an Index in which the paths of `differing_tensors` lead to this rank's rows."""
+    datasets = dict(index.datasets)
+    for path in differing_tensors(index):
+        start, rows = rank * datasets[path].nbytes, datasets[TENSORS + path]
+        pieces = tuple((lo - start, hi - start, *place) for lo, hi, *place in rows.pieces)
+        datasets[path] = datasets[path]._replace(pieces=pieces)
+    return index._replace(datasets=datasets)
+
+
+def _copy(buffer: memoryview, data: memoryview) -> None:
+    buffer[:] = data

@@ -1,0 +1,215 @@
+"""What a training run is made of, as datasets to be: the only file that knows the parts."""
+
+import contextlib
+import json
+import platform
+import re
+import socket
+import time
+import warnings
+from typing import NamedTuple
+
+import numpy
+import torch
+
+from mpitrain.checkpoint.contents import communication, dtensors, names, per_rank, rng
+from mpitrain.checkpoint.format.dtypes import dtype_name
+from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
+from mpitrain.checkpoint.format.rawbytes import check_plain
+from mpitrain.checkpoint.format.tree import Tensors, encode
+from mpitrain.errors import UsageError
+from mpitrain.utils import torch_compat
+
+STATEFUL = ("scheduler", "scaler", "data")  # the parts with state_dict and load_state_dict
+
+
+class State(NamedTuple):
+    """Everything of one save: first what every rank holds, then what is taken from rank 0."""
+
+    entries: list     # of layout.Entry
+    sources: list     # the tensor, array or bytes of each; of an entry in rows, this rank's row
+    shared: int       # how many of them are not rank 0's alone
+    position: object  # of the state of `data`, what must be the same on every rank
+    rows: dict        # path -> per_rank.Row, of what may differ between ranks
+    buffers: dict     # name -> value, of the model's state that is no parameter or DTensor
+
+    def add_rows(self, path, row, lengths):
+        """Save a per_rank.Row of each rank, before the entries that only rank 0 knows."""
+        shape = len(lengths), max(lengths)
+        self.entries.insert(self.shared, Entry(path, "uint8", shape, 1, "rows"))
+        self.sources.insert(self.shared, row.padded(shape[1]))
+
+
+def collect(rank, size, parts):
+    """Return the State of this rank. parts: name -> object or None.
+
+    Collective where the optimizer's state is sharded, otherwise local. Raises UsageError for what
+    a checkpoint cannot hold.
+    """
+    shared, own, documents = Tensors(), Tensors(), {}
+    model, optimizer = parts["model"], parts["optimizer"]
+    objects, collective = parts.get("state") or {}, Tensors()
+    # First what communicates: nothing has gone wrong here yet. It may average model and optimizer.
+    once = {name: objects[name].full_state_dict() for name in sorted(objects)
+            if per_rank.is_collective(objects[name])}
+    if optimizer is not None:
+        names.settle(optimizer)
+        if hasattr(optimizer, "_pin_buckets"):
+            optimizer._pin_buckets()
+        state = names.optimizer_state(optimizer, model)
+    named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
+    stored_once = _encode_states(once, collective)
+    weights, buffers = None, {}
+    if model is not None:
+        weights = names.model_state(model)
+        documents["model"], buffers = _encode_model(model, weights, shared, own)
+    if optimizer is not None:
+        documents["optimizer"] = encode_optimizer(state, shared)
+    entries = [_shared_entry(path, tensor) for path, tensor in shared.items()]
+    entries += [_shared_entry(path, collective[path]) for path in sorted(collective)]
+    sources = [*shared.values(), *map(collective.get, sorted(collective))]
+    own_streams = {name: one.capture() for name, one in parts.get("streams", {}).items()}
+    for name, row in {**rng.capture(), **own_streams}.items():
+        entries.append(Entry(rng.path_of(name), "uint8", (size, len(row)), 1, "rows"))
+        sources.append(row)
+    kept = communication.state_of(optimizer)
+    if kept is not None:
+        rows = {name: communication.path_of(name) for name in kept["rows"]}
+        documents["communication"] = {"plan": encode(kept["plan"], "/communication", own),
+                                      "rows": rows}
+        for name, row in kept["rows"].items():
+            entries.append(entry_of(rows[name], row)._replace(shape=(size, row.numel()),
+                                                              held="rows"))
+            sources.append(row)
+    count = len(entries)
+    stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
+    if rank == 0:
+        for name, state in stateful.items():
+            documents[name] = {"class": type(parts[name]).__name__,
+                               "state": encode(state, f"/{name}", own)}
+        if objects:
+            documents["state"] = stored_once | _encode_states(named, own)
+        if parts["extra"] is not None:
+            documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
+        documents["owners"] = _encode_owners(parts, weights, own)
+        documents["provenance"] = provenance(size)
+        entries += [entry_of(path, tensor)._replace(held="root") for path, tensor in own.items()]
+        sources += own.values()
+        for name, text in _texts(documents).items():
+            entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
+            sources.append(text)
+    return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named), buffers)
+
+
+def _encode_model(model, weights, shared, own):
+    """Return the model's document, and its buffers by name."""
+    parameters = names.parameter_names(model)
+    buffers = {name: value for name, value in weights.items()
+               if name not in parameters and not dtensors.is_dtensor(value)}
+    return {name: encode(value, f"/model/{quoted(name)}", own if name in buffers else shared)
+            for name, value in weights.items()}, buffers
+
+
+def _encode_owners(parts, weights, tensors):
+    document = {"classes": names.owner_classes(parts),
+                "layouts": names.owner_classes(parts, by_layout=True)}
+    if type(batch := getattr(parts["data"], "global_batch", None)) is int:
+        document["global_batch"] = batch
+    if weights is not None:
+        document["wrapper"] = encode(names.wrapper_buffers(parts["model"]), "/owners", tensors)
+    if metadata := torch_compat.module_metadata(weights):
+        with contextlib.suppress(UsageError):  # the load then passes the modules' current metadata
+            document["modules"] = encode(dict(metadata), "/owners/%", tensors)
+    return document
+
+
+def _texts(documents):
+    texts = {name: _text_of(name, document) for name, document in documents.items()}
+    for marker, (_, tags) in MARKERS.items():
+        if any(re.search(tags, text) for text in texts.values()):
+            texts[marker] = b"true"
+    return texts
+
+
+def _encode_states(states, tensors):
+    return {name: encode(state, f"/state/{quoted(name)}", tensors)
+            for name, state in states.items()}
+
+
+def _text_of(name, document):
+    text = json.dumps(document, separators=(",", ":"), allow_nan=False).encode("ascii")
+    if len(text) > LARGEST_TEXT:
+        raise UsageError(f"{name} takes {len(text)} bytes as text, more than {LARGEST_TEXT}; hold "
+                         "long lists as arrays or tensors")
+    return text
+
+
+def _named_state(rank, objects):
+    named = {name: per_rank.get_state(item) for name, item in objects.items()}
+    for name, state in named.items():
+        if rank == 0 and isinstance(state, dict) and not state and hasattr(objects[name],
+                                                                           "state_dict"):
+            warnings.warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; "
+                          "a metric of torchmetrics needs metric.persistent(True)", stacklevel=2)
+    return named
+
+
+def _by_rank(parts, data, named):
+    """Return what of the state of `data` must agree between ranks, and the Rows of what may not."""
+    rows = {per_rank.path_of(name): per_rank.Row(state, f"/state/{quoted(name)}")
+            for name, state in named.items()}
+    replicated = getattr(parts["data"], "replicated", False)
+    asynchronous = getattr(parts["optimizer"], "asynchronous", False)
+    if parts["data"] is not None and (asynchronous or not replicated):
+        rows[per_rank.DATA] = per_rank.Row(data, "/data")
+    if not replicated:
+        return None, rows
+    # What a Sampler finds out about the program may differ by a progress bar: rank 0's counts.
+    free = ("then", "catch_up", *(("epoch", "consumed") if asynchronous else ()))
+    return {name: value for name, value in data.items() if name not in free}, rows
+
+
+def encode_optimizer(state, tensors):
+    """Return the optimizer's document; slots go to /optimizer/<name>/<slot>."""
+    rest = {key: value for key, value in state.items() if key != "state"}
+    return {**encode(rest, "/optimizer/%", tensors),
+            "state": encode(state["state"], "/optimizer", tensors)}
+
+
+def entry_of(path, tensor):
+    """Return the Entry of a tensor or array that every rank holds."""
+    check_plain(tensor, path)
+    dtype, itemsize = dtype_name(tensor, path)
+    return Entry(path, dtype, tuple(tensor.shape), itemsize)
+
+
+def _shared_entry(path, tensor):
+    """Return the Entry of a tensor that the ranks write together: replicated, or a DTensor."""
+    if not dtensors.is_dtensor(tensor):
+        return entry_of(path, tensor)
+    entry = entry_of(path, dtensors.local_tensor(tensor))
+    return entry._replace(shape=tuple(tensor.shape), held="shards")
+
+
+def state_of(name, part):
+    """Return part.state_dict(), or a UsageError that says what was expected."""
+    if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
+        raise UsageError(f"{name}={type(part).__name__}: it has no state_dict and load_state_dict; "
+                         "put plain values into extra, and several schedulers into a list")
+    return part.state_dict()
+
+
+def provenance(size):
+    """Return what made this checkpoint, where and when."""
+    from mpitrain import __version__
+
+    return {"created": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+            "host": socket.gethostname(), "world_size": size, "mpitrain": __version__,
+            "python": platform.python_version(), "torch": torch.__version__,
+            "numpy": numpy.__version__}
+
+
+def _checked_extra(extra):
+    if not isinstance(extra, dict):
+        raise UsageError(f"extra={type(extra).__name__}: give a dict")
+    return dict(extra)

@@ -1,0 +1,88 @@
+"""Snapshots the objects given to `Checkpoints.load`, so that a loop can resume mid-epoch."""
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from mpitrain.checkpoint.contents import per_rank, rng
+from mpitrain.utils.optimizer_list import members_of
+
+
+class TrainingState:
+    """Implements `data.resume.TrainingState` for the arguments (`parts`) of `load`."""
+
+    def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
+        optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
+        named = list((parts["state"] or {}).values())
+        schedulers = [item for item in named if isinstance(item, LRScheduler)]
+        # The state of a compressor or synchronizer goes with the optimizer's tensors.
+        local = [item for item in named if not per_rank.is_collective(item)]
+        objects = scheduler, scaler, parts["extra"], *local
+        self._streams = streams
+        self._optimizers = [optimizer, *(item for item in named if isinstance(item, Optimizer))]
+        self._schedulers = [scheduler, *schedulers]
+        self._objects = [x for x in objects if x is not None and not isinstance(x, Optimizer)]
+        self._restore_loaded: Callable[[], None] | None = None
+        self._companions = []
+        for member in (each for each in members_of(optimizer) if hasattr(each, "companions")):
+            attached = [s for s in schedulers if s.optimizer.param_groups is member.param_groups]
+            member.companions.add([scheduler, scaler, *attached])
+            self._companions.append(member.companions)
+
+    def loaded(self) -> None:
+        """Remember the random state that a checkpoint has just restored."""
+        self._restore_loaded = self._snapshot_generators()
+
+    def start(self) -> None:
+        """Undo what the program has drawn from the random generators since the load."""
+        for companions in self._companions:
+            companions.complete = True
+        if self._restore_loaded is not None:
+            self._restore_loaded()
+            self._restore_loaded = None
+
+    def snapshot(self) -> Callable[[], None]:
+        """Return a function that restores all but the model and the optimizer's tensors."""
+        options = [
+            {key: value for key, value in group.items() if key != "params" and not callable(value)}
+            for group in self._groups()
+        ]
+        options, states = copy.deepcopy((options, list(map(per_rank.get_state, self._objects))))
+        restore_generators = self._snapshot_generators()
+
+        def restore() -> None:
+            for group, saved in zip(self._groups(), options, strict=False):
+                group.update(saved)
+            for item, state in zip(self._objects, states, strict=True):
+                # A needless load would end the loop over a second Sampler or another loader.
+                if isinstance(item, dict) or _digest(item.state_dict()) != _digest(state):
+                    per_rank.set_state(item, state)
+            restore_generators()
+
+        return restore
+
+    def schedule(self) -> list[Any]:
+        """Return a value that changes when a scheduler steps."""
+        epochs = [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
+        return epochs + [repr(group.get("lr")) for group in self._groups()]
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for opt in self._optimizers for group in getattr(opt, "param_groups", ())]
+
+    def _snapshot_generators(self) -> Callable[[], None]:
+        shared = rng.capture()
+        own = [(stream, stream.capture()) for stream in self._streams.values()]
+
+        def restore() -> None:
+            rng.restore(shared)
+            for stream, state in own:
+                stream.restore(state)
+
+        return restore
+
+
+def _digest(state: Any) -> bytes:
+    return per_rank.Row(state, "state").digest

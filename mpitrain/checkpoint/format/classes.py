@@ -1,0 +1,140 @@
+"""Describes the class of a saved value as plain data, and restores it.
+
+A load imports nothing and calls no constructor of the program. A name in a file only selects a
+subclass of one of the BASES in an imported module, which the built-in type then instantiates.
+"""
+
+import functools
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from enum import Enum
+from typing import Any, NoReturn
+
+import numpy
+import torch
+
+from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.errors import Mismatch
+
+_DICTS = (defaultdict, OrderedDict, Counter, dict)
+_OTHERS = (deque, list, torch.Size, tuple, bytearray, bytes, str, int, float)
+BASES: dict[str, Any] = {cls.__name__: cls for cls in (Enum, numpy.generic, *_DICTS, *_OTHERS)}
+FACTORIES = {cls.__name__: cls for cls in (*_DICTS, *_OTHERS, bool)} | {"None": None}
+
+
+def missing_factory() -> NoReturn:
+    """Stand in for a factory that is a function of the program; see `adopt_factories`."""
+    raise KeyError(
+        "this defaultdict was loaded from a checkpoint, which cannot hold its factory; create the "
+        "defaultdict before load(), or set its default_factory afterwards"
+    )
+
+
+def describe(value: Any) -> dict[str, Any] | None:
+    """Return what `rebuild` needs, or None if `value` is of none of the BASES."""
+    base = next((cls for cls in BASES.values() if isinstance(value, cls)), None)
+    if base is None:
+        return None
+    found = {"base": base.__name__, "class": _name(type(value))}
+    if base is Enum:
+        return found | {"value": value.value}
+    if base is numpy.generic:
+        return found | {"value": value.item(), "dtype": value.dtype.str}
+    if base is defaultdict:
+        names = (name for name, cls in FACTORIES.items() if cls is value.default_factory)
+        found["factory"] = next(names, "")
+    if base is deque:
+        found["maxlen"] = value.maxlen
+    if base is tuple and hasattr(value, "_fields"):
+        found["fields"] = list(value._fields)
+    if base is OrderedDict:  # the ranks' dicts are compared without their order
+        found["order"] = list(value)
+    attributes = getattr(value, "__dict__", None)
+    if attributes or attributes is value:
+        found["attributes"] = "items" if attributes is value else dict(attributes)
+    if base in _DICTS:
+        return found | {"value": dict(value.items())}
+    plain: dict[Any, Any] = {deque: list, torch.Size: tuple, bytearray: bytes, str: str.__str__}
+    return found | {"value": plain.get(base, base)(value)}
+
+
+def rebuild(saved: dict[str, Any]) -> Any:
+    """Return the value that `describe` was given."""
+    base, plain = BASES[saved["base"]], saved["value"]
+    if base is numpy.generic:
+        return numpy.array(plain, numpy.dtype(saved["dtype"]))[()]
+    cls = find(base, saved["class"], tuple(saved.get("fields", ())))
+    if base is Enum:
+        try:
+            return plain if cls is Enum else cls(plain)
+        except ValueError as error:
+            raise Mismatch(str(error)) from error
+    if base is tuple and hasattr(cls, "n_sequence_fields"):  # defined in C, as torch.max returns
+        return cls(plain)
+    value = base.__new__(cls, plain)
+    if base in _DICTS:
+        for key, item in plain.items():
+            base.__setitem__(value, key, item)
+    elif base is deque:
+        deque.__init__(value, plain, saved["maxlen"])
+    elif base in (list, bytearray):
+        base.extend(value, plain)
+    if base is defaultdict:
+        defaultdict.__init__(value, FACTORIES.get(saved["factory"], missing_factory))
+    if "attributes" in saved and hasattr(value, "__dict__"):
+        attributes = saved["attributes"]
+        object.__setattr__(value, "__dict__", value if attributes == "items" else attributes)
+    return value
+
+
+@functools.cache  # cleared by each load
+def find(base: type, name: str, fields: tuple[str, ...]) -> Any:
+    """Return the subclass of `base` with this name, or a substitute with a warning."""
+    cls = _look_up(name)
+    fits = isinstance(cls, type) and issubclass(cls, base)
+    if fits and (not fields or getattr(cls, "_fields", ()) == fields):
+        return cls
+    LOG.warning("the saved class %s is not defined or has changed; loading plain values", name)
+    return namedtuple("Saved", fields, rename=True) if fields else base
+
+
+def can_find(cls: type) -> bool:
+    """Return whether `find` will reach `cls`, unlike a class that is defined in a function."""
+    return _look_up(_name(cls)) is not None
+
+
+def _look_up(name: str) -> Any:
+    if name in sys.modules or "." not in name:
+        return sys.modules.get(name)
+    owner, _, attribute = name.rpartition(".")
+    found = getattr(_look_up(owner), "__dict__", {}).get(attribute)  # getattr could import
+    return None if hasattr(found, "__del__") else found  # which would run on the file's data
+
+
+def lacks_factory(value: Any) -> bool:
+    if isinstance(value, defaultdict) and value.default_factory is missing_factory:
+        return True
+    return any(map(lacks_factory, _children(value).values()))
+
+
+def adopt_factories(loaded: Any, current: Any) -> None:
+    """Give the defaultdicts in `loaded` the factories of those at the same places in `current`."""
+    factory = current.default_factory if isinstance(current, defaultdict) else None
+    if factory and isinstance(loaded, defaultdict) and loaded.default_factory is missing_factory:
+        loaded.default_factory = factory
+    known = _children(current)
+    for key, item in _children(loaded).items():
+        if key in known:
+            adopt_factories(item, known[key])
+        elif factory and factory is not missing_factory and lacks_factory(item):
+            adopt_factories(item, factory())
+
+
+def _children(value: Any) -> dict[Any, Any]:
+    if isinstance(value, (list, tuple, deque)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
+
+
+def _name(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"

@@ -1,0 +1,1 @@
+"""Opens, verifies, compares and converts checkpoints. Read `opening` first."""

@@ -1,0 +1,1 @@
+"""Checkpoints on node-local storage. Read `snapshots` first."""

@@ -1,0 +1,1 @@
+"""The checkpoint directory: atomic renames, pruning, and protection from other jobs."""

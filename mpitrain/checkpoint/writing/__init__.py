@@ -1,0 +1,1 @@
+"""Writes a checkpoint, in each mode and in the background. Read `job` first."""
