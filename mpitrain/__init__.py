@@ -49,8 +49,8 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.data.checks import check_data
     from mpitrain.data.hdf5 import HDF5Dataset
     from mpitrain.data.resume import Loop
-    from mpitrain.optim.ddp import DDPState, register_compression, register_synchronizer
-    from mpitrain.optim.fsdp import FSDPState
+    from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
+    from mpitrain.optim.hooks.fsdp import FSDPState
     from mpitrain.optim.lamb import LAMB
     from mpitrain.optim.lars import LARS
     from mpitrain.optim.lion import Lion, Signum
@@ -89,8 +89,8 @@ _HOMES = {
     "data.checks": "check_data",
     "data.hdf5": "HDF5Dataset",
     "data.resume": "Loop",
-    "optim.ddp": "DDPState register_compression register_synchronizer",
-    "optim.fsdp": "FSDPState",
+    "optim.hooks.ddp": "DDPState register_compression register_synchronizer",
+    "optim.hooks.fsdp": "FSDPState",
     "optim.lamb": "LAMB",
     "optim.lars": "LARS",
     "optim.lion": "Lion Signum",

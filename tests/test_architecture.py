@@ -43,7 +43,7 @@ THIRD_PARTY = {
     "compressors.triton_kernels": {"triton"},
     "runtime.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "accelerate", "safetensors"},
-    "optim.accelerate_state": {"torch", "accelerate"},
+    "optim.hooks.accelerate_state": {"torch", "accelerate"},
     "lightning": {"torch", "lightning"},
     "cli": None,
 }

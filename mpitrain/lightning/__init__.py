@@ -22,8 +22,8 @@ from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import UsageError
-from mpitrain.optim.ddp import register_compression, register_synchronizer
-from mpitrain.optim.registered import RegisteredMethod
+from mpitrain.optim.hooks.ddp import register_compression, register_synchronizer
+from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling

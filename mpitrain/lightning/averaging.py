@@ -13,7 +13,7 @@ from torch import Tensor
 
 from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing, differing
-from mpitrain.optim.registered import RegisteredMethod
+from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
 
 

@@ -24,12 +24,12 @@ from mpitrain.gradients.reducer_state import ChangeTracker
 from mpitrain.gradients.rows import exchange_rows, sparse_parameters
 from mpitrain.optim import updates
 from mpitrain.optim.consistency import ConsistencyCheck
-from mpitrain.optim.discarded_gradients import all_cleared
 from mpitrain.optim.double_reduction import DoubleReduction
+from mpitrain.optim.hooks.discarded_gradients import all_cleared
 from mpitrain.optim.joining import Joining
+from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
 from mpitrain.optim.step_checks import SameBatchesCheck
-from mpitrain.optim.strategy import Strategy
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync

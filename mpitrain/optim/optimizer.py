@@ -25,7 +25,7 @@ from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, Replica
-from mpitrain.optim.dcp_state import USE_STATEFUL, Stateful, unpack
+from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful, unpack
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag

@@ -24,8 +24,8 @@ from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import SaveFailed, UsageError
-from mpitrain.optim.ddp import register_synchronizer
-from mpitrain.optim.registered import RegisteredMethod
+from mpitrain.optim.hooks.ddp import register_synchronizer
+from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import steps
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.resume import Start, export_state, restore_state, say

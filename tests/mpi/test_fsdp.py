@@ -28,7 +28,7 @@ import mpitrain as mt
 from mpitrain import backend, compressors
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Disagreement, UsageError
-from mpitrain.optim import fsdp_hook, fsdp_internals
+from mpitrain.optim.hooks import fsdp_hook, fsdp_internals
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp, pytest.mark.four_ranks]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3

@@ -61,7 +61,7 @@ def test_buckets_of_flat_and_hierarchical_compressors_share_a_pipeline(comm):
 )
 def test_the_ddp_hook_trains_as_the_optimizer_does(comm, group, monkeypatch, options):  # noqa: F811
     nodes = on_nodes(comm)
-    monkeypatch.setattr("mpitrain.optim.ddp.comm_of", lambda group: nodes)
+    monkeypatch.setattr("mpitrain.optim.hooks.ddp.comm_of", lambda group: nodes)
     result = trained(comm, None, with_ddp, options)
     expected = trained(comm, None, with_optimizer, {**options, "comm": nodes})
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 import mpitrain as mt
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim import registered
+from mpitrain.optim.hooks import registered
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 FSDP = pytest.param("fsdp", marks=[pytest.mark.fsdp, pytest.mark.four_ranks])

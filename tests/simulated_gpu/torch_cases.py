@@ -23,8 +23,8 @@ import mpitrain as mt
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import UsageError
 from mpitrain.gradients import arena
-from mpitrain.optim import compression_tuner
-from mpitrain.optim.ddp_hook import BucketReducer
+from mpitrain.optim.hooks.ddp_hook import BucketReducer
+from mpitrain.optim.method import compression_tuner
 
 FOLDER, RANK, SIZE = Path(sys.argv[1]), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 STEPS, LR = 4, 0.5

@@ -14,7 +14,7 @@ from mpitrain.checkpoint.contents import rng
 from mpitrain.cli import inspect
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim.model_average import _snapshot_generators
+from mpitrain.optim.method.model_average import _snapshot_generators
 
 BITS = ("PCG64", "MT19937", "Philox", "SFC64", "PCG64DXSM")
 

@@ -14,8 +14,8 @@ from mpitrain.comm import threaded
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.bucket_assignment import prices
-from mpitrain.optim import compression_tuner
-from mpitrain.optim.compression_tuner import (
+from mpitrain.optim.method import compression_tuner
+from mpitrain.optim.method.compression_tuner import (
     BENCHMARK_STEP,
     TRIAL_STEPS,
     TRIALS,

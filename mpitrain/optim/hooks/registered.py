@@ -23,11 +23,11 @@ from mpitrain.comm import replicas
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.optim.consistency import Sample
-from mpitrain.optim.dcp_state import Stateful, pack, unpack
-from mpitrain.optim.discarded_gradients import DiscardedGradients, all_cleared
+from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
+from mpitrain.optim.method.dcp_state import Stateful, pack, unpack
+from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
-from mpitrain.optim.strategy import Strategy
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
@@ -379,7 +379,7 @@ class RegisteredMethod:
 
     def register_for_checkpointing(self, accelerator: Any) -> None:
         """Let `save_state` and `load_state` of Accelerate's `accelerator` resume exactly."""
-        from mpitrain.optim.accelerate_state import register_for_checkpointing
+        from mpitrain.optim.hooks.accelerate_state import register_for_checkpointing
 
         register_for_checkpointing(self, accelerator)
 

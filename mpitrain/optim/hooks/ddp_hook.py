@@ -20,7 +20,7 @@ from torch.futures import Future
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Slot, flat_view
 from mpitrain.optim.consistency import Sample
-from mpitrain.optim.strategy import Strategy
+from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils.gpu_streams import SharedStreams
 
 CHECKSUM_BITS = 16

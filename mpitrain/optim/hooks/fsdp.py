@@ -16,12 +16,12 @@ from mpitrain import compressors, synchronizers
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.errors import UsageError
-from mpitrain.optim import fsdp_checkpoint
-from mpitrain.optim.dcp_state import under_own_key, unpack, unpack_shard
-from mpitrain.optim.fsdp_hook import ShardReducer
-from mpitrain.optim.fsdp_internals import checked_units, count_hooks
-from mpitrain.optim.registered import Parameters, RegisteredMethod
-from mpitrain.optim.strategy import Strategy
+from mpitrain.optim.hooks import fsdp_checkpoint
+from mpitrain.optim.hooks.fsdp_hook import ShardReducer
+from mpitrain.optim.hooks.fsdp_internals import checked_units, count_hooks
+from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
+from mpitrain.optim.method.dcp_state import under_own_key, unpack, unpack_shard
+from mpitrain.optim.method.strategy import Strategy
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of

@@ -23,9 +23,9 @@ from torch import Tensor
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot, cut, kinds_of
-from mpitrain.optim.discarded_gradients import all_cleared
-from mpitrain.optim.fsdp_internals import Unit
-from mpitrain.optim.strategy import Strategy
+from mpitrain.optim.hooks.discarded_gradients import all_cleared
+from mpitrain.optim.hooks.fsdp_internals import Unit
+from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import shard_of, sharded_like
 from mpitrain.utils.gpu_streams import SharedStreams

@@ -14,16 +14,22 @@ from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
-from mpitrain.optim.dcp_state import USE_STATEFUL, Template, from_own_key, pack, under_own_key
-from mpitrain.optim.model_average import ModelAverage
-from mpitrain.optim.options import DEFERRED, Options
-from mpitrain.optim.residual_carryover import (
+from mpitrain.optim.method.dcp_state import (
+    USE_STATEFUL,
+    Template,
+    from_own_key,
+    pack,
+    under_own_key,
+)
+from mpitrain.optim.method.model_average import ModelAverage
+from mpitrain.optim.method.residual_carryover import (
     ResidualCarryover,
     State,
     describe_unused,
     split_key,
     split_state,
 )
+from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.synchronizers import outer_momentum
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compressed import CompressedTransport

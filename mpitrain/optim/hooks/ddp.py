@@ -18,10 +18,10 @@ from torch.optim import Optimizer
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
-from mpitrain.optim.ddp_hook import BucketReducer, communication_hook
-from mpitrain.optim.fsdp import FSDPState
+from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
+from mpitrain.optim.hooks.fsdp import FSDPState
+from mpitrain.optim.hooks.registered import RegisteredMethod, torch_optimizer
 from mpitrain.optim.options import Options
-from mpitrain.optim.registered import RegisteredMethod, torch_optimizer
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.utils import torch_compat

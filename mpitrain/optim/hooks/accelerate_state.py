@@ -15,8 +15,8 @@ from accelerate import Accelerator
 from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
 
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim.ddp import DDPState
-from mpitrain.optim.registered import RegisteredMethod
+from mpitrain.optim.hooks.ddp import DDPState
+from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.optimizer_list import members_of
 
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods

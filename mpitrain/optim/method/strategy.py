@@ -23,12 +23,12 @@ from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.gradients.buffers import Buffers
-from mpitrain.optim.compression_tuner import CompressionBenchmark, CompressionTuner
 from mpitrain.optim.consistency import DriftCheck
-from mpitrain.optim.method_state import CODEC, MethodState, renamed
-from mpitrain.optim.model_average import ModelAverage, Named
+from mpitrain.optim.method.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
+from mpitrain.optim.method.model_average import ModelAverage, Named
+from mpitrain.optim.method.residual_carryover import ResidualCarryover
 from mpitrain.optim.options import DEFERRED, Options
-from mpitrain.optim.residual_carryover import ResidualCarryover
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds

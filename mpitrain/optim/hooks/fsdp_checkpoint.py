@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mpitrain.optim.registered import Parameters
-from mpitrain.optim.residual_carryover import split_key
+from mpitrain.optim.hooks.registered import Parameters
+from mpitrain.optim.method.residual_carryover import split_key
 from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.torch_compat import tree_map

@@ -1,0 +1,1 @@
+"""A compressor and a synchronizer, combined, and their state. Read `strategy` first."""
