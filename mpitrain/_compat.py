@@ -319,6 +319,8 @@ RENAMED = {
     # comm
     "alone": "communicator_or_alone=comm.ranks:find",
     "comm.alone": "communicator_or_alone=comm.ranks:find",
+    "comm.process_group": "OPS=comm.group_channel:OPS Sizes=comm.group_channel:Sizes "
+    "Work=comm.group_channel:Work",
     # cli
     "advise.apart": "Round=Period averaged=averaging_seconds mixed=gossip_seconds",
     "advise.choice": "PLAIN=BASELINE USUAL=REFERENCE_SPEEDS arguments=as_arguments "

@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 from mpitrain.comm import rendezvous
+from mpitrain.comm.group_channel import Channel
 from mpitrain.comm.nccl_collectives import DTYPES, NcclCollectives
-from mpitrain.comm.process_group import Channel
 from mpitrain.errors import Broken, Error, PeerFailed, UsageError
 from mpitrain.executors.devices.launch_order import LaunchOrder, NcclCall, NcclOperation
 from mpitrain.executors.engine.lane import failure

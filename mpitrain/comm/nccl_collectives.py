@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.comm.process_group import MAX_PADDING, Channel
+from mpitrain.comm.group_channel import MAX_PADDING, Channel
 
 Bounds = tuple[int, ...]
 DTYPES = {"float64", "float32", "float16", "bfloat16", "int64", "int32", "int8", "uint8"}

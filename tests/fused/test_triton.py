@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from mpitrain.comm import process_group
+from mpitrain.comm import group_channel
 from mpitrain.compressors import (
     QSGD,
     TABLE,
@@ -202,11 +202,11 @@ def test_an_int8_bucket_takes_four_kernels(width, size, dtype, operations):
 def test_the_kernels_and_bytes_of_int8_on_eight_nodes_of_eight(dtype, kernels, operations):
     parts, meter = make_parts(codec := Int8(), gpt2_matrices(), dtype, "meta"), Meter(64)
     for rank in range(8):  # of the first node
-        node, cross = (process_group.Channel(r, 8, id, "meta", nccl=True) for r in (rank, 0))
+        node, cross = (group_channel.Channel(r, 8, id, "meta", nccl=True) for r in (rank, 0))
         hierarchy = Hierarchy(0, 8, rank, 8, 8, node, node, [cross, cross])
         dense = SimpleNamespace(algorithm=None)
         transport = CompressedTransport(dense, None, RankContext(rank, 64), None, meter)
-        with operations, mock.patch.object(process_group, "dist"):
+        with operations, mock.patch.object(group_channel, "dist"):
             for part in parts:
                 steps = transport._reduce(
                     codec, part.span, transport._state(codec, part), hierarchy

@@ -7,7 +7,7 @@ from unittest import mock
 
 import torch
 
-from mpitrain.comm.process_group import Channel
+from mpitrain.comm.group_channel import Channel
 
 LAYERS, WIDTH = 4, 64
 BUCKET_BYTES = 4 * WIDTH * WIDTH  # one layer

@@ -22,7 +22,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy
 
@@ -31,10 +31,6 @@ from mpitrain.executors.devices.crossing import POLL, Delivered
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.spans import Span, span_of
 from mpitrain.utils import run_clock
-
-if TYPE_CHECKING:
-    from mpitrain.executors.engine.call import Call
-    from mpitrain.executors.engine.caller import Caller
 
 Key = tuple[str, int]  # the channel's name and the sequence number, equal on all ranks
 
@@ -75,18 +71,17 @@ class NcclOperation(Delivered):
     host_driven = False
     plan = SimpleNamespace(algorithm="nccl")  # for the trace
 
-    def __init__(self, caller: Caller, work: Work, call: Call, *operands: Span) -> None:
+    def __init__(
+        self, work: Work, call: NcclCall, all_reduce_max: Callable[[Span], Any], *operands: Span
+    ) -> None:
         super().__init__(work, operands[0].device)
-        assert call.nccl is not None
-        self._engine, self._nccl = caller.engine, caller.engine.nccl
-        self._enqueue, self._digest = call.nccl.run, call.digest ^ call.nccl.digest
+        self._engine, self._nccl = work.lane.engine, work.lane.engine.nccl
+        self._enqueue, self._digest = call
         self._tensors = [operand.owner for operand in operands]
-        self._nccl.check_device(self._tensors[0], call.what)
         self._produced = self.device.record()
         self._flags = numpy.zeros(3, numpy.int64)  # digest, -digest, veto
         span = span_of(self._flags, "all_reduce")
-        all_reduce = caller.call_of(work.lane, "all_reduce", span, "max", "auto")
-        self._all_reduce: Any = all_reduce.operation(work, span, self._flags)
+        self._all_reduce: Any = all_reduce_max(span).operation(work, span, self._flags)
         self._key: Key | None = None  # set once all ranks have arrived
         self._reducing = False
         # For error messages: unlike `work`, it keeps no tensor alive.

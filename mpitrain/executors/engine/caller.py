@@ -160,11 +160,19 @@ class Caller:
             self._launch(lane, operation, call, blocking)
         return work
 
+    def _nccl_operation(self, work, call, *operands):
+        def all_reduce_max(flags):
+            return self.call_of(work.lane, "all_reduce", flags, "max", "auto")
+
+        self.engine.nccl.check_device(operands[0].owner, call.what)
+        launch = call.nccl._replace(digest=call.digest ^ call.nccl.digest)
+        return NcclOperation(work, launch, all_reduce_max, *operands)
+
     def operation(self, lane, call, span, value, what=None):
         """Return the Operation that does `call` on `span` in `lane`, not submitted yet."""
         work = Work(self.engine, lane, what or call.what, value, span.settle, call.what)
         if call.nccl is not None:
-            work.crossing = NcclOperation(self, work, call, span)
+            work.crossing = self._nccl_operation(work, call, span)
             return work.crossing
         if call.aware is not None:
             work.crossing = Aware(work, span.device, span.owner, call.aware)
@@ -190,7 +198,7 @@ class Caller:
         call = self.call_of(lane, "reduce_scatter", source, op, "auto")
         work = Work(self.engine, lane, call.what)
         if call.nccl is not None:
-            operation = work.crossing = NcclOperation(self, work, call, source, target)
+            operation = work.crossing = self._nccl_operation(work, call, source, target)
         elif isinstance(call.plan, Exchange):
             operation = Operation(work, call.plan.with_output(target.address), source.address,
                                   keep=(source.owner, target.owner))
@@ -212,7 +220,7 @@ class Caller:
             return work
         if self.engine.nccl and self.suits_nccl(lane, source):
             call.nccl = self.engine.nccl.call("all_to_all")
-            work.crossing = NcclOperation(self, work, call, source, target)
+            work.crossing = self._nccl_operation(work, call, source, target)
             self._launch(lane, work.crossing, call, blocking)
             return work
         segments = staging.segments("all_to_all", source.count, source.dtype.itemsize, self.rank,
@@ -240,7 +248,7 @@ class Caller:
         call = Call(f"compressed exchange {spans[0].dtype.name} x {spans[0].count}",
                     nccl=self.engine.nccl.call("exchange", function=function))
         work = Work(self.engine, lane, what, call=call.what)
-        work.crossing = NcclOperation(self, work, call, *spans)
+        work.crossing = self._nccl_operation(work, call, *spans)
         self._launch(lane, work.crossing, call, blocking=False)
         return work
 
