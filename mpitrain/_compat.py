@@ -1,7 +1,7 @@
 """Keeps the import paths of earlier releases working, for programs, pickles and batch scripts.
 
 Names are relative to `mpitrain`. The modules of a moved package follow it without a row of their
-own. To rename a released module, class, function or constant, add it to one of the two tables.
+own. To rename a released module, class, function or constant, add it to one of the tables.
 For arguments and class members, use `renamed_arguments` and `renamed_members`.
 """
 
@@ -515,6 +515,39 @@ RENAMED = {
     "saving=called_from_checkpoint record=begin_record",
 }
 
+# Module, by its name today: "Old=New" for classes. They apply under all its released names.
+CLASSES = {
+    "backend.process_group": "Group=RankSetGroup",
+    "checkpoint.snapshots.blocks": "Blocks=BlockIndex",
+    "checkpoint.snapshots.snapshot_load": "Copy=NodeFile",
+    "cli.advise.ranking": "Row=Prediction",
+    "cli.bench.finetune_loop": "Result=LoopResult",
+    "cli.bench.hsdp": "Run=WarmModel",
+    "cli.common.optimizers": "Entry=OptimizerSpec",
+    "cli.compare.methods": "Method=Variant",
+    "cli.doctor.transports": "Result=TrialResult",
+    "cli.launcher.layout": "Layout=NodeLayout Request=NodeRequest",
+    "cli.launcher.remote": "Step=JobStep",
+    "cli.launcher.stage_env.archive": "Member=FileEntry",
+    "cli.perfmodel.csv_reader": "Row=CsvRow",
+    "cli.perfmodel.event_clock": "Message=MessageCost",
+    "cli.perfmodel.step_model": "Period=SyncSchedule",
+    "cli.reports.summary": "Summary=RunSummary",
+    "compressors.fast_sgd": "Layout=MessageSizes",
+    "compressors.pipeline": "Phase=CommPhase",
+    "data.hdf5_files": "Layout=FileLayout",
+    "data.staging": "Copy=LocalCopy",
+    "data.weights": "Weights=SampleWeights",
+    "executors.engine.all_to_all": "Blocks=RankBlocks",
+    "horovod.negotiation": "Request=OpRequest",
+    "lightning.averaging": "Averaging=AveragingScope",
+    "lightning.position": "Position=LoopPosition",
+    "optim.coordinator": "Replica=ModelTensors",
+    "optim.updates.shardability": "Traits=UpdateTraits",
+    "runtime.preemption.requests": "Request=StopRequest",
+    "utils.rdma": "Traffic=NodeTraffic",
+}
+
 _FORMER = {new: old for old, new in MOVED.items()}
 
 
@@ -556,11 +589,15 @@ def _find_attribute(released: str, name: str) -> Any:
 
 
 class _RenamingLoader(SourceFileLoader):
-    """Loads a module that has kept its name and renamed some definitions."""
+    """Loads a module that has renamed some definitions."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        released = _released_name(self.name.partition(".")[2])
+        name = self.name.partition(".")[2]
+        for old, new in _pairs(CLASSES.get(name, "")).items():
+            vars(module)[old] = vars(module)[new]
+        if (released := _released_name(name)) not in RENAMED:
+            return
         vars(module)["__getattr__"] = partial(_find_attribute, released)
         if "__all__" in vars(module):
             vars(module)["__all__"] = _find_attribute(released, "__all__")
@@ -583,7 +620,8 @@ class _Finder:
                 origin=spec.origin,
                 is_package=spec.submodule_search_locations is not None,
             )
-        spec = PathFinder.find_spec(fullname, path) if _released_name(name) in RENAMED else None
+        has_old_names = name in CLASSES or _released_name(name) in RENAMED
+        spec = PathFinder.find_spec(fullname, path) if has_old_names else None
         if spec and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _RenamingLoader(fullname, spec.loader.path)
         return spec

@@ -17,7 +17,7 @@ from mpitrain.backend.context import Context
 from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_host
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine.all_to_all import Blocks, Direct, beats_library
+from mpitrain.executors.engine.all_to_all import Direct, RankBlocks, beats_library
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.spans import check_one
 
@@ -337,7 +337,7 @@ def _all_to_all(
     label, keep = f"all_to_all {dtype_name(flat)}", (flat, output)
     if beats_library(ctx.caller.nodes):
         source, target = (
-            Blocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
+            RankBlocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
             for x, bounds in ((flat, sent), (output, received))
         )
         return ctx.submit(opts, label, lambda work: Direct(ctx.caller, work, source, target, keep))

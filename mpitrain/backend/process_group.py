@@ -49,7 +49,7 @@ METHODS: dict[tuple[str, ...], tuple[Callable[..., AsyncWork], int, type]] = {
 }
 
 
-class Group(torch_compat.ProcessGroup):
+class RankSetGroup(torch_compat.ProcessGroup):
     """A RankSet as a process group of the backend `name`. Most collectives are in METHODS."""
 
     def __init__(self, rank_set: RankSet, name: str, seconds: float | None = None) -> None:
@@ -129,7 +129,7 @@ class Group(torch_compat.ProcessGroup):
         # devices, which fails for one written in Python.
         return [] if arguments_of("_new_process_group_helper") else [torch.device("cpu")]
 
-    def _get_backend(self, device: torch.device | str) -> "Group":
+    def _get_backend(self, device: torch.device | str) -> "RankSetGroup":
         if torch.device(device).type != "cpu":
             raise RuntimeError(f"{self._name} is the backend of the CPU, not of {device}")
         return self
@@ -180,13 +180,13 @@ def _make_options(cls: type, given: Any, kwargs: dict[str, Any]) -> Any:
 
 
 def _add_method(name: str, op: Callable[..., AsyncWork], count: int, options_class: type) -> None:
-    def method(self: Group, *args: Any, **kwargs: Any) -> AsyncWork:
+    def method(self: RankSetGroup, *args: Any, **kwargs: Any) -> AsyncWork:
         opts = _make_options(options_class, args[count] if len(args) > count else None, kwargs)
         inputs = args[min(count, 2) - 1] if count else []  # the outputs come first, if any
         return self._launch(op.__name__, inputs, lambda: op(self._ctx, *args[:count], opts))
 
     method.__name__ = name
-    setattr(Group, name, method)
+    setattr(RankSetGroup, name, method)
 
 
 for _names, _row in METHODS.items():
@@ -194,4 +194,4 @@ for _names, _row in METHODS.items():
         _add_method(_name, *_row)
 
 # DDP's C++ calls these while a compiled model runs, where dynamo would compile them too.
-torch_compat.skip_methods(Group)
+torch_compat.skip_methods(RankSetGroup)

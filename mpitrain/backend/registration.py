@@ -207,7 +207,7 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
 
     launch.load_mpi(timeout=_seconds(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import members
-    from mpitrain.backend.process_group import Group
+    from mpitrain.backend.process_group import RankSetGroup
 
     _wrap_gloo_only_functions()
     if trace.started():  # by mpitrain.init(trace=...)
@@ -222,7 +222,7 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
     seconds = None if timeout is None else timeout.total_seconds()
     if not ranks:
         own_timeout = None if timeout == default_pg_timeout else timeout
-        return Group(members.open_world(seconds), name, _seconds(own_timeout))
+        return RankSetGroup(members.open_world(seconds), name, _seconds(own_timeout))
     everyone = members.get_world(seconds)
     comm = everyone.comm
     if dist.is_initialized():  # `ranks` are those of the default group, which may be gloo's
@@ -230,7 +230,9 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
     if comm.rank not in ranks:
         return None
     own_timeout = c10d.arguments_of("new_group").get("timeout")
-    return Group(members.acquire_subset(everyone, ranks, seconds), name, _seconds(own_timeout))
+    return RankSetGroup(
+        members.acquire_subset(everyone, ranks, seconds), name, _seconds(own_timeout)
+    )
 
 
 def _seconds(timeout: timedelta | None) -> float | None:

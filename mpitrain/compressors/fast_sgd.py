@@ -35,7 +35,7 @@ MAX_LOW = 32 - MAX_BITS  # so that a field touches at most two 32-bit words
 WORD = 0xFFFFFFFF
 
 
-class Layout(NamedTuple):
+class MessageSizes(NamedTuple):
     """The sizes in the message for one tensor."""
 
     entries: int
@@ -89,13 +89,13 @@ class FastSGD(Sparsifier):
     def __post_init__(self) -> None:
         check_options(self, self.share, self.bits, self.per_block)
 
-    def layout(self, count: int) -> Layout:
+    def layout(self, count: int) -> MessageSizes:
         if self.per_block:
             entries = max(1, -(-count * self.per_block // round(self.per_block / self.share)))
         else:
             entries = max(1, ceil(self.share * count))
         low = min(max(1, count // entries).bit_length() - 1, MAX_LOW)  # gives the shortest code
-        return Layout(entries, low, self.bits, entries + (count - 1 >> low))
+        return MessageSizes(entries, low, self.bits, entries + (count - 1 >> low))
 
     def length(self, count: int) -> int:
         return self.layout(count).nbytes
@@ -163,7 +163,9 @@ def quantize(values: Tensor, count: int) -> tuple[Tensor, Tensor]:
     return (sums[0] / sums[1].clamp(min=1)).float(), chosen
 
 
-def pack(values: Tensor, indices: Tensor, message: Tensor, layout: Layout) -> tuple[Tensor, Tensor]:
+def pack(
+    values: Tensor, indices: Tensor, message: Tensor, layout: MessageSizes
+) -> tuple[Tensor, Tensor]:
     """Encode float32 `values` at ascending `indices`. Return indices and the values as decoded."""
     order = (values == 0).to(torch.uint8).argsort(stable=True)  # zeros go last
     values, indices = values[order], indices[order].long()
@@ -180,7 +182,7 @@ def pack(values: Tensor, indices: Tensor, message: Tensor, layout: Layout) -> tu
     return indices, torch.where(values != 0, torch.cat([levels, -levels])[codes], 0)
 
 
-def unpack(messages: Tensor, layout: Layout) -> tuple[Tensor, Tensor]:
+def unpack(messages: Tensor, layout: MessageSizes) -> tuple[Tensor, Tensor]:
     """Return float32 values and int32 indices, (rows, entries). An absent entry is 0 at index 0."""
     header, device = 4 * layout.levels, messages.device
     levels, payload = messages[:, :header].view(torch.float32), messages[:, header : layout.nbytes]

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from mpitrain.compressors.error_feedback import ErrorFeedback, flush_residual
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
-from mpitrain.compressors.pipeline import IDLE, Phase, phase_of
+from mpitrain.compressors.pipeline import IDLE, CommPhase, phase_of
 from mpitrain.compressors.protocol import (
     Compressor,
     ExchangeSteps,
@@ -39,7 +39,7 @@ from mpitrain.config import check_choice
 from mpitrain.utils.protocols import Channel, Comm
 
 Spans = tuple[Tensor, Tensor]  # see `ResidualBuffer.spans`
-Phases = Generator[Phase, Any, None]
+Phases = Generator[CommPhase, Any, None]
 _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 
 
@@ -107,8 +107,8 @@ class Hierarchy:
         gather = partial(self.gather_channel.all_gather, values, bounds=bounds)
         yield self._within_node(gather, shard.nbytes * (self.local_size - 1))
 
-    def _within_node(self, start: Callable[..., Any], sent: int) -> Phase:
-        return Phase(start if self.local_size > 1 else IDLE.start, sent, within_node=True)
+    def _within_node(self, start: Callable[..., Any], sent: int) -> CommPhase:
+        return CommPhase(start if self.local_size > 1 else IDLE.start, sent, within_node=True)
 
     def _between_nodes(
         self,

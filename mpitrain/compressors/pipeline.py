@@ -1,6 +1,6 @@
 """Runs the compressed exchanges of several buckets concurrently.
 
-Phase i of every exchange uses channel i, in the order in which the exchanges began. That order is
+CommPhase i of every exchange uses channel i, in the order in which the exchanges began. That order is
 the same on all ranks, so collectives match without negotiation, and one bucket's second phase
 overlaps the next bucket's first. The computation between phases runs on the training thread,
 whenever it launches another bucket, polls or waits.
@@ -8,7 +8,7 @@ whenever it launches another bucket, polls or waits.
 The host runs ahead of a GPU, and sees no phase complete there during backward. Over NCCL,
 `run_whole` therefore enqueues all phases at once, and only the stream waits between them.
 
-An exchange among subgroups of the ranks yields each `Phase` with a channel of its own.
+An exchange among subgroups of the ranks yields each `CommPhase` with a channel of its own.
 """
 
 import time
@@ -25,7 +25,7 @@ from mpitrain.compressors.stats import Meter, Route
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
 
-class Phase(NamedTuple):
+class CommPhase(NamedTuple):
     """A collective on a channel. `start(what=label)` launches it and returns its Work."""
 
     start: Callable[..., Any]
@@ -48,22 +48,22 @@ class _NoWork:
         """There is none."""
 
 
-IDLE = Phase(lambda what: _NoWork())  # a phase in which this rank has no part
-Steps = Generator[Request | Phase, Any, None]
+IDLE = CommPhase(lambda what: _NoWork())  # a phase in which this rank has no part
+Steps = Generator[Request | CommPhase, Any, None]
 
 
-def phase_of(request: Request, channel: Channel, size: int) -> Phase:
+def phase_of(request: Request, channel: Channel, size: int) -> CommPhase:
     """Return the phase that performs `request` on a channel of `size` ranks."""
     collective, message, peer = request
     start, to_others = getattr(channel, collective), (size - 1) / size * message.nbytes
     if collective == "all_reduce":
-        return Phase(partial(start, message, op="mean"), 2 * to_others, route="ring")
+        return CommPhase(partial(start, message, op="mean"), 2 * to_others, route="ring")
     if collective == "swap":
-        return Phase(partial(start, message, peer), message.nbytes // 2, route=peer)
+        return CommPhase(partial(start, message, peer), message.nbytes // 2, route=peer)
     if collective == "broadcast":
-        return Phase(partial(start, message, peer), to_others, route="ring")
+        return CommPhase(partial(start, message, peer), to_others, route="ring")
     route: Route = "all" if collective == "all_to_all" else "ring"
-    return Phase(partial(start, message.view(-1)), to_others, route=route)
+    return CommPhase(partial(start, message.view(-1)), to_others, route=route)
 
 
 def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str, inference: bool) -> None:
@@ -108,7 +108,7 @@ class ExchangeWork:
     def wait(self, timeout: float | None = None, block: bool = False) -> None:
         self._pipeline.finish(self, timeout, block)
 
-    def resume(self) -> Request | Phase | None:
+    def resume(self) -> Request | CommPhase | None:
         """Run the exchange up to its next request. Return None when it ends."""
         try:
             return next(self._steps) if self.work is None else self._steps.send(self.work.result())

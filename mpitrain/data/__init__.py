@@ -17,7 +17,7 @@ also if that number changes in mid-epoch, save for the tail: fewer samples than 
 the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
 would make the mean over ranks differ from the mean over samples.
 
-**Weights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
+**SampleWeights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
 function of seed, epoch and its position in the epoch. Ranks divide the positions in the same way.
 
 **Chunks.** With `chunks` the permutation keeps small groups of samples from one chunk of a file
@@ -53,7 +53,7 @@ from mpitrain.data import checks, worker_signals
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
-from mpitrain.data.weights import Weights, check_digest
+from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
@@ -124,7 +124,7 @@ class Sampler(torch.utils.data.Sampler):
             if not shuffle:
                 raise UsageError(f"shuffle={shuffle!r}: weighted draws are random; leave out "
                                  "shuffle or weights")
-            self._weights = Weights(weights, length)
+            self._weights = SampleWeights(weights, length)
         if chunks is not None:
             if weights is not None:
                 raise UsageError("weighted draws do not follow chunks; leave out chunks or weights")

@@ -20,7 +20,7 @@ from mpitrain.comm import ranks
 from mpitrain.data import staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
-from mpitrain.data.hdf5_files import OPEN_FILES, Layout, OpenFile, open_file, probe, read
+from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
 from mpitrain.errors import UsageError
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
@@ -126,7 +126,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         if span > 1 and across_files and self.paths == sorted(self.paths):
             _check_order(self.paths)
         self._starts = [0, *accumulate(count for count, _ in self.chunks)]
-        self._copies: list[staging.Copy | None] = [None] * len(checked)
+        self._copies: list[staging.LocalCopy | None] = [None] * len(checked)
         if directory is not None:
             sources = [source for _, source in checked if source]
             unfit = [source for each, source in checked if each and not each.self_contained]
@@ -365,14 +365,14 @@ def _pattern(name: str) -> str:
 
 def _scan(
     names: list[str], keys: list[str], comm: Group | None, whole: bool, staged: bool, decode: bool
-) -> tuple[list[str], list[tuple[Layout | None, staging.Source | None]]]:
+) -> tuple[list[str], list[tuple[FileLayout | None, staging.Source | None]]]:
     """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
 
-    def inspect(path: str, probe_nbytes: int) -> Layout:
+    def inspect(path: str, probe_nbytes: int) -> FileLayout:
         file = open_file(path, keys, 0, whole)
         return probe(file, probe_nbytes) if decode else file.layout
 
-    def check(mine: list[str]) -> list[tuple[Layout | None, staging.Source | None]]:
+    def check(mine: list[str]) -> list[tuple[FileLayout | None, staging.Source | None]]:
         sources = staging.find_sources(mine) if staged else [None] * len(mine)
         step = -(-len(paths) // MAX_CHECKED_FILES) if whole else 1
         nbytes = dict.fromkeys([*paths[::step], paths[-1]], PROBE_NBYTES * step // len(paths))

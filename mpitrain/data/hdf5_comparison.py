@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
-from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, Layout
+from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, FileLayout
 from mpitrain.data.units import parse_units
 from mpitrain.errors import UsageError
 from mpitrain.utils.user_code import warn
@@ -36,7 +36,7 @@ class Comparison:
         self._notes: dict[object, str] = {}  # by topic, so that each is told once
         self._told_of_gaps = False
 
-    def add(self, files: dict[str, Layout]) -> None:
+    def add(self, files: dict[str, FileLayout]) -> None:
         """Compare files, by path, with each other and with all earlier ones."""
         told = len(self._notes)
         for path, layout in files.items():
@@ -61,7 +61,7 @@ class Comparison:
         first, there = self._first.setdefault((key, name), (value, here))
         return "" if value == first else f"{there} but {here}"
 
-    def _check_type(self, key: str, path: str, layout: Layout, index: int) -> None:
+    def _check_type(self, key: str, path: str, layout: FileLayout, index: int) -> None:
         text, columns, meanings = layout.types[index], layout.columns[index], layout.meanings[index]
         kind = layout.shapes[index][1:] if self._decode and layout.encodings[index] else text
         if found := self._differs(key, path, "type", kind, text):

@@ -41,7 +41,7 @@ MAX_LISTED = 20  # entries of a file in an error message
 LZO_FILTER = "305"
 
 
-class Layout(NamedTuple):
+class FileLayout(NamedTuple):
     """What a file holds under the keys."""
 
     length: int
@@ -67,7 +67,7 @@ class OpenFile(NamedTuple):
     """The datasets of one file, in the order of the keys."""
 
     datasets: list[h5py.Dataset]
-    layout: Layout
+    layout: FileLayout
     cache_nbytes: int
 
     def with_stored_shapes(self) -> OpenFile:
@@ -80,7 +80,7 @@ def open_file(path: str, keys: Sequence[str], cache_nbytes: int, whole: bool) ->
     """Open the datasets `keys` of a file; raise UsageError unless they hold samples.
 
     Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it. With
-    `whole`, the file is one sample: its Layout gives each dataset a first axis of length 1.
+    `whole`, the file is one sample: its FileLayout gives each dataset a first axis of length 1.
     """
     file = _open(path)
     try:
@@ -99,7 +99,7 @@ def read(
 ) -> Iterator[Any]:
     """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated.
 
-    `shape` is the dataset's in the Layout, which may exceed the stored one. Errors name `path`.
+    `shape` is the dataset's in the FileLayout, which may exceed the stored one. Errors name `path`.
     """
     whole = len(shape) > len(dataset.shape)
     is_short = shape != (1,) * whole + dataset.shape
@@ -114,7 +114,7 @@ def read(
             start = stop
 
 
-def probe(file: OpenFile, nbytes: int) -> Layout:
+def probe(file: OpenFile, nbytes: int) -> FileLayout:
     """Return the layout, with no `integer_dtype` if a key lacks a value in its first `nbytes`."""
     encodings = list(file.layout.encodings)
     for index, (dataset, shape) in enumerate(zip(file.datasets, file.layout.shapes, strict=True)):
@@ -185,7 +185,7 @@ def _open_failure(path: str, error: OSError) -> str:
 
 def _inspect(
     file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool
-) -> tuple[Layout, list[tuple[int, int]]]:
+) -> tuple[FileLayout, list[tuple[int, int]]]:
     """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
     gaps = list(storage.check_closed(file))
     datasets = [_find(file, key, scalar_ok=whole) for key in keys]
@@ -202,7 +202,7 @@ def _inspect(
     indirect = any(dataset.is_virtual or dataset.external for dataset in datasets)
     largest = max(stored, key=lambda dataset: math.prod(dataset.shape[1:]) * dataset.dtype.itemsize)
     names = [_type_name(dataset.dtype) for dataset in datasets]
-    layout = Layout(
+    layout = FileLayout(
         length=shapes[0][0],
         chunk_length=largest.chunks[0] if largest.chunks and not whole else 1,
         types=tuple(f"{name} {shape[1:]}" for name, shape in zip(names, shapes, strict=True)),

@@ -44,7 +44,7 @@ class Source(NamedTuple):
     version: Version
 
 
-class Copy(NamedTuple):
+class LocalCopy(NamedTuple):
     """The place of a source's copy on this node."""
 
     path: Path
@@ -90,7 +90,7 @@ def _refresh_names(paths: Iterable[str]) -> None:
 
 def stage(
     sources: Sequence[Source], directory: Path, unfit: Mapping[Source, str], comm: Group | None
-) -> list[Copy | None]:
+) -> list[LocalCopy | None]:
     """Return this node's copy of each source, and warn once of those that have none.
 
     `unfit` gives the reason for each source that must not be copied. With `comm`, collective: only
@@ -116,7 +116,7 @@ def stage(
     return [None if source in failed else copies[source] for source in sources]
 
 
-def _copy_files(copies: Mapping[Source, Copy], root: Path, show: bool) -> dict[Source, str]:
+def _copy_files(copies: Mapping[Source, LocalCopy], root: Path, show: bool) -> dict[Source, str]:
     """Make the copies; return the reason for each that failed."""
     try:
         local_disk.make_root(root)
@@ -137,12 +137,12 @@ def _copy_files(copies: Mapping[Source, Copy], root: Path, show: bool) -> dict[S
     return failed
 
 
-def _place(source: Source, root: Path) -> Copy:
+def _place(source: Source, root: Path) -> LocalCopy:
     folder = hashlib.sha256(os.fsencode(source.path)).hexdigest()[:32]
-    return Copy(root / folder / "-".join(map(str, source.version)), source.version.nbytes)
+    return LocalCopy(root / folder / "-".join(map(str, source.version)), source.version.nbytes)
 
 
-def _copy_file(source: Source, copy: Copy, report: Callable[[int], None]) -> None:
+def _copy_file(source: Source, copy: LocalCopy, report: Callable[[int], None]) -> None:
     """Make the copy, or wait for the process that makes it. Raises OSError."""
     node_state.make_private(str(copy.path.parents[1]))  # a cleaner of /tmp may have removed it
     copy.path.parent.mkdir(0o700, exist_ok=True)
@@ -180,7 +180,7 @@ def _check_unchanged(source: Source, found: Version) -> None:
 
 
 @contextlib.contextmanager
-def _lock(copy: Copy, report: Callable[[int], None]) -> Iterator[int]:
+def _lock(copy: LocalCopy, report: Callable[[int], None]) -> Iterator[int]:
     """Lock a copy's directory and yield its descriptor; wait as long as the holder advances."""
     folder = os.open(copy.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from mpitrain.errors import Mismatch, UsageError
 
 
-class Weights:
+class SampleWeights:
     """The distribution that `weights` define over `length` samples. Holds 8 bytes per sample."""
 
     def __init__(self, weights: Any, length: int) -> None:
@@ -33,7 +33,7 @@ class Weights:
         return numpy.searchsorted(self._cumulative, uniform * self._cumulative[-1], side="right")
 
 
-def check_digest(saved: object, weights: Weights | None) -> None:
+def check_digest(saved: object, weights: SampleWeights | None) -> None:
     """Raise Mismatch unless the digest in a checkpoint, None without weights, is of `weights`."""
     digest = None if weights is None else weights.digest
     if saved != digest:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from mpitrain.errors import UsageError
 from mpitrain.horovod.compression import Compression, check_compression
-from mpitrain.horovod.negotiation import OPS, Handle, Request
+from mpitrain.horovod.negotiation import OPS, Handle, OpRequest
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
 
@@ -320,7 +320,7 @@ def _enqueue(
     detached, negotiator = [x.detach() for x in tensors], process_set.negotiator
     rows_vary = kind in ("allgather", "alltoall")
     shapes = tuple((0, *x.shape[1:]) if rows_vary else tuple(x.shape) for x in detached)
-    request = Request(kind, detached[0].dtype if detached else None, shapes, options)
+    request = OpRequest(kind, detached[0].dtype if detached else None, shapes, options)
     return negotiator.enqueue(name, Handle(request, detached, negotiator, finish))
 
 

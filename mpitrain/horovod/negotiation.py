@@ -20,7 +20,7 @@ from mpitrain.horovod.buckets import finish_step
 from mpitrain.utils.gpu_streams import SharedStreams
 
 if TYPE_CHECKING:
-    from mpitrain.backend.process_group import Group
+    from mpitrain.backend.process_group import RankSetGroup
 
 Tensors = list[torch.Tensor]
 OPS = {
@@ -33,7 +33,7 @@ OPS = {
 JOINED = -(1 << 40)  # below every digest, and below its negative
 
 
-class Request(NamedTuple):
+class OpRequest(NamedTuple):
     """The description of an operation, which must be equal on all ranks."""
 
     kind: str  # a key of TABLE
@@ -51,7 +51,7 @@ class Request(NamedTuple):
 class Handle:
     """An asynchronous operation, for `poll` and `synchronize`."""
 
-    request: Request
+    request: OpRequest
     tensors: list[torch.Tensor]
     negotiator: Any = None
     finish: Callable[[Any], Any] | None = None  # converts the result for the program
@@ -62,7 +62,7 @@ class Handle:
 class Negotiator:
     """The queue of requests of one process set."""
 
-    def __init__(self, group: "Group") -> None:
+    def __init__(self, group: "RankSetGroup") -> None:
         self.group = group
         self._pending: dict[str, Handle] = {}
         self._streams = SharedStreams()  # a wait also runs the requests of other streams
@@ -127,7 +127,7 @@ class Negotiator:
             handle.done = True
         return ready is not None
 
-    def _run(self, request: Request, tensors: Tensors, staged: bool) -> Any:
+    def _run(self, request: OpRequest, tensors: Tensors, staged: bool) -> Any:
         """Run an operation; if `staged`, on copies of device tensors in host memory."""
         operation = TABLE[request.kind]
         if not staged or all(x.is_cpu for x in tensors):
@@ -140,7 +140,9 @@ class Negotiator:
         return type(results)(result.to(x.device) for x, result in pairs)
 
     @translate_errors()
-    def _intersect(self, requests: dict[str, Request] | None) -> list[tuple[str, Request]] | None:
+    def _intersect(
+        self, requests: dict[str, OpRequest] | None
+    ) -> list[tuple[str, OpRequest]] | None:
         """Return the requests common to the ranks that have not joined; None if all have."""
         gathered = self.group.rank_set.comm.all_gather_object(requests)
         active = {rank: queue for rank, queue in enumerate(gathered) if queue is not None}
@@ -163,13 +165,13 @@ class Negotiator:
         return [(name, active[first][name]) for name in names]
 
 
-def _zeros(shape: tuple[int, ...], request: Request) -> torch.Tensor:
+def _zeros(shape: tuple[int, ...], request: OpRequest) -> torch.Tensor:
     return torch.zeros(shape, dtype=request.dtype, device="cpu")
 
 
 # The operations of TABLE. They may overwrite their inputs.
 def allreduce(
-    group: "Group", tensors: Tensors, op: str, prescale: float, postscale: float
+    group: "RankSetGroup", tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
     scale(tensors, prescale)
     if op == "Adasum":
@@ -188,7 +190,7 @@ def scale(tensors: Tensors, factor: float) -> None:
         x.copy_(x * factor)
 
 
-def _gather_list(group: "Group", x: torch.Tensor) -> Tensors:
+def _gather_list(group: "RankSetGroup", x: torch.Tensor) -> Tensors:
     gathered = [torch.empty_like(x) for _ in range(group.size())]
     group.allgather([gathered], [x]).wait()
     return gathered
@@ -212,7 +214,7 @@ def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     return (weights[0] * wide[0] + weights[1] * wide[1]).to(a.dtype).view_as(a)
 
 
-def allgather(group: "Group", tensors: Tensors) -> Tensors:
+def allgather(group: "RankSetGroup", tensors: Tensors) -> Tensors:
     """Concatenate each tensor along dimension 0, whose size may differ between ranks."""
     rows = [x.tolist() for x in _gather_list(group, torch.tensor([len(x) for x in tensors]))]
     outputs = []
@@ -224,13 +226,13 @@ def allgather(group: "Group", tensors: Tensors) -> Tensors:
     return outputs
 
 
-def broadcast(group: "Group", tensors: Tensors, root: int) -> Tensors:
+def broadcast(group: "RankSetGroup", tensors: Tensors, root: int) -> Tensors:
     for work in [group.broadcast([x], root) for x in tensors]:
         work.wait()
     return tensors
 
 
-def alltoall(group: "Group", tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
+def alltoall(group: "RankSetGroup", tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
     """Take [rows, send counts]; return the received rows and counts."""
     x, splits = tensors
     received = torch.stack(_gather_list(group, splits))[:, group.rank()].contiguous()
@@ -240,7 +242,7 @@ def alltoall(group: "Group", tensors: Tensors) -> tuple[torch.Tensor, torch.Tens
 
 
 def reducescatter(
-    group: "Group", tensors: Tensors, op: str, prescale: float, postscale: float
+    group: "RankSetGroup", tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
     """Return this rank's rows of each reduced tensor; the first ranks get any extra rows."""
     scale(tensors, prescale)
@@ -254,7 +256,7 @@ def reducescatter(
     return results
 
 
-def barrier(group: "Group", tensors: Tensors) -> None:
+def barrier(group: "RankSetGroup", tensors: Tensors) -> None:
     """Do nothing: the negotiation has synchronized the ranks."""
 
 

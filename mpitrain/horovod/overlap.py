@@ -21,7 +21,7 @@ from mpitrain.backend.work import translate_errors
 from mpitrain.gradients.arena import BUCKET_BYTES
 from mpitrain.horovod import mpi_ops
 from mpitrain.horovod.buckets import OUTDATED, VALID, BucketQueue, Launched, queues_of
-from mpitrain.horovod.negotiation import Handle, Request, scale
+from mpitrain.horovod.negotiation import Handle, OpRequest, scale
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.utils.gpu_streams import SharedStreams
 
@@ -164,7 +164,7 @@ class Overlap:
 
     def _finish(self, queue: BucketQueue, statuses: torch.Tensor, case: str) -> Any:
         index, negotiator = queues_of(self._comm).index(queue), self._members.negotiator
-        request = Request("finish_step", statuses.dtype, (tuple(statuses.shape),), (index, case))
+        request = OpRequest("finish_step", statuses.dtype, (tuple(statuses.shape),), (index, case))
         return negotiator.wait(negotiator.enqueue("optimizer step", Handle(request, [statuses])))
 
     def _assign_buckets(self, params: list[Any]) -> bool:

@@ -63,14 +63,14 @@ class ProcessSet:
     def open(self) -> None:
         """Create the process group. Collective over the members; does nothing on other ranks."""
         from mpitrain.backend.members import acquire_subset, get_world
-        from mpitrain.backend.process_group import Group
+        from mpitrain.backend.process_group import RankSetGroup
 
         everyone = get_world()
         if self._ranks is None:
-            self._negotiator = Negotiator(Group(everyone, "horovod"))
+            self._negotiator = Negotiator(RankSetGroup(everyone, "horovod"))
         elif everyone.comm.rank in self._ranks:
             subset = acquire_subset(everyone, self._ranks, None)
-            self._negotiator = Negotiator(Group(subset, "horovod"))
+            self._negotiator = Negotiator(RankSetGroup(subset, "horovod"))
 
     def close(self) -> None:
         if self._negotiator is not None and self._ranks is not None:

@@ -38,7 +38,7 @@ try:
     from lightning.pytorch.utilities.model_helpers import is_overridden
 
     from mpitrain.lightning import loading, restart
-    from mpitrain.lightning.averaging import Averaging
+    from mpitrain.lightning.averaging import AveragingScope
     from mpitrain.lightning.history import append_history, find_newest, read_history
     from mpitrain.lightning.loaders import (
         PositionedLoader,
@@ -46,7 +46,12 @@ try:
         reload_train_loader,
         set_epoch,
     )
-    from mpitrain.lightning.position import Position, describe_epoch, ends_epoch, validation_is_due
+    from mpitrain.lightning.position import (
+        LoopPosition,
+        describe_epoch,
+        ends_epoch,
+        validation_is_due,
+    )
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "lightning":
         raise
@@ -122,11 +127,11 @@ class MPITrainStrategy(DDPStrategy):
         self.resume = resume
         self.method: RegisteredMethod | None = None
         self._monitor: StopMonitor | None = None
-        self._averaging: Averaging | None = None
+        self._averaging: AveragingScope | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
         self._synchronized: Any = None  # the optimizers whose steps the synchronizer counts
         self._loaded: Mapping[str, Any] = {}  # our entry in the checkpoint of a resume
-        self._position: Position | None = None  # from a resume to its first batch
+        self._position: LoopPosition | None = None  # from a resume to its first batch
         self._resumes = False  # a Tuner loads checkpoints too, in the middle of `fit`
         self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
         self._settings: Any = None  # the `Experiment` of this `fit`
@@ -189,7 +194,7 @@ class MPITrainStrategy(DDPStrategy):
         self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
-            self._averaging = Averaging(trainer, self.method, self._synchronized is not None)
+            self._averaging = AveragingScope(trainer, self.method, self._synchronized is not None)
         self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)
 
@@ -485,7 +490,7 @@ class MPITrainStrategy(DDPStrategy):
         trainer, stopped_by = self._trainer, entry.get("stopped_by")
         if stopped_by and stopped_by.items() <= self._limits.items():
             trainer.should_stop = self._stop_is_final = True
-        self._resumes, self._loaded, self._position = False, entry, Position(trainer, entry)
+        self._resumes, self._loaded, self._position = False, entry, LoopPosition(trainer, entry)
         if trainer.train_dataloader is not None or self._position.finished:
             reload_train_loader(trainer)
         if self._position.finished:

@@ -17,7 +17,7 @@ from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
 
 
-class Averaging:
+class AveragingScope:
     """Holds `averaged_model()` open across hooks. All methods are collective.
 
     Only a validation's random numbers are taken back. A hook that shuffles at the end of each

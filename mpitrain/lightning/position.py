@@ -38,7 +38,7 @@ def validation_is_due(trainer: Any) -> bool:
 
 
 def describe_epoch(trainer: Any) -> dict[str, Any]:
-    """Return what `Position` needs beyond Lightning's own checkpoint. Collective."""
+    """Return what `LoopPosition` needs beyond Lightning's own checkpoint. Collective."""
     logged = trainer.fit_loop.epoch_loop._results.values()  # no public name tells `on_epoch`
     metrics = trainer.callback_metrics.items()
     return {
@@ -49,7 +49,7 @@ def describe_epoch(trainer: Any) -> dict[str, Any]:
     }
 
 
-class Position:
+class LoopPosition:
     """The place of a checkpoint in the loop, whose counters Lightning has just loaded."""
 
     def __init__(self, trainer: Any, entry: Mapping[str, Any]) -> None:

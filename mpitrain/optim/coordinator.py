@@ -37,7 +37,7 @@ from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import disable_dynamo
 
 
-class Replica:
+class ModelTensors:
     """The tensors of a model and its optimizer at one moment."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
@@ -78,7 +78,7 @@ class Replica:
         optimizer = SimpleNamespace(param_groups=groups) if first_group else self.optimizer
         replicas.compare(replicas.facts(self.model, optimizer, self.names, options), comm)
 
-    def new_tensors(self, old: "Replica | None" = None) -> dict[str, torch.Tensor]:
+    def new_tensors(self, old: "ModelTensors | None" = None) -> dict[str, torch.Tensor]:
         """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""
         added = self.ids - old.ids if old else ()
         return {
@@ -98,7 +98,7 @@ class Coordinator:
 
     def __init__(
         self,
-        replica: Replica,
+        replica: ModelTensors,
         comm: Comm,
         options: Options,
         sync: SchedulerSync,

@@ -24,7 +24,7 @@ from mpitrain.comm.world import current
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
-from mpitrain.optim.coordinator import Coordinator, Replica
+from mpitrain.optim.coordinator import Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful, unpack
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
@@ -117,7 +117,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps
         self._in_join, self._waited_before = False, 0.0
         self._coordinator: Coordinator | None = None
-        replica = Replica(optimizer, model)
+        replica = ModelTensors(optimizer, model)
         replica.check(self._options, self.comm.size)
         warn_about_combination(self._options, optimizer, self.comm)
         polling.possible = True
@@ -353,7 +353,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
         return self._coordinator
 
-    def _build(self, replica: Replica, old: Replica | None = None) -> None:
+    def _build(self, replica: ModelTensors, old: ModelTensors | None = None) -> None:
         replicas.broadcast_parameters(replica.new_tensors(old), self.comm)
         sync = self.companions
         self._coordinator = Coordinator(replica, self.comm, self._options, sync, self._refresh)
@@ -367,7 +367,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             parts.end_first_step()
             parts.release()
 
-    def _rebuild(self, replica: Replica) -> None:
+    def _rebuild(self, replica: ModelTensors) -> None:
         old = self._parts
         old.finish(average=False)
         self._release()
@@ -379,21 +379,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _refresh(self) -> Coordinator:
         """Rebuild if lazy modules were initialized or the wrapped optimizer has new parameters."""
         old = self._parts.replica
-        now = Replica(self.inner, old.model)
+        now = ModelTensors(self.inner, old.model)
         if now.ids - old.ids or old.lazy - now.lazy:
             self._check_not_in_join("adding parameters or the first forward of a lazy module")
             self._rebuild(self._checked_replica())
         old.group_count = now.group_count
         return self._parts
 
-    def _checked_replica(self, change: Callable[[], None] = lambda: None) -> Replica:
-        """Apply `change`; return the new Replica, or raise on all ranks if any finds it invalid."""
+    def _checked_replica(self, change: Callable[[], None] = lambda: None) -> ModelTensors:
+        """Apply `change`; return the new tensors, or raise on all ranks if any finds a fault."""
         old, problem = self._parts.replica, None
         if (rounds := self._parts.strategy.rounds).clerk:
             rounds.finish()  # a late asynchronous rank cannot end its step while we block
         try:
             change()
-            replica = Replica(self.inner, old.model)
+            replica = ModelTensors(self.inner, old.model)
             replica.check(self._options, self.comm.size)
             for name in self._conflicts(replica, self.gradients.attached):
                 raise UsageError(f"{name!r} belongs to another DistributedOptimizer; close it")
@@ -416,7 +416,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._refresh()
         return closure and (lambda: losses.pop() if losses else closure())
 
-    def _conflicts(self, replica: Replica, hooked: bool) -> dict[str, DistributedOptimizer]:
+    def _conflicts(self, replica: ModelTensors, hooked: bool) -> dict[str, DistributedOptimizer]:
         """Return, by a shared parameter, the wrappers that rule out one with or without hooks."""
         found, names = {}, dict(zip(map(id, replica.params), replica.names, strict=True))
         for other in [reference() for reference in _wrappers.valuerefs()]:
@@ -427,7 +427,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     found[min(shared)] = other
         return found
 
-    def _close_conflicting(self, replica: Replica) -> None:
+    def _close_conflicting(self, replica: ModelTensors) -> None:
         owners, gather = self._conflicts(replica, self.comm.size > 1), self.comm.all_gather_object
         if self._options["synchronizer"] is not None and any(gather(bool(owners))):
             self._build(replica, replica)  # only a built synchronizer shows whether it needs hooks

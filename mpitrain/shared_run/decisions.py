@@ -15,7 +15,7 @@ LATE, NOT_FINITE = "it did not arrive in time", "it is not finite"
 Range = tuple[int, int]  # of positions: epoch * samples per epoch + index in the sampler's order
 
 
-class Verdict(NamedTuple):
+class RoundResult(NamedTuple):
     """The result of a round."""
 
     round: int

@@ -20,7 +20,7 @@ from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.format.layout import file_name
 from mpitrain.errors import Damaged, Error, Mismatch, SaveFailed, Unreadable, UsageError
 from mpitrain.shared_run import blocks, decisions
-from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, Verdict, WorkFile, patience
+from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, RoundResult, WorkFile, patience
 from mpitrain.shared_run.store import FINISHED, SETTINGS, Store, read_record, write_record
 
 LOG = logging.getLogger("mpitrain.shared_run")
@@ -124,7 +124,7 @@ class Member:
         return decisions.is_round_due(listing, self.round)
 
     def end_round(self, work: dict[str, Any]) -> None:
-        """Hand in the delta, and enter the next open round. `work` is as in `Verdict.counted`."""
+        """Hand in the delta, and enter the next round. For `work`, see `RoundResult.counted`."""
         self._hand_in(work)
         verdict = self._decide()
         self._note_misses(verdict, work)
@@ -168,7 +168,7 @@ class Member:
 
     # -- deciding a round ------------------------------------------------------------------------
 
-    def _verdict(self) -> Verdict | None:
+    def _verdict(self) -> RoundResult | None:
         return self._store.verdict(self.round)
 
     def _hand_in(self, work: dict[str, Any]) -> None:
@@ -196,7 +196,7 @@ class Member:
         name = WorkFile(self.round, kind, job).name
         return io.BytesIO(self._written[name]) if name in self._written else self._store.open(name)
 
-    def _decide(self) -> Verdict:
+    def _decide(self) -> RoundResult:
         def is_complete() -> bool:
             listing = self._store.look()
             return listing.members <= listing.deltas(self.round) or bool(self._verdict())
@@ -228,7 +228,7 @@ class Member:
                     job, reason = error.args
                     left_out[job] = reason
             self._apply(self.job)
-        verdict = Verdict(
+        verdict = RoundResult(
             round=self.round,
             samples=self.samples + sum(work["samples"] for work in counted.values()),
             merger=self.job,
@@ -256,7 +256,7 @@ class Member:
                 self._model.merge(deltas, mean)
         return {job: headers[job]["work"] for job in shares}
 
-    def _note_misses(self, verdict: Verdict, work: dict[str, Any]) -> None:
+    def _note_misses(self, verdict: RoundResult, work: dict[str, Any]) -> None:
         left_out = dict(verdict.left_out)
         if self.job in verdict.counted:
             self._misses = 0
@@ -297,7 +297,7 @@ class Member:
         self._register()
         self._stepped_at = self._polled_at = self._clock.perf_counter()
 
-    def _follow(self, verdict: Verdict) -> None:
+    def _follow(self, verdict: RoundResult) -> None:
         mean = WorkFile(self.round, "mean", verdict.merger)
         self._wait(lambda: decisions.can_follow(self._store.look(), mean), CACHE_SECONDS)
         self._apply(verdict.merger)
@@ -310,7 +310,7 @@ class Member:
         with self._open("mean", merger) as mean:
             self._model.apply(mean)
 
-    def _advance(self, verdict: Verdict) -> None:
+    def _advance(self, verdict: RoundResult) -> None:
         self.round, self.samples, self._is_current = verdict.round + 1, verdict.samples, True
         self.seconds["merge"] = verdict.seconds
 

@@ -28,7 +28,7 @@ from typing import Any, BinaryIO
 from mpitrain.checkpoint.format.layout import SHARED_RUN, step_of
 from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged
-from mpitrain.shared_run.decisions import Listing, Verdict, WorkFile
+from mpitrain.shared_run.decisions import Listing, RoundResult, WorkFile
 from mpitrain.utils import filesystem
 
 SETTINGS, STOPPED, FINISHED = SHARED_RUN, "stopped", "finished"
@@ -73,9 +73,9 @@ class Store:
             return read_record(file)
         return None
 
-    def verdict(self, number: int) -> Verdict | None:
+    def verdict(self, number: int) -> RoundResult | None:
         record = self.read(f"verdicts/{number}")
-        return record and Verdict(**record)
+        return record and RoundResult(**record)
 
     def propose(self, name: str, value: dict[str, Any], number: int, durable: bool = True) -> None:
         """Write the record `name`, unless it exists. Only a read tells who has won."""

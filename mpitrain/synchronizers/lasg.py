@@ -30,7 +30,7 @@ from mpitrain.collectives.step import chunk_bounds
 from mpitrain.compressors import Request, list_compressors
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.exchange import gathered, two_step
-from mpitrain.compressors.pipeline import Phase, Steps, phase_of
+from mpitrain.compressors.pipeline import CommPhase, Steps, phase_of
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
@@ -272,12 +272,12 @@ class StoredUploads:
 
     def _replace_rows(
         self, part: int, senders: numpy.ndarray, message: Tensor, lengths: numpy.ndarray
-    ) -> Generator[Phase, Tensor, Tensor]:
+    ) -> Generator[CommPhase, Tensor, Tensor]:
         """Send `lengths[q]` elements to each rank q if this is a sender; return the rows."""
         own, sends = int(lengths[self._rank]), bool(senders[self._rank])
         flat = message.view(-1) if sends else message.view(-1)[:0]
         start = partial(self._upload.all_to_all_v, flat.cpu(), lengths * sends, senders * own)
-        received = yield Phase(start, sends * (flat.numel() - own) * flat.element_size())
+        received = yield CommPhase(start, sends * (flat.numel() - own) * flat.element_size())
         received = received.view(int(senders.sum()), own).to(message.device)
         if senders.all():
             self._rows[part] = received

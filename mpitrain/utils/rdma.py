@@ -31,7 +31,7 @@ TCP_REMEDY = (
 )
 
 
-class Traffic(NamedTuple):
+class NodeTraffic(NamedTuple):
     """What a node sent, by its counters, while one rank sent `nbytes` to another node."""
 
     nbytes: int
@@ -56,14 +56,14 @@ def active_ports(devices: Path | None = None) -> dict[str, Path]:
     return {f"{p.parts[-3]}:{p.name}": p for p in ports if "ACTIVE" in _read(p / "state")}
 
 
-def measure(send: Callable[[], object], nbytes: int) -> Traffic:
+def measure(send: Callable[[], object], nbytes: int) -> NodeTraffic:
     """Read the counters around send(), which must deliver `nbytes` to another node."""
     rdma_before, tcp_before = _rdma_bytes(), _tcp_segments()
     send()
     time.sleep(COUNTER_DELAY)
     rdma_after = _rdma_bytes()
     sent = None if rdma_before is None or rdma_after is None else max(0, rdma_after - rdma_before)
-    return Traffic(nbytes, sent, _tcp_segments() - tcp_before)
+    return NodeTraffic(nbytes, sent, _tcp_segments() - tcp_before)
 
 
 def raise_memlock() -> None:

@@ -31,7 +31,7 @@ class Offsets(NamedTuple):
     tables_crc: int  # of what the seal covers before the checksums
 
 
-class Blocks:
+class BlockIndex:
     """Numbers the blocks of the checkpoint that `task` describes."""
 
     def __init__(self, task: job.Job) -> None:
@@ -78,7 +78,7 @@ class BlockFile:
     do nothing from the start.
     """
 
-    def __init__(self, path: str, blocks: Blocks, offsets: Offsets | None) -> None:
+    def __init__(self, path: str, blocks: BlockIndex, offsets: Offsets | None) -> None:
         self.path, self.blocks, self.offsets, self.error = path, blocks, offsets, ""
         self._sums: list[tuple[int, list[int]]] = []  # first block, checksums; not yet written
         self._descriptor = -1

@@ -19,7 +19,7 @@ from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import Entry, Span, file_name, quoted
 from mpitrain.checkpoint.reading.opening import Index, open_index
-from mpitrain.checkpoint.snapshots.blocks import BlockFile, Blocks, Offsets, Stream, transfer
+from mpitrain.checkpoint.snapshots.blocks import BlockFile, BlockIndex, Offsets, Stream, transfer
 from mpitrain.checkpoint.snapshots.snapshot_directory import Name, SnapshotDirectory, parse
 from mpitrain.checkpoint.snapshots.snapshot_write import ranks_by_node
 from mpitrain.checkpoint.storage import files
@@ -27,7 +27,7 @@ from mpitrain.checkpoint.writing import job
 from mpitrain.errors import Damaged, Mismatch, SaveFailed
 
 
-class Copy:
+class NodeFile:
     """One node's file of a snapshot."""
 
     def __init__(self, path: str) -> None:
@@ -35,7 +35,7 @@ class Copy:
 
         listing = hdf5.index(path)  # in this process: nobody else can have written the file
         self.index = open_index(path, lambda *_: listing)
-        self.blocks = Blocks(_task_of(self.index))
+        self.blocks = BlockIndex(_task_of(self.index))
         (tables_at, nbytes), (sums_at, count) = listing["sealed"][0], listing["sums"]
         self.sums = numpy.fromfile(path, "<u4", count, offset=sums_at)
         tables = numpy.fromfile(path, "u1", nbytes, offset=tables_at).tobytes()
@@ -79,13 +79,13 @@ class Snapshot:
     def __init__(self, comm: Any, channel: Any, directory: SnapshotDirectory, name: Name) -> None:
         self._comm, self._channel, self._directory, self._name = comm, channel, directory, name
         self._nodes, self.file_name = ranks_by_node(comm), file_name(name.step)
-        self._copy: Copy | None = None
+        self._copy: NodeFile | None = None
         self._files = directory.names()  # listed before the fence, so none is a later attempt's
         problem = None if str(name) in self._files else "missing"
         if problem is None:
             try:
                 with comm.announce("a checkpoint"):
-                    self._copy = Copy(directory.file(name))
+                    self._copy = NodeFile(directory.file(name))
                     self._copy.verify(comm.local_rank, comm.local_size)
             except Exception as error:  # noqa: BLE001 - whatever it is, another copy may do
                 problem = f"damaged ({described(error)})"
@@ -104,7 +104,7 @@ class Snapshot:
         if not sound:
             raise Damaged("it is " + ", ".join(self.notes))
         task = comm.broadcast_object(self._copy and self._copy.blocks.task, sound[0])
-        self._blocks = Blocks(task)
+        self._blocks = BlockIndex(task)
         self._held = self._copy.sums != 0 if self._copy else numpy.zeros(self._blocks.count, bool)
 
     def fetch(self, parts: dict[str, Any], token: str) -> Index:
@@ -252,7 +252,7 @@ class Snapshot:
         on_all(comm, check, SaveFailed)
 
     def _reopen(self) -> None:
-        self._copy = Copy(self._directory.file(self._name))
+        self._copy = NodeFile(self._directory.file(self._name))
         self._held = self._copy.sums != 0
 
     def _listed(self, ranks: list[int]) -> str:

@@ -20,7 +20,7 @@ from mpitrain.checkpoint.contents import per_rank
 from mpitrain.checkpoint.format.layout import Entry, Span, spans
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.snapshots import blocks
-from mpitrain.checkpoint.snapshots.blocks import BlockFile, Blocks, Offsets, Stream, transfer
+from mpitrain.checkpoint.snapshots.blocks import BlockFile, BlockIndex, Offsets, Stream, transfer
 from mpitrain.checkpoint.snapshots.snapshot_directory import Name, SnapshotDirectory
 from mpitrain.checkpoint.storage import files
 from mpitrain.checkpoint.writing.gather import Gather
@@ -42,7 +42,7 @@ class Plan:
         self, comm: Any, nodes: list[list[int]], node: int, entries: tuple[Entry, ...]
     ) -> None:
         task = Job("", "", "", "shared", 0, comm.rank, comm.size, save.BLOCK, entries)
-        self.blocks = Blocks(task)
+        self.blocks = BlockIndex(task)
         self.offsets: Offsets | None = None  # in this node's files
         self.written: set[str] = set()  # those of them that can be overwritten
         replicated = spans(_only(entries, "all"), comm.local_size, task.block)

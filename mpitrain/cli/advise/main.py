@@ -6,7 +6,7 @@ from math import inf
 
 from mpitrain import config
 from mpitrain.cli.advise import calibration, ranking, trace_profile
-from mpitrain.cli.advise.ranking import BASELINE, Row, best, check, predict_rows
+from mpitrain.cli.advise.ranking import BASELINE, Prediction, best, check, predict_rows
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import Parser, add_options
 from mpitrain.cli.common.format import format_table
@@ -120,17 +120,17 @@ def heading(args: Namespace) -> list[str]:
     return [*lines, ""]
 
 
-def _milliseconds(rows: list[Row]) -> list[str]:
+def _milliseconds(rows: list[Prediction]) -> list[str]:
     return [f"{1e3 * row.seconds:.0f}{'*' if row is best(rows) else ' '}" for row in rows]
 
 
-def scaling_table(results: dict[int, list[Row]]) -> list[str]:
+def scaling_table(results: dict[int, list[Prediction]]) -> list[str]:
     names = ["ms per step, by ranks", *(row.arguments for row in next(iter(results.values())))]
     columns = [[f"{size} ", *_milliseconds(rows)] for size, rows in results.items()]
     return [format_table(zip(names, *columns, strict=True)), ""]
 
 
-def detail_table(size: int, rows: list[Row], shared_links: bool = False) -> list[str]:
+def detail_table(size: int, rows: list[Prediction], shared_links: bool = False) -> list[str]:
     volumes = ["MB sent", "MB off a node"] if shared_links else ["MB sent"]
     table = [[f"on {size} ranks", "ms ", "waiting", *volumes, "effect on training"]]
     for row, ms in zip(rows, _milliseconds(rows), strict=True):
@@ -140,7 +140,7 @@ def detail_table(size: int, rows: list[Row], shared_links: bool = False) -> list
     return [format_table(table, f"<>>{'>' * len(volumes)}<"), ""]
 
 
-def advice(results: dict[int, list[Row]]) -> list[str]:
+def advice(results: dict[int, list[Prediction]]) -> list[str]:
     """Return a recommendation for each range of ranks that has the same best method."""
     lines = []
     for arguments, group in groupby(results, lambda size: best(results[size]).arguments):

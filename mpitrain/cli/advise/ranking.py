@@ -23,7 +23,7 @@ DDP_BASELINE = "plain DDP"
 DDP_FIRST_BUCKET_BYTES, DDP_BUCKET_BYTES = 1 << 20, 25 << 20  # torch's defaults
 
 
-class Row(NamedTuple):
+class Prediction(NamedTuple):
     arguments: str  # of DistributedOptimizer
     seconds: float  # per step
     waiting: float  # share of the step in which the model does not compute
@@ -40,8 +40,8 @@ def predict_rows(
     speeds: Speeds = REFERENCE_SPEEDS,
     slow: float = 1.0,
     ddp_bucket_bytes: int = 0,
-) -> list[Row]:
-    """Return a Row for each schedule, wait_free first, and then for each method.
+) -> list[Prediction]:
+    """Return a Prediction for each schedule, wait_free first, and then for each method.
 
     With `ddp_bucket_bytes`, DDP assigns the buckets and is the only schedule.
     """
@@ -55,7 +55,9 @@ def predict_rows(
         predict = partial(predict, cluster=cluster, ahead=ahead, ends=ends)
         seconds, sent, off_node = with_straggler(predict, profile, sync, cluster.size, slow)
         waiting = max(0.0, 1 - (profile.forward + profile.backward) / seconds)
-        row = Row(name, seconds, waiting, sent, figures.min_speedup, figures.training, off_node)
+        row = Prediction(
+            name, seconds, waiting, sent, figures.min_speedup, figures.training, off_node
+        )
         rows.append(row)
 
     for name, figures in constants.SCHEDULES.items():
@@ -82,7 +84,7 @@ def ddp_buckets(profile: Profile, bucket_bytes: int) -> list[int]:
     return ends
 
 
-def best(rows: Sequence[Row]) -> Row:
+def best(rows: Sequence[Prediction]) -> Prediction:
     """Return the fastest row after weighting by `min_speedup`. The baseline wins a tie."""
     return min(rows, key=lambda row: row.seconds * row.min_speedup * (1 + 1e-9 * (row != rows[0])))
 
@@ -102,7 +104,7 @@ def as_arguments(method: str) -> str:
 
 
 def as_call(arguments: str, ddp: bool) -> str:
-    """Return the source code of the call that adopts the method of a Row.
+    """Return the source code of the call that adopts the method of a Prediction.
 
     >>> as_call('compressor="int8"', ddp=True)
     'mt.register_compression(ddp_model, compressor="int8")'

@@ -17,7 +17,7 @@ from mpitrain.cli.common.statistics import median, quartiles
 from mpitrain.errors import UsageError
 
 if TYPE_CHECKING:
-    from mpitrain.cli.bench.finetune_loop import Result
+    from mpitrain.cli.bench.finetune_loop import LoopResult
 
 CONTENDERS = "hook:power_sgd(rank=16,warmup=0),gloo:power_sgd(rank=16),gloo:fp16,gloo:dense"
 TORCH_METHODS = "dense", "fp16", "power_sgd", "local_sgd"
@@ -132,7 +132,7 @@ def main(argv: list[str]) -> int:
     return 0
 
 
-def format_row(result: "Result") -> str:
+def format_row(result: "LoopResult") -> str:
     """Return the line of the report for one contender."""
     last = result.evaluations[-1]
     return COLUMNS.format(

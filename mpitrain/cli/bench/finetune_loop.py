@@ -34,7 +34,7 @@ from mpitrain.utils import training_text
 from mpitrain.utils.protocols import Comm
 
 
-class Result(NamedTuple):
+class LoopResult(NamedTuple):
     """What rank 0 measured of one contender."""
 
     contender: str
@@ -59,7 +59,7 @@ class FineTune:
         _loss(self._model, self._batches[0]).backward()
         self._model.zero_grad()
 
-    def run(self, contenders: list[str]) -> Iterator[Result]:
+    def run(self, contenders: list[str]) -> Iterator[LoopResult]:
         """Yield the results as they finish. With `interleave`, whichever is behind trains next."""
         runs = {self._train(contender): 0 for contender in contenders}
         while runs:
@@ -70,7 +70,7 @@ class FineTune:
                 del runs[run]
                 yield end.value
 
-    def _train(self, contender: str) -> Generator[int, None, Result]:
+    def _train(self, contender: str) -> Generator[int, None, LoopResult]:
         """Train a copy of the model to the target or the last step; yield each evaluated step."""
         gc.collect()  # the last contender's model and buffers
         options, model = self._options, copy.deepcopy(self._model)
@@ -110,7 +110,9 @@ class FineTune:
         sent = None if state is None or kind == "gloo" else state.traffic.sent
         if isinstance(optimizer, mpitrain.DistributedOptimizer):
             optimizer.close()
-        return Result(contender, loss <= options.target, evaluations, step_seconds, sent, counted)
+        return LoopResult(
+            contender, loss <= options.target, evaluations, step_seconds, sent, counted
+        )
 
     def _distribute(
         self, model: torch.nn.Module, kind: str, chosen: method_spec.Options

@@ -61,7 +61,7 @@ def main(argv: list[str]) -> int:
 
 
 def _times(comm: Any, meshes: dict[str, Any], args: argparse.Namespace) -> list[str]:
-    runs = [Run(mesh, args.methods.get(name), args) for name, mesh in meshes.items()]
+    runs = [WarmModel(mesh, args.methods.get(name), args) for name, mesh in meshes.items()]
     samples = numpy.array([[run.turn(comm) for run in runs] for _ in range(args.rounds)])
     lines = [
         f"per step: medians and ranges of {args.rounds} turns; MB as counted by the first "
@@ -79,11 +79,11 @@ def _times(comm: Any, meshes: dict[str, Any], args: argparse.Namespace) -> list[
 
 def _peaks(comm: Any, meshes: dict[str, Any], args: argparse.Namespace, nbytes: int) -> list[str]:
     memory.prepare_process()
-    Run(meshes[DENSE], {}, args)  # loads the code that is imported late
+    WarmModel(meshes[DENSE], {}, args)  # loads the code that is imported late
     lines = ["peak resident memory of a rank without its imports, in shards of the model"]
     for name, mesh in meshes.items():
         meter = memory.PeakMeter(comm, nbytes // args.shards)
-        run = Run(mesh, args.methods.get(name), args)
+        run = WarmModel(mesh, args.methods.get(name), args)
         meter.reset()  # the model was created whole
         run.turn(comm)
         lines.append(f"{name:24}{meter.read():8.2f}")
@@ -103,7 +103,7 @@ def _mesh(comm: Any, shards: int, backend: str) -> Any:
     return dist.DeviceMesh.from_group(groups, "cpu", ranks, mesh_dim_names=("replicate", "shard"))
 
 
-class Run:
+class WarmModel:
     """One contender's model, after its warm-up."""
 
     def __init__(self, mesh: Any, method: dict[str, Any] | None, args: argparse.Namespace) -> None:

@@ -13,7 +13,7 @@ from mpitrain.optim.lion import Lion, Signum
 MakeOptimizer = Callable[..., torch.optim.Optimizer]  # takes the parameters, `lr` and options
 
 
-class Entry(NamedTuple):
+class OptimizerSpec(NamedTuple):
     make: MakeOptimizer
     rate: float | None  # the usual peak learning rate, or None for the task's; --tune starts here
     default_for: tuple[str, ...] = ()  # the synchronizers and compressors that need this optimizer
@@ -21,15 +21,17 @@ class Entry(NamedTuple):
 
 DEFAULT = "adamw"
 TABLE = {
-    "adamw": Entry(
+    "adamw": OptimizerSpec(
         partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1), None, ("one_bit_adam",)
     ),
-    "sgd": Entry(torch.optim.SGD, 0.1),
+    "sgd": OptimizerSpec(torch.optim.SGD, 0.1),
     # min_rms, because the text model has matrices that start at zero
-    "lars": Entry(partial(LARS, trust_coefficient=0.02, min_rms=0.1), 0.1),
-    "lamb": Entry(partial(LAMB, betas=(0.9, 0.95), weight_decay=0.1, min_rms=0.1), 0.01),
-    "lion": Entry(partial(Lion, betas=(0.8, 0.9), weight_decay=0.3), 0.002, ("majority_vote",)),
-    "signum": Entry(partial(Signum, weight_decay=0.3), 0.002),
+    "lars": OptimizerSpec(partial(LARS, trust_coefficient=0.02, min_rms=0.1), 0.1),
+    "lamb": OptimizerSpec(partial(LAMB, betas=(0.9, 0.95), weight_decay=0.1, min_rms=0.1), 0.01),
+    "lion": OptimizerSpec(
+        partial(Lion, betas=(0.8, 0.9), weight_decay=0.3), 0.002, ("majority_vote",)
+    ),
+    "signum": OptimizerSpec(partial(Signum, weight_decay=0.3), 0.002),
 }
 
 

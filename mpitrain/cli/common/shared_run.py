@@ -5,7 +5,7 @@ import time
 
 from mpitrain.errors import Damaged, UsageError
 from mpitrain.shared_run import blocks
-from mpitrain.shared_run.decisions import Verdict
+from mpitrain.shared_run.decisions import RoundResult
 from mpitrain.shared_run.store import SETTINGS, STOPPED, Store
 
 SUBMITTED = "shared-run.submitted"  # marks the directory before the first job starts
@@ -16,7 +16,7 @@ def is_shared_run(path: str) -> bool:
     return any(os.path.exists(os.path.join(path, name)) for name in (SETTINGS, SUBMITTED))
 
 
-def read(path: str) -> tuple[list[str], list[Verdict]]:
+def read(path: str) -> tuple[list[str], list[RoundResult]]:
     """Return the lines of a summary, and the sound verdicts. Raises UsageError."""
     store, verdicts, damaged = Store(path), [], []
     try:

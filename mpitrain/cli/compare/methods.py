@@ -11,7 +11,7 @@ from mpitrain.errors import UsageError
 from mpitrain.optim.options import check_combination, combination_warning
 
 
-class Method(NamedTuple):
+class Variant(NamedTuple):
     options: method_spec.Options
     make_optimizer: optimizers.MakeOptimizer
     usual_rate: float | None  # of the optimizer; None for the task's
@@ -59,7 +59,7 @@ def with_optimizer(method: str, optimizer: str | None) -> str:
     return method if has_own else f"{method}+{optimizer}"
 
 
-def parse_method(method: str) -> Method:
+def parse_method(method: str) -> Variant:
     """Parse a method such as sgd(momentum=0.9)+int8, or raise UsageError."""
     part, rest = split_optimizer(method)
     options = method_spec.options(rest, other_names=optimizers.TABLE)
@@ -71,10 +71,10 @@ def parse_method(method: str) -> Method:
     if rate is not None and not (isinstance(rate, int | float) and 0 < rate < inf):
         raise UsageError(f"method {part!r}: give a learning rate above 0, such as lr=0.004")
     make_optimizer = partial(entry.make, lr=1.0, **kwargs)  # every step sets the rate
-    return Method(options, make_optimizer, entry.rate, rate)
+    return Variant(options, make_optimizer, entry.rate, rate)
 
 
-def check_method(name: str, method: Method) -> str:
+def check_method(name: str, method: Variant) -> str:
     """Raise UsageError if the optimizer or the combination is refused; return a warning or ""."""
     try:
         optimizer = method.make_optimizer([torch.nn.Parameter(torch.zeros(2, 2))])

@@ -52,7 +52,7 @@ class Facts:
     own_files: str = ""         # what went wrong when each rank wrote a file and another read it
     one_file: str = ""          # the same when all ranks wrote one file
     rdma_ports: tuple = ()      # that are active
-    traffic: rdma.Traffic | None = None  # of a message to another node, if this rank sent one
+    traffic: rdma.NodeTraffic | None = None  # of a message to another node, if this rank sent one
     memlock: str = ""           # why the limit on locked memory is too low
     shm_free: int = 1 << 40     # bytes in /dev/shm, after MPI has taken its part
 

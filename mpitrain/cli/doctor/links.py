@@ -51,7 +51,7 @@ def speed(comm):
 
 
 def traffic(comm):
-    """Return the rdma.Traffic of a message to the next node, on one rank of each. Collective."""
+    """Return the NodeTraffic of a message to the next node, on one rank of each. Collective."""
     hosts = comm.allgather(socket.gethostname())
     leaders = sorted(hosts.index(host) for host in set(hosts))
     if len(leaders) == 1 or comm.Get_rank() not in leaders:

@@ -33,7 +33,7 @@ ENCLOSING_JOB = (
 
 
 @dataclass(frozen=True)
-class Result:
+class TrialResult:
     """The outcome of one transport's trial. Only one that has passed has measurements."""
 
     transport: str
@@ -45,7 +45,7 @@ class Result:
     hosts: Sequence[str] = ()
 
 
-def gather(ranks: list[Facts], seconds: int) -> list[Result]:
+def gather(ranks: list[Facts], seconds: int) -> list[TrialResult]:
     """Launch the trials from rank 0, for at most `seconds` each; return the results. Collective."""
     world = launch.load_mpi().COMM_WORLD
     env = config.child_environment(ENCLOSING_JOB, MPITRAIN_TABLE="none", SLURM_OVERLAP="1")
@@ -108,12 +108,12 @@ def why_unavailable(name: str, ranks: list[Facts]) -> str:
     return ""
 
 
-def run_trials(ranks: list[Facts], env: dict[str, str], seconds: int) -> list[Result]:
-    """Return the Result of each transport, from the first placement on which ranks start."""
+def run_trials(ranks: list[Facts], env: dict[str, str], seconds: int) -> list[TrialResult]:
+    """Return the TrialResult of each transport, from the first placement on which ranks start."""
 
-    def run(name: str, size: int, options: list[str]) -> Result:
+    def run(name: str, size: int, options: list[str]) -> TrialResult:
         if cause := why_unavailable(name, ranks):
-            return Result(name, "skipped", cause)
+            return TrialResult(name, "skipped", cause)
         parent = None if ranks[0].writes else ranks[0].directory
         with tempfile.TemporaryDirectory(
             prefix=".mpitrain-doctor-", dir=parent, ignore_cleanup_errors=True
@@ -123,11 +123,11 @@ def run_trials(ranks: list[Facts], env: dict[str, str], seconds: int) -> list[Re
             argv = [*pointers.command(0, transport_trial.__name__, size, options), name]
             passed, line = pointers.answer(argv, seconds + 2 * job.GONE_SECONDS, name, env)
         if passed:
-            return Result(name, "passed", **json.loads(line.partition(": right")[2] or "{}"))
+            return TrialResult(name, "passed", **json.loads(line.partition(": right")[2] or "{}"))
         if line.startswith(f"crashes: exit code {job.TIMED_OUT}:"):
             line = f"hangs: no answer after {seconds} s (--transport-timeout)"
         cause = line.removeprefix(f"{name}: ").replace("mpitrain launch: ", "")
-        return Result(name, "failed", cause)
+        return TrialResult(name, "failed", cause)
 
     cause = "the job has one rank"
     for size, options in placements(ranks) if len(ranks) > 1 else ():
@@ -135,10 +135,10 @@ def run_trials(ranks: list[Facts], env: dict[str, str], seconds: int) -> list[Re
         if probe.status == "passed":
             return [run(name, size, options) for name in TRANSPORTS]
         cause = f"a nested launch {probe.cause}"
-    return [Result(name, "skipped", cause) for name in TRANSPORTS]
+    return [TrialResult(name, "skipped", cause) for name in TRANSPORTS]
 
 
-def examine(results: list[Result]) -> list[Finding]:
+def examine(results: list[TrialResult]) -> list[Finding]:
     """Return a Finding for each transport, then one with the setting to use. Pure."""
     if all(result.status == "skipped" for result in results):
         return [Finding("device backend", "WARN", f"no transport was tried: {results[0].cause}")]
@@ -158,7 +158,7 @@ def examine(results: list[Result]) -> list[Finding]:
     return [*findings, recommend(passed)] if passed else findings
 
 
-def recommend(passed: list[Result]) -> Finding:
+def recommend(passed: list[TrialResult]) -> Finding:
     """Recommend the first transport whose interquartile range is not above another's. Pure."""
     limit = min(result.quartiles[2] for result in passed)
     best = next(result for result in passed if result.quartiles[0] <= limit)

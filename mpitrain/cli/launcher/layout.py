@@ -11,7 +11,7 @@ from mpitrain.errors import UsageError
 MAX_NODES = 1_000_000  # in one host list
 
 
-class Request(NamedTuple):
+class NodeRequest(NamedTuple):
     """What the user has asked for: `ranks` on `nodes`, or in proportion on `min_nodes` or more."""
 
     ranks: int
@@ -19,7 +19,7 @@ class Request(NamedTuple):
     min_nodes: int
 
 
-class Layout(NamedTuple):
+class NodeLayout(NamedTuple):
     """The nodes of an attempt, in the order of their ranks."""
 
     nodes: tuple[str, ...]
@@ -27,8 +27,8 @@ class Layout(NamedTuple):
 
 
 def choose(
-    request: Request, usable: Sequence[str], previous: Sequence[str] = (), batch_host: str = ""
-) -> Layout | None:
+    request: NodeRequest, usable: Sequence[str], previous: Sequence[str] = (), batch_host: str = ""
+) -> NodeLayout | None:
     """Return the layout of the next attempt, or None if too few nodes are left.
 
     `usable` is in Slurm's order. The nodes of the `previous` attempt stay, and keep their ranks if
@@ -43,12 +43,12 @@ def choose(
     spares = sorted((node for node in usable if node not in kept), key=lambda n: n != batch_host)
     added = spares[: count - len(kept)]
     if count == len(previous) and ranks % count == 0:
-        return Layout(tuple(node if node in kept else added.pop(0) for node in previous), ranks)
+        return NodeLayout(tuple(node if node in kept else added.pop(0) for node in previous), ranks)
     chosen = kept.union(added)
-    return Layout(tuple(node for node in usable if node in chosen), ranks)
+    return NodeLayout(tuple(node for node in usable if node in chosen), ranks)
 
 
-def describe_change(old: Layout, new: Layout, spares: int) -> str:
+def describe_change(old: NodeLayout, new: NodeLayout, spares: int) -> str:
     """Return one line on how `new` differs from `old`, '' if it does not."""
     before, after = set(old.nodes), set(new.nodes)
     added = [node for node in new.nodes if node not in before]

@@ -12,7 +12,7 @@ from mpitrain import config
 from mpitrain.cli.launcher import command, exclude, hosts, node_cleanup, remote, slurm_nodes
 from mpitrain.cli.launcher.command import Command
 from mpitrain.cli.launcher.job import Job
-from mpitrain.cli.launcher.layout import Layout, Request, abbreviate, describe_change
+from mpitrain.cli.launcher.layout import NodeLayout, NodeRequest, abbreviate, describe_change
 from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.slurm_nodes import SlurmNodes
 from mpitrain.cli.launcher.stage_env import step as stage_env
@@ -63,11 +63,11 @@ class Placement:
             self._layout = self._first_layout(self._nodes)
             self.ranks = self._layout.ranks
 
-    def _staging_step(self, program: Sequence[str]) -> remote.Step:
+    def _staging_step(self, program: Sequence[str]) -> remote.JobStep:
         """Return the step that runs an MPI program on every node that may get a rank."""
         if self._srun and self._allocation.nodelist:
             names = (self._nodes or SlurmNodes(self._allocation, self._options.exclude)).usable()
-            one_each = Layout(tuple(names), len(names))
+            one_each = NodeLayout(tuple(names), len(names))
             chosen = command.slurm_on(
                 self._srun, command.find_mpi(), one_each, program, self._allocation, True
             )
@@ -141,7 +141,7 @@ class Placement:
             for problem, found in _problems(names, result).items():
                 say(f"snapshots may be left on {abbreviate(found)}: {problem}")
 
-    def _first_layout(self, nodes: SlurmNodes) -> Layout:
+    def _first_layout(self, nodes: SlurmNodes) -> NodeLayout:
         """Choose the nodes of the first attempt. If there are too few, set `obstacle`."""
         request = self._request
         if not self._options.print:
@@ -149,7 +149,7 @@ class Placement:
         layout = nodes.choose(request)
         if layout is None:
             self.obstacle = _shortage(request, nodes)
-            return Layout(tuple(nodes.all[: request.nodes]), request.ranks)
+            return NodeLayout(tuple(nodes.all[: request.nodes]), request.ranks)
         if len(layout.nodes) < request.nodes:
             say(
                 f"only {len(layout.nodes)} of {request.nodes} nodes are usable: starting with "
@@ -210,7 +210,7 @@ class Placement:
         step = _step(self._command(announced, announced), {name: name for name in used})
         return used, remote.run(used, lambda _: step, limits, interrupted)
 
-    def _step_on_hosts(self, program: Sequence[str], names: Sequence[str]) -> remote.Step:
+    def _step_on_hosts(self, program: Sequence[str], names: Sequence[str]) -> remote.JobStep:
         announced = remote.announced(program, "${OMPI_COMM_WORLD_RANK:-$PMI_RANK}")
         chosen = self._once_on_hosts(announced, names)
         return _step(chosen, {str(rank): name for rank, name in enumerate(names)})
@@ -222,10 +222,10 @@ class Placement:
         return command.on_hosts(mpiexec, library, one_each, program, root=os.geteuid() == 0)
 
 
-def _step(chosen: Command, nodes: dict[str, str], without: Sequence[str] = ()) -> remote.Step:
+def _step(chosen: Command, nodes: dict[str, str], without: Sequence[str] = ()) -> remote.JobStep:
     inherited = config.child_environment(without)
     environ = launch.rank_environment(chosen.settings | {"SLURM_OVERLAP": "1"}, inherited)
-    return remote.Step(chosen.words(environ), environ, nodes)
+    return remote.JobStep(chosen.words(environ), environ, nodes)
 
 
 def _problems(names: Sequence[str], result: remote.Result) -> dict[str, list[str]]:
@@ -244,7 +244,7 @@ def _problems(names: Sequence[str], result: remote.Result) -> dict[str, list[str
     return found
 
 
-def _shortage(request: Request, nodes: SlurmNodes) -> str:
+def _shortage(request: NodeRequest, nodes: SlurmNodes) -> str:
     usable = len(nodes.usable())
     remedy = "more spare nodes" + (", or a lower --min-nodes" if usable else "")
     return (
@@ -296,7 +296,9 @@ def _check_node_options(options: argparse.Namespace, allocation: launch.Allocati
             raise UsageError(f"{flag} needs srun, which is not on PATH; add it, or leave it out")
 
 
-def _request(options: argparse.Namespace, allocation: launch.Allocation, usable: int) -> Request:
+def _request(
+    options: argparse.Namespace, allocation: launch.Allocation, usable: int
+) -> NodeRequest:
     """Return what the options ask of a Slurm job in which `usable` nodes are not excluded."""
     total, spares = allocation.nodes, options.spare_nodes
     if spares is not None and not (spares.isdecimal() and int(spares) < total):
@@ -316,11 +318,11 @@ def _request(options: argparse.Namespace, allocation: launch.Allocation, usable:
     ranks = _ranks(options.ranks, per_node * nodes or allocation.tasks * nodes // total)
     nodes = min(nodes, ranks)
     if options.min_nodes is None:
-        return Request(ranks, nodes, nodes)
+        return NodeRequest(ranks, nodes, nodes)
     minimum = _number("--min-nodes", options.min_nodes, "nodes")
     if minimum > nodes:
         raise UsageError(f"--min-nodes {minimum}: the ranks start on {nodes}; give at most {nodes}")
-    return Request(ranks, nodes, minimum)
+    return NodeRequest(ranks, nodes, minimum)
 
 
 def _slots(options: argparse.Namespace) -> dict[str, int]:

@@ -37,7 +37,7 @@ class Limits(NamedTuple):
     running: float  # while the program runs somewhere, or no node has answered yet
 
 
-class Step(NamedTuple):
+class JobStep(NamedTuple):
     """A command that starts the program on some nodes."""
 
     argv: Sequence[str]
@@ -63,7 +63,7 @@ def announced(program: Sequence[str], name: str) -> list[str]:
 
 def run(
     nodes: Sequence[str],
-    make_step: Callable[[Sequence[str]], Step],
+    make_step: Callable[[Sequence[str]], JobStep],
     limits: Limits,
     interrupted: Callable[[], bool],
     reachable: Callable[[], Collection[str]] | None = None,
@@ -99,7 +99,7 @@ def run(
 
 
 def follow(
-    step: Step, read: Callable[[str], bool], seconds: float, interrupted: Callable[[], bool]
+    step: JobStep, read: Callable[[str], bool], seconds: float, interrupted: Callable[[], bool]
 ) -> str:
     """Run one step to its end; return a message that explains it if it has failed.
 
@@ -123,11 +123,11 @@ class _Steps:
         self.started: set[str] = set()
         self.message = self.first_error = ""
         self.quiet = 0.0  # seconds since the last news
-        self._processes: dict[subprocess.Popen[bytes], Step] = {}
+        self._processes: dict[subprocess.Popen[bytes], JobStep] = {}
         self._partial_lines: dict[int, bytes] = {}
         self._selector = selectors.DefaultSelector()
 
-    def start(self, step: Step) -> None:
+    def start(self, step: JobStep) -> None:
         try:
             process = subprocess.Popen(
                 step.argv,
@@ -162,7 +162,7 @@ class _Steps:
             for line in lines:
                 self._note(line.decode(errors="replace").strip(), key.data)
 
-    def _note(self, line: str, step: Step) -> None:
+    def _note(self, line: str, step: JobStep) -> None:
         match = _ANSWER.search(line)
         if self._is_news(line):
             self.quiet = 0.0

@@ -12,7 +12,7 @@ from functools import partial
 from mpitrain import config
 from mpitrain.cli.launcher import exclude, layout, remote
 from mpitrain.cli.launcher.command import EXPORT
-from mpitrain.cli.launcher.layout import Layout, Request
+from mpitrain.cli.launcher.layout import NodeLayout, NodeRequest
 from mpitrain.cli.launcher.limit import ASK_SECONDS
 from mpitrain.cli.launcher.output import say
 from mpitrain.errors import UsageError
@@ -41,7 +41,7 @@ class SlurmNodes:
     def usable(self) -> list[str]:
         return [node for node in self.reachable() if node not in self._excluded]
 
-    def choose(self, request: Request, previous: Sequence[str] = ()) -> Layout | None:
+    def choose(self, request: NodeRequest, previous: Sequence[str] = ()) -> NodeLayout | None:
         return layout.choose(request, self.usable(), previous, self.batch_host)
 
     def is_ordered(self, nodes: Sequence[str]) -> bool:
@@ -95,7 +95,7 @@ class SlurmNodes:
         return remote.run(nodes, partial(_step, srun, program), limits, interrupted, self.refresh)
 
 
-def _step(srun: str, program: Sequence[str], nodes: Sequence[str]) -> remote.Step:
+def _step(srun: str, program: Sequence[str], nodes: Sequence[str]) -> remote.JobStep:
     """Return the step that runs `program` once on each of `nodes`, beside any other step."""
     argv = [srun, "--job-name=mpitrain-cleanup", f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}"]
     argv += ["--ntasks-per-node=1", f"--nodelist={','.join(nodes)}", "--mem=0", "--mpi=none"]
@@ -103,7 +103,7 @@ def _step(srun: str, program: Sequence[str], nodes: Sequence[str]) -> remote.Ste
     argv += [EXPORT, "--gres=none", "--network=no_vni"]
     argv += ["--kill-on-bad-exit=0", "--wait=0", *remote.announced(program, "$SLURMD_NODENAME")]
     environ = config.child_environment(OF_THE_RANKS, SLURM_OVERLAP="1")
-    return remote.Step(argv, environ, {node: node for node in nodes})
+    return remote.JobStep(argv, environ, {node: node for node in nodes})
 
 
 def _ask_squeue() -> tuple[str, set[str]]:

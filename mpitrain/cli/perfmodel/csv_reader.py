@@ -21,7 +21,7 @@ TOTALS = ("total", "totals", "sum", "summe", "gesamt", "somme", "suma")
 _SPACES = re.compile(r"(?<=\d)[\s'\u2019_](?=\d{3})")  # 1 048 576
 
 
-class Row(NamedTuple):
+class CsvRow(NamedTuple):
     where: str  # for error messages
     cells: dict[str, str]  # by column
 
@@ -32,7 +32,7 @@ def comments(text: str) -> str:
     return " ".join(textfile.plain(line).strip(' "\t,;')[1:].strip() for line in lines)
 
 
-def rows(text: str, columns: tuple[str, ...]) -> Iterator[Row]:
+def rows(text: str, columns: tuple[str, ...]) -> Iterator[CsvRow]:
     """Return the rows below the first line that names all `columns`."""
     lines = ["" if COMMENT.match(line) else line for line in textfile.plain(text).split("\n")]
     for start, line in enumerate(lines, 1):
@@ -47,7 +47,7 @@ def rows(text: str, columns: tuple[str, ...]) -> Iterator[Row]:
     raise UsageError(f"no line names the columns {', '.join(columns)}; the first one is {first!r}")
 
 
-def _body(lines: list[str], start: int, header: list[str], separator: str) -> Iterator[Row]:
+def _body(lines: list[str], start: int, header: list[str], separator: str) -> Iterator[CsvRow]:
     reader = csv.reader(lines[start:], delimiter=separator, skipinitialspace=True)
     for number, cells in enumerate((row for row in reader if any(map(str.strip, row))), 1):
         where = f"row {number}, line {start + reader.line_num}"
@@ -56,15 +56,15 @@ def _body(lines: list[str], start: int, header: list[str], separator: str) -> It
         if any(cells[len(header) :]):
             hint = "separate the cells by semicolons where the numbers have decimal commas"
             raise UsageError(f"{where} has {len(cells)} cells for {len(header)} columns; {hint}")
-        yield Row(where, dict(zip(header, map(str.strip, cells), strict=False)))
+        yield CsvRow(where, dict(zip(header, map(str.strip, cells), strict=False)))
 
 
-def numbers(table: list[Row], columns: tuple[str, ...]) -> list[list[float]]:
+def numbers(table: list[CsvRow], columns: tuple[str, ...]) -> list[list[float]]:
     """Parse `columns` of each row, or raise UsageError for the first cell that is not a number."""
     cells = [[row.cells.get(column, "") for column in columns] for row in table]
     comma = _has_decimal_comma([_normalize(cell) for row in cells for cell in row])
 
-    def parse(row: Row, column: str) -> float:
+    def parse(row: CsvRow, column: str) -> float:
         cell = row.cells.get(column, "")
         if not math.isfinite(value := _parse_number(_normalize(cell), comma)):
             raise UsageError(f"{row.where}: {column}={cell!r} is no number")

@@ -13,7 +13,7 @@ from typing import NamedTuple
 EPSILON = 1e-12  # seconds: anything less is rounding error
 
 
-class Message(NamedTuple):
+class MessageCost(NamedTuple):
     """The cost of a message when nothing else needs the cores."""
 
     seconds: float
@@ -40,7 +40,7 @@ class Clock:
         while self.now < moment - EPSILON:
             self.advance(moment - self.now)
 
-    def all_reduce(self, message: Message, op: str = "mean", what: str = "") -> Transfer:
+    def all_reduce(self, message: MessageCost, op: str = "mean", what: str = "") -> Transfer:
         """Queue a message behind those in flight."""
         transfer = Transfer(self, message)
         if not transfer.done():
@@ -62,7 +62,7 @@ class Clock:
 class Transfer:
     """The Work handle of a simulated message."""
 
-    def __init__(self, clock: Clock, message: Message) -> None:
+    def __init__(self, clock: Clock, message: MessageCost) -> None:
         self.remaining = message.seconds  # at full speed
         self.load = message.cpu_seconds / message.seconds if message.seconds else 0.0  # in cores
         self._clock = clock

@@ -13,7 +13,7 @@ import torch
 
 from mpitrain import synchronizers
 from mpitrain.cli.common.method_spec import Options
-from mpitrain.cli.perfmodel.event_clock import Message
+from mpitrain.cli.perfmodel.event_clock import MessageCost
 from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
@@ -28,7 +28,7 @@ class Exchange(NamedTuple):
     """The collectives that average one compressed message."""
 
     length: Callable[[int], float]  # float32 count -> bytes of the message
-    phases: tuple[Callable[[float], Message], ...]  # bytes of the message -> cost, in order
+    phases: tuple[Callable[[float], MessageCost], ...]  # bytes of the message -> cost, in order
     volume: float  # bytes that a rank sends per byte of the message
     node_seconds: float = 0.0  # of one core within the node, per byte of the dense values
     node_volume: float = 0.0  # bytes that a rank sends there, likewise

@@ -7,7 +7,7 @@ from math import inf
 from typing import NamedTuple
 
 from mpitrain.cli.perfmodel import links
-from mpitrain.cli.perfmodel.event_clock import Message
+from mpitrain.cli.perfmodel.event_clock import MessageCost
 from mpitrain.collectives.machine import DEFAULT, Link, Machine
 from mpitrain.errors import UsageError
 
@@ -74,10 +74,10 @@ class Cluster(NamedTuple):
         count = -(-self.size // self.per_node)
         return make_cluster(machine, count, 1, self.host._replace(cores=self.cores))
 
-    def collective(self, name: str, nbytes: float) -> Message:
+    def collective(self, name: str, nbytes: float) -> MessageCost:
         return self._message(self.cost(name, nbytes), self.cpu_cost(name, nbytes))
 
-    def all_to_all(self, nbytes: float) -> Message:
+    def all_to_all(self, nbytes: float) -> MessageCost:
         """Use the faster of MPI's algorithms: pairwise, or half the buffer in log2 p rounds."""
         block, link = nbytes / self.size, self.link
         local, remote = self.per_node - 1, self.size - self.per_node
@@ -88,15 +88,15 @@ class Cluster(NamedTuple):
             return self._message(pairwise, remote * self.host.send_cost(block))
         return self._message(bruck, rounds * self.host.send_cost(nbytes / 2))
 
-    def sendrecv(self, nbytes: float, peers: Sequence[int] = ()) -> Message:
+    def sendrecv(self, nbytes: float, peers: Sequence[int] = ()) -> MessageCost:
         """Every rank sends one message: to `peers[rank]`, or by default over `link`."""
         pairs = [(rank, peer) for rank, peer in enumerate(peers) if rank != peer]
         link = self.machine.link(pairs, self.nodes) if peers else self.link
         return self._message(link.seconds(nbytes), self.host.send_cost(nbytes) * bool(self.nodes))
 
-    def _message(self, seconds: float, cpu: float) -> Message:
+    def _message(self, seconds: float, cpu: float) -> MessageCost:
         with_polling = cpu + self.host.polling_load * seconds
-        return Message(seconds, min(with_polling, self.cores * seconds) if cpu else 0.0)
+        return MessageCost(seconds, min(with_polling, self.cores * seconds) if cpu else 0.0)
 
 
 def make_cluster(machine: Machine, size: int, per_node: int, host: Host = UNLIMITED) -> Cluster:

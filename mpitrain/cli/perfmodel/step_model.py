@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.cli.common.method_spec import Options
 from mpitrain.cli.perfmodel import clock
-from mpitrain.cli.perfmodel.event_clock import Clock, Message, Transfer
+from mpitrain.cli.perfmodel.event_clock import Clock, MessageCost, Transfer
 from mpitrain.cli.perfmodel.message_cost import Exchange, dense_exchange, method_exchange
 from mpitrain.cli.perfmodel.network import UNLIMITED, Cluster, Host, make_cluster
 from mpitrain.cli.perfmodel.profiles import Profile
@@ -51,13 +51,13 @@ class Step(NamedTuple):
 class ModelTransfer(NamedTuple):
     """The cost of averaging all gradients or parameters at once."""
 
-    message: Message
+    message: MessageCost
     codec_seconds: float
     sent: float
     off_node: float
 
 
-class Period(NamedTuple):
+class SyncSchedule(NamedTuple):
     """Each of `fragments` parts is sent once in `every` steps, and applied `delay` steps later."""
 
     every: int
@@ -233,15 +233,17 @@ def _local_step(profile: Profile, options: Options, cluster: Cluster, speed: flo
     return Step(seconds, local.sent + sent / period.every, off_node / period.every)
 
 
-def _period(synchronizer: Any) -> Period:
+def _period(synchronizer: Any) -> SyncSchedule:
     if isinstance(synchronizer, Stale):
-        return Period(1, 1)
+        return SyncSchedule(1, 1)
     if isinstance(synchronizer, Backup | MajorityVote | OneBitAdam):
-        return Period(1)
+        return SyncSchedule(1)
     if isinstance(synchronizer, SSP):  # a larger bound absorbs stragglers, not a slow network
-        return Period(1, min(1, synchronizer.bound))
+        return SyncSchedule(1, min(1, synchronizer.bound))
     every, delay = synchronizer.every, getattr(synchronizer, "delay", 0)
-    return Period(every, every if delay is None else delay, getattr(synchronizer, "fragments", 1))
+    return SyncSchedule(
+        every, every if delay is None else delay, getattr(synchronizer, "fragments", 1)
+    )
 
 
 def _model_transfer(
@@ -251,14 +253,14 @@ def _model_transfer(
     exchange = compressed or dense_exchange(cluster)
     nbytes = _encoded_bytes(profile, compressed) if compressed else profile.nbytes
     phases = [phase(nbytes) for phase in exchange.phases]
-    message = Message(sum(p.seconds for p in phases), sum(p.cpu_seconds for p in phases))
+    message = MessageCost(sum(p.seconds for p in phases), sum(p.cpu_seconds for p in phases))
     work = profile.nbytes / speed + profile.nbytes * exchange.node_seconds
     sent = exchange.volume * nbytes + exchange.node_volume * profile.nbytes
     return ModelTransfer(message, work, sent, exchange.senders * exchange.volume * nbytes)
 
 
 def averaging_seconds(
-    local: float, period: Period, message: Message, work: float, cluster: Cluster
+    local: float, period: SyncSchedule, message: MessageCost, work: float, cluster: Cluster
 ) -> float:
     """Return the mean step time of periodic averaging, given that of a `local` step.
 
@@ -306,7 +308,7 @@ def gossip_seconds(
     local: float,
     every: int,
     overlap: bool,
-    exchanges: Sequence[Sequence[Message]],
+    exchanges: Sequence[Sequence[MessageCost]],
     nbytes: int,
     work: float,
     cluster: Cluster,
@@ -341,8 +343,8 @@ def gossip_seconds(
     return (clock.now - start) / every / len(exchanges)
 
 
-def _send_part(clock: Clock, message: Message, parts: int) -> Transfer:
-    return clock.all_reduce(Message(message.seconds / parts, message.cpu_seconds / parts))
+def _send_part(clock: Clock, message: MessageCost, parts: int) -> Transfer:
+    return clock.all_reduce(MessageCost(message.seconds / parts, message.cpu_seconds / parts))
 
 
 def _train(clock: Clock, seconds: float, host: Host) -> None:

@@ -25,7 +25,7 @@ def stream(path: Path) -> Iterator[Row]:
                 yield row
 
 
-class Summary:
+class RunSummary:
     """The numbers recorded by step. `rows` has the starts, and the last step, traffic and row."""
 
     def __init__(self, rows: Iterable[Row]) -> None:
@@ -59,6 +59,6 @@ class Summary:
         return (row[1:] for row in heapq.merge(*parts))
 
 
-def summarize(rows: Summary | Iterable[Row]) -> Summary:
-    """Return `rows` as a Summary, unless it is one."""
-    return rows if isinstance(rows, Summary) else Summary(rows)
+def summarize(rows: RunSummary | Iterable[Row]) -> RunSummary:
+    """Return `rows` as a RunSummary, unless it is one."""
+    return rows if isinstance(rows, RunSummary) else RunSummary(rows)

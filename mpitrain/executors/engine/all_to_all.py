@@ -33,7 +33,7 @@ def beats_library(nodes: Sequence[int], block: int = MIN_BLOCK) -> bool:
     return fits and MPI.get_vendor()[0] in ("MPICH", "Open MPI")  # the others were not measured
 
 
-class Blocks(NamedTuple):
+class RankBlocks(NamedTuple):
     """Host memory with one block for each rank."""
 
     address: int
@@ -43,7 +43,9 @@ class Blocks(NamedTuple):
 class Direct(Operation):
     """Receives into `target` while it sends from `source`. The own block has one size in both."""
 
-    def __init__(self, caller: Caller, work: Work, source: Blocks, target: Blocks, keep: object):
+    def __init__(
+        self, caller: Caller, work: Work, source: RankBlocks, target: RankBlocks, keep: object
+    ):
         rank, piece = caller.rank, caller.engine.piece
         stages = tuple(
             Stage(number, _plan(half, rank, tuple(blocks.bounds), piece), blocks.address, ())
@@ -69,7 +71,9 @@ def equal_blocks(caller: Caller, work: Work, source: Span, target: Span) -> Oper
             work, call=lambda: library.all_to_all(work.lane.comm, source, target), keep=keep
         )
     edges = chunk_bounds(nbytes, caller.size)
-    return Direct(caller, work, Blocks(source.address, edges), Blocks(target.address, edges), keep)
+    return Direct(
+        caller, work, RankBlocks(source.address, edges), RankBlocks(target.address, edges), keep
+    )
 
 
 @lru_cache(maxsize=256)

@@ -61,7 +61,7 @@ def find_piece(engine, lane, rank, nodes, agree):
 
 
 def find_transport(engine, lane, rank, nodes):
-    """Return `rdma.Traffic.transport` of a message to another node; "" on ranks that send none.
+    """Return `rdma.NodeTraffic.transport` of a message to another node; "" on ranks that send none.
 
     Collective.
     """

@@ -12,7 +12,12 @@ from torch import Tensor
 from mpitrain.errors import UsageError
 from mpitrain.optim.updates import shardability
 from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.optim.updates.shardability import NotShardable, Traits, run_trial, static_objection
+from mpitrain.optim.updates.shardability import (
+    NotShardable,
+    UpdateTraits,
+    run_trial,
+    static_objection,
+)
 from mpitrain.optim.updates.twin import options_of
 from mpitrain.optim.updates.whole import Whole
 from mpitrain.utils.protocols import Comm
@@ -88,7 +93,7 @@ class CheckedUpdate:
 
     def _check(self, parts: Lasting, new_options: bool) -> None:
         """Run the trial on every rank, and reach the same decision on all."""
-        result: Traits | str | None = static_objection(parts.inner)
+        result: UpdateTraits | str | None = static_objection(parts.inner)
         first = self._steps == 1
         steps = FIRST_TRIAL_STEPS if first else LATER_TRIAL_STEPS
         examples = parts.examples(new_options)  # a collective, so it cannot depend on `result`
@@ -98,7 +103,7 @@ class CheckedUpdate:
             result = str(error)
         results: list[Any] = self._comm.all_gather_object(result)
         reason = next((item for item in results if isinstance(item, str)), None)
-        if reason := reason or parts.accept(Traits(*map(all, zip(*results, strict=True)))):
+        if reason := reason or parts.accept(UpdateTraits(*map(all, zip(*results, strict=True)))):
             self._fall_back(reason)
 
     def _fall_back(self, reason: str) -> None:

@@ -47,7 +47,7 @@ Grads = list[Tensor | None]
 Calls = set[tuple[int, Any, str]]  # example index, arithmetic operator, its scalar arguments
 
 
-class Traits(NamedTuple):
+class UpdateTraits(NamedTuple):
     """The result of a successful trial."""
 
     elementwise: bool
@@ -207,7 +207,7 @@ def make_example(param: Tensor, group: int, state: dict[Any, Any]) -> Example:
 
 def run_trial(
     optimizer: Optimizer, examples: list[Example], steps: int, ahead: bool = False
-) -> Traits:
+) -> UpdateTraits:
     """Return the optimizer's traits, or raise NotShardable. Does not communicate.
 
     With `ahead`, step counters are advanced after `steps` steps. The optimizer and the random state
@@ -233,7 +233,7 @@ def run_trial(
 
 def _compare_splits(
     optimizer: Optimizer, examples: list[Example], steps: int, targets: tuple[int, ...]
-) -> Traits:
+) -> UpdateTraits:
     values = list(enumerate(example.value for example in examples))
     everything: Part = [(i, None) for i, _ in values]
     heads: Part = [(i, slice(0, SPLIT_AT) if value.dim() else None) for i, value in values]
@@ -276,7 +276,7 @@ def _compare_splits(
     by_tensor.check_attributes(optimizer)
     entries = [value for state in whole.states().values() for value in state.values()]
     flat = not any(isinstance(value, (dict, list, tuple)) for value in entries)
-    return Traits(by_element is not None, flat, bool(entries))
+    return UpdateTraits(by_element is not None, flat, bool(entries))
 
 
 class _Split:

@@ -19,7 +19,7 @@ LEASE_SECONDS = 1.0
 WAKE_SECONDS = 2.0  # until a node is woken: its watchdog receives once a second
 
 
-class Request(NamedTuple):
+class StopRequest(NamedTuple):
     """A request to stop."""
 
     verdict: str
@@ -39,10 +39,10 @@ class RequestReader:
         self._lease = node_state.Lease(path, self._rank, LEASE_SECONDS)
         self._polled = time.monotonic()
 
-    def read(self, watch: Any = None) -> Request | None:
+    def read(self, watch: Any = None) -> StopRequest | None:
         """Return the request, if any. `watch`: a watchdog that can wake all nodes of the job."""
         holder, stored = self._lease.read()
-        request = Request(*stored) if stored else None
+        request = StopRequest(*stored) if stored else None
         woken = watch is not None and watch.monitor.woken
         if holder not in (None, self._rank) and not woken:
             return request
@@ -74,7 +74,7 @@ class RequestReader:
         node, others = watch.monitor.node, watch.monitor.nodes - 1
         return bool((now - node) // others > (self._polled - node) // others)
 
-    def _poll(self, before: Request | None, delay: float) -> Request | None:
+    def _poll(self, before: StopRequest | None, delay: float) -> StopRequest | None:
         asked = outcome.asked(self._run_dir)
         if asked is None:
             return None
@@ -89,4 +89,4 @@ class RequestReader:
         if before is not None and (before.signals, before.written) == (signals, written):
             due = before.due
         left = outcome.noted(self._run_dir, outcome.LEFT)
-        return Request(asked.verdict, signals, written, due, left)
+        return StopRequest(asked.verdict, signals, written, due, left)

@@ -15,7 +15,7 @@ from mpitrain.cli.advise.main import METHODS  # noqa: E402
 from mpitrain.cli.advise.ranking import BASELINE, as_arguments, best, predict_rows  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
 from mpitrain.cli.perfmodel import clock, constants, network, profiles, step_model  # noqa: E402
-from mpitrain.cli.perfmodel.event_clock import Message  # noqa: E402
+from mpitrain.cli.perfmodel.event_clock import MessageCost  # noqa: E402
 from mpitrain.cli.perfmodel.message_cost import Exchange  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
@@ -92,7 +92,7 @@ def test_what_has_arrived_waits_until_the_thread_that_trains_comes_by():
     bucket 1              p mmmm     p  mmmm         p
     bucket 2                            p     mmmm      p  mmmm p
     """
-    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.004),) * 2, 1)
+    made = Exchange(lambda count: 4 * count, (lambda nbytes: MessageCost(0.004),) * 2, 1)
     two = Profile("two", "", (Layer("1", 3000, 0.005, 0.010), Layer("2", 3000, 0.005, 0.010)))
     beside, same = (
         step_model.pipelined_seconds(two, made, 1e6, ahead, ends=(1, 2)) for ahead in (0.020, 0.0)
@@ -102,7 +102,7 @@ def test_what_has_arrived_waits_until_the_thread_that_trains_comes_by():
 
 
 def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
-    made = Exchange(lambda count: 4 * count, (lambda nbytes: Message(0.0),), 1)
+    made = Exchange(lambda count: 4 * count, (lambda nbytes: MessageCost(0.0),), 1)
     layers = tuple(Layer(str(n), 1 << 20, 0.010, 0.010) for n in range(20))
     many, sent = Profile("many", "", layers), 20 << 20
     for packing in (0.05, 0.4):

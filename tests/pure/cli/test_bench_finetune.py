@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from mpitrain.cli.bench import finetune
-from mpitrain.cli.bench.finetune_loop import Result, split_tokens, transmitted_bytes
+from mpitrain.cli.bench.finetune_loop import LoopResult, split_tokens, transmitted_bytes
 from mpitrain.errors import UsageError
 
 
@@ -55,5 +55,7 @@ def test_the_counters_of_all_interfaces_but_loopback_are_added(tmp_path):
 
 def test_a_row_says_when_the_target_was_not_reached():
     evaluations = [{"step": 3, "seconds": 6.0, "loss": 3.5}]
-    row = finetune.format_row(Result("gloo:fp16", False, evaluations, [3, 1, 2], None, 2_500_000))
+    row = finetune.format_row(
+        LoopResult("gloo:fp16", False, evaluations, [3, 1, 2], None, 2_500_000)
+    )
     assert " ".join(row.split()) == "not reached 3 6.0 3.5000 2.00 1.50 2.50 - 2.5 gloo:fp16"

@@ -184,7 +184,7 @@ def test_a_named_optimizer_trains_as_in_plain_torch(rest):
 
 def test_a_method_gets_the_optimizer_that_it_needs_unless_it_names_one(monkeypatch):
     monkeypatch.setitem(
-        optimizers.TABLE, "other", optimizers.Entry(torch.optim.SGD, 1.0, ("int4",))
+        optimizers.TABLE, "other", optimizers.OptimizerSpec(torch.optim.SGD, 1.0, ("int4",))
     )
     assert methods.split_optimizer("gossip+int4") == ("other", "gossip+int4")
     assert methods.split_optimizer("int4+sgd") == ("sgd", "int4")

@@ -101,7 +101,7 @@ FAULTS = {
         "--directory",
     ),
     "transport": (
-        with_rank_3(rdma_ports=("mlx5_0:1",), traffic=rdma.Traffic(1 << 22, 0, 3000)),
+        with_rank_3(rdma_ports=("mlx5_0:1",), traffic=rdma.NodeTraffic(1 << 22, 0, 3000)),
         "WARN",
         "TCP: node1 sent 4096 KiB; mlx5_0:1 counted 0",
         "LEVEL=serialized",

@@ -7,13 +7,15 @@ import torch
 
 from mpitrain.cli.doctor import transport_trial, transports
 from mpitrain.cli.doctor.facts import Facts
-from mpitrain.cli.doctor.transports import Result
+from mpitrain.cli.doctor.transports import TrialResult
 from mpitrain.cli.tuning import main as tune
 from mpitrain.runtime import launch
 
 
 def timed(name, ms, ranks=2, hosts="a"):
-    return Result(name, "passed", "", [ms * x for x in (9e-4, 1e-3, 11e-4)], ranks, ranks, [*hosts])
+    return TrialResult(
+        name, "passed", "", [ms * x for x in (9e-4, 1e-3, 11e-4)], ranks, ranks, [*hosts]
+    )
 
 
 def job(hosts, gpus):
@@ -44,7 +46,9 @@ def test_the_recommended_tune_command_enables_only_what_was_tested(best, enabled
 
 
 def test_only_a_failure_of_host_staging_fails_the_doctor():
-    findings = transports.examine([Result(name, "failed", "why") for name in transports.TRANSPORTS])
+    findings = transports.examine(
+        [TrialResult(name, "failed", "why") for name in transports.TRANSPORTS]
+    )
     assert [finding.check for finding in findings if finding.verdict != "WARN"] == ["host staging"]
     assert {(finding.found, finding.remedy) for finding in findings} == {("why", "")}
 

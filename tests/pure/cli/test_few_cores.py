@@ -14,7 +14,7 @@ from mpitrain.cli.perfmodel import (  # noqa: E402
     profiles,  # noqa: E402
     step_model,
 )
-from mpitrain.cli.perfmodel.event_clock import Clock, Message, share_cores  # noqa: E402
+from mpitrain.cli.perfmodel.event_clock import Clock, MessageCost, share_cores  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.compressors import Int8  # noqa: E402
@@ -50,7 +50,7 @@ def test_where_messages_fill_the_core_of_a_rank_nothing_hides_beside_them():
     clock = Clock(1)
     for _ in range(4):
         clock.compute(0.010)
-        work = clock.all_reduce(Message(0.010, 0.010), "mean", "")
+        work = clock.all_reduce(MessageCost(0.010, 0.010), "mean", "")
     work.wait(None, True)
     assert clock.now == pytest.approx(0.080)
 

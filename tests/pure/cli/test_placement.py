@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from mpitrain.cli.launcher import command, exclude, layout, main, remote
-from mpitrain.cli.launcher.layout import Layout, Request
+from mpitrain.cli.launcher.layout import NodeLayout, NodeRequest
 from mpitrain.errors import UsageError
 
 
@@ -31,7 +31,7 @@ def test_a_range_that_is_empty_or_endless_is_refused(entry, tmp_path):
 
 
 def test_in_any_order_of_losses_survivors_keep_their_ranks_until_the_job_shrinks():
-    request = Request(ranks=9, nodes=3, min_nodes=2)
+    request = NodeRequest(ranks=9, nodes=3, min_nodes=2)
     for order in itertools.permutations("abcde", 4):
         usable = list("abcde")
         old = layout.choose(request, usable)
@@ -49,8 +49,10 @@ def test_in_any_order_of_losses_survivors_keep_their_ranks_until_the_job_shrinks
 
 
 def test_the_batch_host_trains_and_unequal_nodes_stay_in_slurms_order():
-    assert layout.choose(Request(4, 2, 2), "abcd", batch_host="d") == Layout(("a", "d"), 4)
-    assert layout.choose(Request(5, 3, 1), "acd", previous="abc") == Layout(("a", "c", "d"), 5)
+    assert layout.choose(NodeRequest(4, 2, 2), "abcd", batch_host="d") == NodeLayout(("a", "d"), 4)
+    assert layout.choose(NodeRequest(5, 3, 1), "acd", previous="abc") == NodeLayout(
+        ("a", "c", "d"), 5
+    )
 
 
 def test_lost_nodes_are_appended_as_lines_and_not_through_a_link(tmp_path):
@@ -141,7 +143,7 @@ def ask(nodes, dead=()):
         groups.append(list(group))
         lines = [f"mpitrain-node {n} {news}" for n in group for news in ("started", "exit 0")]
         argv = ["printf", r"%s\n", *(["unreachable"] if set(group) & set(dead) else lines)]
-        return remote.Step(argv, {"PATH": "/usr/bin:/bin"}, {node: node for node in group})
+        return remote.JobStep(argv, {"PATH": "/usr/bin:/bin"}, {node: node for node in group})
 
     limits = remote.Limits(60.0, 60.0)
     return remote.run(nodes, make_step, limits, lambda: False, lambda: nodes), groups
@@ -161,6 +163,6 @@ def test_a_dead_node_does_not_take_healthy_ones_with_it():
 
 
 def test_a_command_that_hangs_is_ended_at_the_limit():
-    step = remote.Step(["/bin/sleep", "600"], {}, {"a": "a"})
+    step = remote.JobStep(["/bin/sleep", "600"], {}, {"a": "a"})
     result = remote.run(["a"], lambda _: step, remote.Limits(0.01, 0.01), lambda: False)
     assert not (result.started or result.succeeded)

@@ -9,7 +9,7 @@ from mpitrain import cli
 from mpitrain.cli.common.plotting import pyplot
 from mpitrain.cli.reports.shared_run import MAX_LABELS, draw
 from mpitrain.shared_run import blocks
-from mpitrain.shared_run.decisions import LATE, Verdict
+from mpitrain.shared_run.decisions import LATE, RoundResult
 from mpitrain.shared_run.store import SETTINGS, Store
 
 ROUNDS = [("ab", ""), ("a", "b"), ("ac", "")]
@@ -25,7 +25,7 @@ def write_run(path, rounds):
         ranges = {job: blocks.claim(store, job, 1000, 10, 1) for job in [*jobs, *late]}
         counted = {job: {"samples": 10, "ranges": ranges[job]} for job in jobs}
         samples += 10 * len(jobs)
-        verdict = Verdict(number, samples, "a", 0, 0.0, counted, dict.fromkeys(late, LATE))
+        verdict = RoundResult(number, samples, "a", 0, 0.0, counted, dict.fromkeys(late, LATE))
         store.propose(f"verdicts/{number}", verdict._asdict(), number, durable=False)
 
 

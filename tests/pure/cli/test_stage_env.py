@@ -11,7 +11,7 @@ import small_venv
 
 from mpitrain.cli.launcher import remote
 from mpitrain.cli.launcher.stage_env import archive, copies, step
-from mpitrain.cli.launcher.stage_env.archive import Member
+from mpitrain.cli.launcher.stage_env.archive import FileEntry
 from mpitrain.errors import UsageError
 
 LARGE = bytes(range(251)) * 1000
@@ -62,10 +62,10 @@ def test_a_copy_is_private_and_equal_and_its_links_avoid_the_original(env, tmp_p
 def test_no_member_is_written_outside(tmp_path, name):
     (root := tmp_path / "root").mkdir()
     members = [
-        Member("d", stat.S_IFDIR),
-        Member("up", stat.S_IFLNK, target=".."),
-        Member("link", stat.S_IFLNK, target="../x"),
-        Member(name.format(tmp_path), stat.S_IFREG),
+        FileEntry("d", stat.S_IFDIR),
+        FileEntry("up", stat.S_IFLNK, target=".."),
+        FileEntry("link", stat.S_IFLNK, target="../x"),
+        FileEntry(name.format(tmp_path), stat.S_IFREG),
     ]
     with pytest.raises(OSError, match=r"not a path inside|File exists"):
         archive.Unpacker(str(root)).write([(member, b"x") for member in members])
@@ -160,7 +160,7 @@ def test_a_broadcast_that_hangs_or_fails_gives_a_warning(
 ):
     monkeypatch.setattr(step.local_disk, "STALL_SECONDS", seconds)
     monkeypatch.setattr(remote, "EXIT_SECONDS", 0.01)
-    broken = remote.Step(["sh", "-c", script], dict(os.environ), {})
+    broken = remote.JobStep(["sh", "-c", script], dict(os.environ), {})
     assert step.stage("/local", lambda _: broken, lambda: False) is None
     assert f"staging to '/local' failed: {cause}" in capfd.readouterr().err
 

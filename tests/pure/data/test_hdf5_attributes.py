@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import mpitrain as mt
 from mpitrain.comm import threaded
-from mpitrain.data.hdf5_files import Layout
+from mpitrain.data.hdf5_files import FileLayout
 from mpitrain.errors import UsageError
 
 with patch.dict(os.environ):  # it sets HDF5_PLUGIN_PATH, which would give other tests its filters
@@ -201,7 +201,7 @@ def test_a_dataset_pickled_without_encodings_stays_raw(tmp_path):
     dataset = mt.HDF5Dataset(write(tmp_path / "a", [7], scale_factor=2), "x", decode=False)
     del dataset._wants_raw, dataset._decoded_dtypes, dataset._comparison
     del dataset._sample_per_file, dataset._row_offsets, dataset._row_starts
-    dataset._layouts = [Layout(*dataset._layouts[0][:5])]
+    dataset._layouts = [FileLayout(*dataset._layouts[0][:5])]
     assert pickle.loads(pickle.dumps(dataset))[0] == 7
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import mpitrain as mt
 from mpitrain.data import Sampler, Seeded
-from mpitrain.data.weights import Weights
+from mpitrain.data.weights import SampleWeights
 from mpitrain.errors import Mismatch, UsageError
 
 WEIGHTS = [0, 1, 4, 0, 2, 8] * 9 + [1, 2, 2, 4, 0, 0]
@@ -68,7 +68,7 @@ def test_the_example_of_the_manual_balances_the_classes():
 
 @pytest.mark.parametrize("scale", [5e-324, 0.3, 1.0, 1e308])
 def test_the_extreme_random_numbers_draw_no_zero_weight(scale):
-    weights = Weights([0, 0, scale, 0, scale, scale, 0], 7)
+    weights = SampleWeights([0, 0, scale, 0, scale, scale, 0], 7)
     assert weights.draw(numpy.array([0, 2**64 - 1], numpy.uint64)).tolist() == [2, 5]
 
 

@@ -9,7 +9,7 @@ from gates import GateRunner, opened
 from line_counts import count_lines, superlinear
 
 import mpitrain as mt
-from mpitrain.backend.process_group import Group
+from mpitrain.backend.process_group import RankSetGroup
 from mpitrain.comm import threaded
 from mpitrain.comm.lanes import GroupLane
 from mpitrain.executors.engine.caller import Caller
@@ -124,7 +124,7 @@ def backend_step(comm, _):
     members = SimpleNamespace(comm=comm, messages=None, internal=None, callback_channel=None)
     members.channel = comm.lane("group").lane
     members.barriers = SimpleNamespace(start_group=lambda: None)
-    group = Group(members, "mpitrain")
+    group = RankSetGroup(members, "mpitrain")
     return lambda: group.allreduce([torch.ones(8)]).wait()
 
 

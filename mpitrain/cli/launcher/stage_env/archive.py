@@ -25,7 +25,7 @@ MAX_SHEBANG = 127  # bytes, before Linux 5.1
 PTH_PATH = re.compile(r"^(?!import[ \t])[\w./][^\0\n]*(?<!\s)", re.MULTILINE)
 
 
-class Member(NamedTuple):
+class FileEntry(NamedTuple):
     """A directory, file or symbolic link."""
 
     name: str  # relative to the environment
@@ -39,7 +39,7 @@ class Member(NamedTuple):
         return "/__pycache__/" in f"/{self.name}/"
 
 
-Batch = list[tuple[Member, bytes]]  # a large file has several consecutive parts
+Batch = list[tuple[FileEntry, bytes]]  # a large file has several consecutive parts
 
 
 def name_in(prefix: str, path: str) -> str | None:
@@ -63,12 +63,12 @@ def _relocate_path(prefix: str, folder: str, path: str) -> str:
     return os.path.relpath(f"/{inside}", f"/{folder}") if inside else path
 
 
-def scan(prefix: str, folder: str = "") -> Iterator[Member]:
+def scan(prefix: str, folder: str = "") -> Iterator[FileEntry]:
     """Yield the members that this user can read, each directory before its content."""
     for entry in sorted(os.scandir(os.path.join(prefix, folder)), key=lambda entry: entry.name):
         with contextlib.suppress(FileNotFoundError, PermissionError):
             status = entry.stat(follow_symlinks=False)
-            member = Member(os.path.join(folder, entry.name), status.st_mode)
+            member = FileEntry(os.path.join(folder, entry.name), status.st_mode)
             if entry.is_symlink():
                 target = _relocate_path(prefix, folder, os.readlink(entry.path))
                 yield member._replace(target=target)
@@ -81,7 +81,7 @@ def scan(prefix: str, folder: str = "") -> Iterator[Member]:
                 yield member._replace(version=version)
 
 
-def digest(members: Iterable[Member]) -> str:
+def digest(members: Iterable[FileEntry]) -> str:
     """Return a name that changes when a member is added, removed or written."""
     result = hashlib.sha256()
     for member in members:
@@ -90,7 +90,7 @@ def digest(members: Iterable[Member]) -> str:
     return result.hexdigest()[:16]
 
 
-def pack(prefix: str, members: Iterable[Member], copy: str) -> Iterator[Batch]:
+def pack(prefix: str, members: Iterable[FileEntry], copy: str) -> Iterator[Batch]:
     """Yield the members' data for `copy`. Raises OSError if one has changed since `scan`."""
     batch: Batch = []
     nbytes = 0
@@ -105,7 +105,7 @@ def pack(prefix: str, members: Iterable[Member], copy: str) -> Iterator[Batch]:
         yield batch
 
 
-def _read(prefix: str, member: Member, copy: str) -> Iterator[bytes]:
+def _read(prefix: str, member: FileEntry, copy: str) -> Iterator[bytes]:
     path = os.path.join(prefix, member.name)
     harmless = (FileNotFoundError, PermissionError) if member.is_cache else ()
     with contextlib.suppress(*harmless), open(path, "rb") as file:

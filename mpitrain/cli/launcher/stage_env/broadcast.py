@@ -51,7 +51,7 @@ def main(directory: str) -> None:
 
 def _stage(comm: Comm, prefix: str, directory: str) -> None:
     """Give each node a valid copy, and report its path. Collective; raises Failed."""
-    members: list[archive.Member] = []
+    members: list[archive.FileEntry] = []
     with _on_all_nodes(comm):
         for member in archive.scan(prefix) if comm.rank == 0 else ():
             members.append(member)
@@ -81,7 +81,7 @@ def _await_other_jobs(comm: Comm, copy: Path) -> None:
 
 
 def _transfer(
-    comm: Comm, prefix: str, members: list[archive.Member], copy: Path, is_missing: bool
+    comm: Comm, prefix: str, members: list[archive.FileEntry], copy: Path, is_missing: bool
 ) -> None:
     """Broadcast rank 0's `members`; the nodes where `copy` is missing write them."""
     done, total = 0, sum(member.version.nbytes for member in members)

@@ -47,7 +47,7 @@ def check_directory(text: str) -> str:
 
 def stage(
     directory: str,
-    make_step: Callable[[Sequence[str]], remote.Step],
+    make_step: Callable[[Sequence[str]], remote.JobStep],
     interrupted: Callable[[], bool],
 ) -> Path | None:
     """Return the copy that all nodes have below `directory`, or None after one warning."""
