@@ -72,7 +72,8 @@ class Reduction(NamedTuple):
 
 def reduction(op: Any, dtype: torch.dtype, size: int) -> Reduction:
     """Return how `size` ranks reduce tensors of `dtype` with torch's `op`."""
-    name, wide = OP_NAMES[hash(op)], WIDER.get(dtype, dtype)
+    name = OP_NAMES[hash(op)]
+    wide = WIDER.get(dtype, dtype)
     integral = not (dtype.is_floating_point or dtype.is_complex)
     if name in BITWISE:
         if not integral:
@@ -131,7 +132,8 @@ def _sparse_all_reduce(ctx: Context, x: Tensor, how: Reduction, opts: Any) -> As
     """Gather all indices and values. Always blocks, because the sizes must be known first."""
     if how.op not in ("sum", "mean") or not how.plain:
         raise UsageError(f"{opts.reduceOp} of a sparse tensor: only SUM and AVG are supported")
-    local, timeout = x.coalesce(), ctx.timeout_of(opts)
+    local = x.coalesce()
+    timeout = ctx.timeout_of(opts)
     nnz = torch.zeros(ctx.size, dtype=torch.int64)
     nnz[ctx.rank] = len(local.values())
     ctx.start(opts, "all_reduce", nnz, "sum").wait(timeout)
@@ -144,7 +146,8 @@ def _sparse_all_reduce(ctx: Context, x: Tensor, how: Reduction, opts: Any) -> As
         ctx.start(opts, "all_gather", gathered, bounds=bounds).wait(timeout)
         return gathered
 
-    indices, values = gather_rows(local.indices().t()).t(), gather_rows(local.values())
+    indices = gather_rows(local.indices().t()).t()
+    values = gather_rows(local.values())
     total = torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=False).coalesce()
     x.copy_(total / ctx.size if how.op == "mean" else total)
     return AsyncWork([], [x])
@@ -284,11 +287,14 @@ def gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> As
 
 
 def scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncWork:
-    output, root = single(outputs), root_of(ctx, opts)
+    output = single(outputs)
+    root = root_of(ctx, opts)
     _check_storage("scatter", output)
     buffer, finish = receive_buffer(output, "scatter")
     label = f"scatter {dtype_name(output)} x {output.numel()} from rank {root}"
-    flat, send, recv = None, None, _message(buffer)
+    flat = None
+    send = None
+    recv = _message(buffer)
     if ctx.rank == root:
         chunks = single(sources)
         check_list(ctx, chunks, "input")

@@ -143,7 +143,8 @@ def _loopback_port(rank: int) -> int:
 
 def _read_request(url: str) -> tuple[int | None, int | None, bool]:
     """Return the requested rank and size, or None, and whether torch's env:// has all it needs."""
-    me, variables = launch.identity(), launch.torch_variables()
+    me = launch.identity()
+    variables = launch.torch_variables()
     arguments = {name.upper(): value for name, value in parse_qsl(urlparse(url).query)}
     complete = {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= {*variables, *arguments}
     if (variables.get("RANK"), variables.get("WORLD_SIZE")) == (str(me.rank), str(me.size)):

@@ -31,7 +31,8 @@ QUANTILES = 50  # a step records when each such share of the gradient bytes was 
 def attach(ddp: DistributedDataParallel, module: torch.nn.Module) -> None:
     """Trace `ddp`, which is being constructed around `module`. Local; never raises."""
     try:
-        directory, ours = config.trace_directory(), hasattr(ddp.process_group, "rank_set")
+        directory = config.trace_directory()
+        ours = hasattr(ddp.process_group, "rank_set")
         if directory and not trace.started() and not ours:  # gloo or NCCL, without `mpitrain.init`
             trace.start(directory, dist.get_rank(), dist.get_world_size())
             _steps().flushes = True

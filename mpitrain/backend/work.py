@@ -157,7 +157,8 @@ DONE: Any = CompletedWork()
 def profiled(name: str, inputs: object, start: Callable[[], AsyncWork]) -> AsyncWork:
     """Return start(), recorded as `name` with the shapes of the tensors in `inputs`."""
     record = torch_compat.begin_record(name, torch_compat.tree_leaves(inputs))
-    work, recorded = start(), threading.Event()
+    work = start()
+    recorded = threading.Event()
     completed: torch.futures.Future[None] = torch.futures.Future()
     torch_compat.end_record(record, completed)  # carries the profiler's state to the other thread
 

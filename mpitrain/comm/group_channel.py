@@ -76,7 +76,8 @@ class Channel:
         self, flat: Tensor, op: str = "mean", what: str | None = None, bounds: Bounds = None
     ) -> Work:
         """It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
-        (own, sizes), size = self._chunks(flat, bounds), self._size
+        own, sizes = self._chunks(flat, bounds)
+        size = self._size
         if bounds and _is_unbalanced(sizes):
             work = self._for_each_chunk(dist.reduce, "group_dst", flat, bounds)
             work.finish = lambda: own.div_({"sum": 1, "mean": size}[op])
@@ -106,7 +107,8 @@ class Channel:
     def all_gather(self, flat: Tensor, what: str | None = None, bounds: Bounds = None) -> Work:
         if bounds is None and flat.numel() % self._size == 0:
             return self._all_gather_even(flat)
-        (own, sizes), size = self._chunks(flat, bounds), self._size
+        own, sizes = self._chunks(flat, bounds)
+        size = self._size
         if len(set(sizes)) == 1:
             return self._all_gather_even(flat)
         if bounds and _is_unbalanced(sizes):
@@ -143,7 +145,8 @@ class Channel:
     def all_to_all_into(
         self, out: Tensor, flat: Tensor, out_sizes: Sizes = None, sizes: Sizes = None
     ) -> Work:
-        x, sent = self._stage(out), _bytes(self._stage(flat))
+        x = self._stage(out)
+        sent = _bytes(self._stage(flat))
         group = self._group_of(x)
         work = dist.all_to_all_single(_bytes(x), sent, out_sizes, sizes, group, async_op=True)
         return Work(self, work, x, out)

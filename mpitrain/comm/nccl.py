@@ -48,7 +48,8 @@ class Nccl:
         self._store = rendezvous.store_of(comm)
         self._groups: dict[tuple[int, ...], NcclCollectives] = {}
         self._in_flight: deque[tuple[float, NcclOperation]] = deque()  # with the time of launch
-        self._closed, self._aborting = threading.Event(), threading.Lock()
+        self._closed = threading.Event()
+        self._aborting = threading.Lock()
         threading.Thread(target=self._monitor, name="mpitrain nccl", daemon=True).start()
 
     def connect(self, comm: Communicator) -> None:

@@ -25,7 +25,9 @@ class NcclCollectives:
     """Reductions take DTYPES. The other collectives send bytes, and so take any dtype."""
 
     def __init__(self, group: Any) -> None:
-        self.group, self._rank, self._size = group, group.rank(), group.size()
+        self.group = group
+        self._rank = group.rank()
+        self._size = group.size()
         self._channel = Channel(self._rank, self._size, lambda x: group, "cuda", nccl=True)
 
     def all_reduce(self, flat: Tensor, op: str) -> None:

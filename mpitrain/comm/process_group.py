@@ -53,7 +53,8 @@ class ProcessGroupComm:
 
     def __init__(self, group: Any, try_gloo: bool = True) -> None:
         self._group = weakref.ref(group)  # destroy_process_group() must be able to free it
-        self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
         self.timeout = config.environment().timeout
         # Containers on different nodes may have the same host name.
         hosts = self.all_gather_object((socket.gethostname(), launch.torchrun_node()))

@@ -32,7 +32,8 @@ def resolve(comm: Any, *, together: bool = False, if_alone: str = "") -> Any:
         return None if isinstance(comm, str) and comm == "self" else comm
     if world.is_initialized():
         return world.current()
-    me, group = launch.identity(), default_group()
+    me = launch.identity()
+    group = default_group()
     by_mpi = me.size > 1 and not launch.by_torchrun()  # below srun, torchrun's ranks are no tasks
     if group is not None and (together or by_mpi and group.size() == me.size):
         return group

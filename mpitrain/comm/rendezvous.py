@@ -128,7 +128,8 @@ class LazyStore(dist.Store):
         self._server = _find_server(comm.rank, comm.all_gather_object)
         self._mpi = comm._caller.duplicate(comm._setup, "store")
         self._store: dist.TCPStore | None = None
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._answer, name="mpitrain-store", daemon=True)
         mpi_lifecycle.thread_stoppers.append(self._close)
         if comm.rank == 0:

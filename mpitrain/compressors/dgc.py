@@ -88,7 +88,8 @@ class _MaskingTopK:
     """A top-k codec that resets the momentum of what it sends. It encodes `segments` in order."""
 
     def __init__(self, share: float, segments: Segments) -> None:
-        self._top_k, self._segments = TopK(share), iter(segments)
+        self._top_k = TopK(share)
+        self._segments = iter(segments)
         self.length, self.sum = self._top_k.length, self._top_k.sum
 
     def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:

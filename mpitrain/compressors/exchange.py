@@ -63,7 +63,8 @@ def two_step_as(
     ctx: RankContext,
 ) -> ExchangeSteps:
     """Run `two_step` as on a copy of `values` in `dtype`. The codecs must take both dtypes."""
-    bounds, answer = _cached_bounds(values.numel(), ctx.size, codec.unit), mean_compressor(codec)
+    bounds = _cached_bounds(values.numel(), ctx.size, codec.unit)
+    answer = mean_compressor(codec)
     nbytes = ctx.size * (codec.length(bounds[1]) + answer.length(bounds[1]))
     if nbytes > 2 * dtype.itemsize * values.numel() and not ctx.reproducible:
         yield from _rounded_all_reduce(

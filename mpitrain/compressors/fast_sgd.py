@@ -170,7 +170,8 @@ def pack(
     order = (values == 0).to(torch.uint8).argsort(stable=True)  # zeros go last
     values, indices = values[order], indices[order].long()
     levels, chosen = quantize(values, layout.levels)
-    present, negative = (values != 0).long(), values.signbit()
+    present = (values != 0).long()
+    negative = values.signbit()
     codes = chosen + negative * layout.levels
     fields = (indices & (1 << layout.low) - 1 | codes << layout.low) * present
     entry = torch.arange(layout.entries, device=values.device)

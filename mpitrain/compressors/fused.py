@@ -139,7 +139,8 @@ def _compare(codec: Any, kernels: Kernels, values: Tensor) -> None:
         rows.append(pair[0])
     _expect_equal("the residual", residual + 0.0, its_residual + 0.0)  # zeros may differ in sign
 
-    decoded, its_decoded = torch.ones_like(values), torch.cat(rows)
+    decoded = torch.ones_like(values)
+    its_decoded = torch.cat(rows)
     kernels.decode(messages, decoded, chunk, ((3, 9), (1000, 1030)), 0)
     its_decoded[3:9] = its_decoded[1000:1030] = 0
     _expect_equal("decode", decoded, its_decoded)

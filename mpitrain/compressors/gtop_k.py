@@ -51,7 +51,9 @@ class GTopK(Sparsifier):
     def talk(
         self, codec: GTopK, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
-        counts, rank, size = codec._counts(segments), ctx.rank, ctx.size
+        counts = codec._counts(segments)
+        rank = ctx.rank
+        size = ctx.size
         if 4 * sum(counts) * codec.phases(size) >= values.element_size() * values.numel():
             yield from dense(values, residual)
             return

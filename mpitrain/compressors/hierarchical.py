@@ -88,7 +88,8 @@ class Hierarchy:
         feedback: ErrorFeedback,
     ) -> Phases:
         """Average `values` over all ranks. `spans` is None without error feedback."""
-        bounds, count = self._bounds(compressor, values.numel(), segments), values.numel()
+        bounds = self._bounds(compressor, values.numel(), segments)
+        count = values.numel()
         lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
         for begin, end in (0, lo), (hi, count):
             if spans is not None and begin < end:

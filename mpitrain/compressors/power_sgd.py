@@ -94,7 +94,8 @@ class PowerSGD:
         q, shape = segment.notes.get("factor"), (matrix.shape[1], self.rank)
         if q is None or q.shape != shape:
             return _random_like(matrix, shape, ctx.seed(segment.begin))
-        usable, q = q.isfinite().all() & q.any(), q.to(matrix)
+        usable = q.isfinite().all() & q.any()
+        q = q.to(matrix)
         if usable.is_cpu and usable:  # reading it from a GPU would wait for the device
             return q
         return torch.where(usable, q, _random_like(matrix, shape, ctx.seed(segment.begin)))

@@ -93,7 +93,8 @@ class Blocks(RowCodec):
             residual.copy_(values).sub_((integers * scales[:, None]).view(rows, -1)[:, :count])
 
     def _decode(self, messages: Tensor, count: int) -> Tensor:
-        (scales, packed), bits = self._split(messages, count), self.grid.bits
+        scales, packed = self._split(messages, count)
+        bits = self.grid.bits
         if bits == 8:
             integers = packed.view(torch.int8)
         else:

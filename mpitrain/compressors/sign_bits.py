@@ -76,7 +76,8 @@ class Votes(SignBits):
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
         pair, second = divmod(ctx.turn, 2)
-        codec, ctx = replace(self, flip=bool(second)), ctx._replace(turn=pair)
+        codec = replace(self, flip=bool(second))
+        ctx = ctx._replace(turn=pair)
         return two_step(codec, values, None, segments, ctx)
 
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:

@@ -63,7 +63,8 @@ class Encoding(NamedTuple):
 
     def find_missing(self, stored: Any) -> Any:
         """Return the mask of the missing values in the array `stored`."""
-        values, missing = self._view(stored), numpy.zeros(stored.shape, bool)
+        values = self._view(stored)
+        missing = numpy.zeros(stored.shape, bool)
         marks = {
             name: numpy.array(value, stored.dtype).view(values.dtype)
             for name, value in self.attributes.items()

@@ -72,7 +72,8 @@ def check_virtual(
     mapped = 0
     try:
         for number, name in enumerate(names):
-            key, target = plist.get_virtual_dsetname(number), plist.get_virtual_vspace(number)
+            key = plist.get_virtual_dsetname(number)
+            target = plist.get_virtual_vspace(number)
             if target.get_select_type() == h5py.h5s.SEL_NONE:
                 continue
             is_pattern = "%b" in (name + key).replace("%%", "")

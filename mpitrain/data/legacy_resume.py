@@ -354,7 +354,9 @@ def analyze(
             steps_inside=program.steps(body, scheduler)
             and not any(op.name == "StopIteration" for op in body)
         )
-    body, top, tail = program.operations(code, offset, end), [], []
+    body = program.operations(code, offset, end)
+    top = []
+    tail = []
     for site in sites:
         after = end if site is sites[0] else site.offset + 1
         outer = [loop for loop in _for_loops(site.code) if loop[0] < site.offset < loop[1]]

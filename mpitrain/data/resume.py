@@ -104,7 +104,9 @@ class Position:
             if self.state is not None:
                 self.state.start()
                 self._rollback = self.state.snapshot() if self.consumed else None
-            self.phase, visit, self.generator = Phase.READY, self._visit, torch.get_rng_state()
+            self.phase = Phase.READY
+            visit = self._visit
+            self.generator = torch.get_rng_state()
             yield self.epoch
             if visit == self._visit:  # else a checkpoint was loaded in this epoch
                 self._check_last_save()
@@ -195,7 +197,9 @@ class Loop:
                 "load_state_dict; use torchdata's StatefulDataLoader, or mt.Sampler"
             )
         rank, size = ranks.rank_and_size(comm, if_alone="Loop cannot check the number of ranks")
-        self._data, self._size, self._position = data, size, Position(rank)
+        self._data = data
+        self._size = size
+        self._position = Position(rank)
         self._loaded: Any = None  # applied when training starts: a peek would consume it
 
     def epochs(self, count: int | None = None) -> Iterator[int]:

@@ -121,7 +121,8 @@ class BufferLayout:
 
     def _allocate(self, order: list[int], hook_calls: Iterable[int], groups: Groups | None) -> None:
         self.arena = Arena(self.params, order, self._limit, groups=groups, **self._options)
-        self._forms, self.format = forms(self.params), _describe_format(self.arena.slots)
+        self._forms = forms(self.params)
+        self.format = _describe_format(self.arena.slots)
         for slot, expected in zip(self.arena.slots, hook_calls, strict=True):
             slot.expected = expected
             self.slots[slot.index] = slot
@@ -170,7 +171,9 @@ class AliasTracker:
         It stays in place if a `Pending` mean needs it, or if every p.grad is being accumulated
         into: then aliases see the sum, as in plain PyTorch.
         """
-        counts, self._aliased, self._accumulating = self._use_counts(), False, set()
+        counts = self._use_counts()
+        self._aliased = False
+        self._accumulating = set()
         if counts == self._baseline:
             return False
         arena, own = self._arena, self._own_counts()  # shards may be newer than the baseline

@@ -149,7 +149,8 @@ def grouped_allgather(
         return synchronize(grouped_allgather_async(inputs, name, process_set))
 
     def backward(*grads: Tensor) -> list[Tensor]:
-        means, rank = grouped_allreduce(grads, process_set=process_set), process_set.rank()
+        means = grouped_allreduce(grads, process_set=process_set)
+        rank = process_set.rank()
         counts = grouped_allgather([torch.tensor([len(x)]) for x in tensors], None, process_set)
         return [mean.split(count.tolist())[rank] for mean, count in zip(means, counts, strict=True)]
 

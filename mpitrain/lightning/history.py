@@ -62,7 +62,8 @@ def append_history(root: str, saved: str) -> None:
     root, saved = (path if "://" in path else os.path.abspath(path) for path in (root, saved))
     paths = [*(path for path in read_history(root) if path != saved), saved]
     text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
-    filesystem, history = get_filesystem(root), os.path.join(root, HISTORY)
+    filesystem = get_filesystem(root)
+    history = os.path.join(root, HISTORY)
     filesystem.makedirs(root, exist_ok=True)
     temporary = os.path.join(root, fence.temporary_name(HISTORY))
     filesystem.write_text(temporary, text)

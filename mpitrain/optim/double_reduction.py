@@ -72,7 +72,9 @@ class DoubleReduction:
         gradients: Any = None,
     ) -> None:
         self.found = False
-        self._name, self._ids, self._gradients = name, set(map(id, params)), gradients
+        self._name = name
+        self._ids = set(map(id, params))
+        self._gradients = gradients
         self._rank, self._ranks = rank, set(ranks)
         self._forwards: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._handles: dict[torch.nn.Module, Any] = {}

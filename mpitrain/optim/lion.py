@@ -45,7 +45,8 @@ class SignOptimizer(Optimizer, ABC):
 
     def advance_momentum(self, param: Tensor, group: Group, grad: Tensor, out: Tensor) -> None:
         """Add `grad` to the momentum, and write the values whose signs are the update to `out`."""
-        state, (beta1, beta2) = self.state[param], self._betas(group)
+        state = self.state[param]
+        beta1, beta2 = self._betas(group)
         if "exp_avg" not in state:
             state["exp_avg"] = torch.zeros_like(param)
         momentum = state["exp_avg"]

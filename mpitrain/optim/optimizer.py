@@ -109,7 +109,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         options.update(bucket_bytes=bucket_bytes, compressor=compressor, synchronizer=synchronizer)
         options.update(shard_state=shard_state, check_every=check_every, buffers=buffers)
         self._options = check_options(unknown, optimizer, model, DistributedOptimizer, **options)
-        self.inner, self.comm, self.check_every = optimizer, comm or current(), check_every
+        self.inner = optimizer
+        self.comm = comm or current()
+        self.check_every = check_every
         super().__setstate__({})  # initializes torch's hooks, but no state or groups
         self.asynchronous = traits_of(self._options["synchronizer"]).own_pace
         self.companions = SchedulerSync(optimizer, scaler)
@@ -395,8 +397,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             change()
             replica = ModelTensors(self.inner, old.model)
             replica.check(self._options, self.comm.size)
-            for name in self._conflicts(replica, self.gradients.attached):
-                raise UsageError(f"{name!r} belongs to another DistributedOptimizer; close it")
+            if names := list(self._conflicts(replica, self.gradients.attached)):
+                raise UsageError(f"{names[0]!r} belongs to another DistributedOptimizer; close it")
         except Exception as error:
             problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
         if problem := next(filter(None, self.comm.all_gather_object(problem)), None):

@@ -112,7 +112,8 @@ def snapshot_roots(run_dir: str | Path, job_id: str) -> set[str]:
 
 def _own_files(listing: Path, launch: str) -> dict[str, int]:
     """Return the files in `listing`, if a rank of this launch wrote it on this host."""
-    entry, host = _read_own(listing), os.uname().nodename
+    entry = _read_own(listing)
+    host = os.uname().nodename
     return entry["files"] if (entry["launch"], entry["host"]) == (launch, host) else {}
 
 

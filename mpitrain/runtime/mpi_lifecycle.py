@@ -45,7 +45,8 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
         return f"MPI_Init has not returned after {waited:g} s; {cause}"
 
     warn_after = min(environment.warn_after, seconds)
-    required, provided = getattr(MPI, f"THREAD_{level.upper()}"), ctypes.c_int()
+    required = getattr(MPI, f"THREAD_{level.upper()}")
+    provided = ctypes.c_int()
     with after(warn_after, lambda: warn(rank, explain(warn_after))):
         with after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
             _call(MPI, "MPI_Init_thread", None, None, required, ctypes.byref(provided))
@@ -83,7 +84,8 @@ def finalize(MPI: ModuleType, failed: bool, on_timeout: Callable[[float, int], N
     A rank may work on for hours after `mpitrain.shutdown()`, and must not be ended for that.
     `on_timeout` runs in another thread, with the seconds and a rank that has `failed`, or -1.
     """
-    failed_rank, seconds = _await_all(MPI, failed), config.environment().finalize_timeout
+    failed_rank = _await_all(MPI, failed)
+    seconds = config.environment().finalize_timeout
     if failed_rank is None:
         MPI.Finalize()
         return
@@ -97,7 +99,8 @@ def _await_all(MPI: ModuleType, failed: bool) -> int | None:
         return None
     _failed.append(MPI.COMM_WORLD.rank if failed else -1)
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, _failed, MPI.MAX)
-    seconds, start = config.environment().timeout, run_clock.now()
+    seconds = config.environment().timeout
+    start = run_clock.now()
     while not request.Test():
         if run_clock.now() - start > seconds:  # a rank initialized by mpi4py never calls this
             late = f"another rank still runs {seconds:g} s after this one has finished"
@@ -128,7 +131,8 @@ def abort_on_uncaught_exception() -> None:
 
 def drain_output() -> None:
     """Wait until mpiexec has read this process's output: at an abort it drops what is unread."""
-    deadline, zero = run_clock.now() + DRAIN_SECONDS, bytes(4)
+    deadline = run_clock.now() + DRAIN_SECONDS
+    zero = bytes(4)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # no open file
             stream.flush()

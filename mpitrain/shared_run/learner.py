@@ -72,10 +72,10 @@ class Learner:
     def tensors(self) -> dict[str, Tensor]:
         """Return the parameters and persistent buffers, which a module may have replaced."""
         named = self._named()
-        for name, _ in sorted(self.layout.items() ^ _layout(named).items()):
+        if changed := [name for name, _ in self.layout.items() ^ _layout(named).items()]:
             raise UsageError(
-                f"{name!r} is new or has changed, but a SharedRun needs fixed names, shapes and "
-                "dtypes: register such a buffer with persistent=False"
+                f"{min(changed)!r} is new or has changed, but a SharedRun needs fixed names, "
+                "shapes and dtypes: register such a buffer with persistent=False"
             )
         return named
 
@@ -114,7 +114,8 @@ class Learner:
 
     def load(self, path: str) -> dict[str, Any]:
         """Load a checkpoint on this rank, without its random state; return `save`'s `state`."""
-        index, extra = open_index(path), dict[str, Any]()
+        index = open_index(path)
+        extra = dict[str, Any]()
         verify_blocks(index)
         self.loaded = True
         with rng.preserved(), self._keeping_rates():

@@ -61,7 +61,9 @@ class Member:
         self.others = 0  # the samples of the other members in the last round
         self.seconds = dict.fromkeys(("delta", "merge", "state"), 0.0)  # the last of each
         self._store, self._model, self._clock = store, model, clock
-        self._total, self._save_every, self._since = total, save_every, clock.time()
+        self._total = total
+        self._save_every = save_every
+        self._since = clock.time()
         self._is_member = False
         self._is_current = False  # the model has the weights after `self.round` rounds
         self._damaged: set[int] = set()  # states
@@ -186,7 +188,8 @@ class Member:
 
     @contextmanager
     def _write(self, kind: str, durable: bool) -> Iterator[BinaryIO]:
-        name, buffer = WorkFile(self.round, kind, self.job).name, io.BytesIO()
+        name = WorkFile(self.round, kind, self.job).name
+        buffer = io.BytesIO()
         yield buffer
         self._written[name] = buffer.getvalue()
         with self._store.publish(name, self.round, durable) as file:

@@ -194,7 +194,8 @@ class SharedRounds(JobRounds):
             self._joined = False
             self._note_saved()
         elif self._trained and not self._run.finished:
-            start, work = time.perf_counter(), self._take_work()
+            start = time.perf_counter()
+            work = self._take_work()
             with trace.span("wait"):
                 self._act(lambda member: member.end_round(work))
             self._note_saved()

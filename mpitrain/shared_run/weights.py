@@ -169,7 +169,8 @@ class Weights:
                 self._momentum[chunk.name] = delta.new_zeros(len(self._anchors[chunk.name]))
             velocity = self._momentum[chunk.name][chunk.span]
             # In float64 the product of two float32 is exact, with or without fused multiply-add.
-            factor, wide = delta.new_tensor(outer.momentum).item(), delta.double()
+            factor = delta.new_tensor(outer.momentum).item()
+            wide = delta.double()
             velocity.copy_(torch.add(wide, velocity, alpha=factor))
             delta.copy_(wide.add_(velocity, alpha=factor) if outer.nesterov else velocity)
         return delta if outer.lr == 1 else delta.mul_(outer.lr)

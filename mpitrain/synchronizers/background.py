@@ -187,7 +187,8 @@ class AsyncMethod(LocalMethod):
 
     def _report(self, phase: int) -> Report:
         """Return this rank's report. Runs in the thread, under the lock."""
-        control, (pending, urgent, awaited) = self._tools.comm.control, self._readiness()
+        control = self._tools.comm.control
+        pending, urgent, awaited = self._readiness()
         training = phase == TRAINING
         missing = training and not pending
         end_round = self._calls - self._round_start >= ROUND_STEPS or control.stop or control.save

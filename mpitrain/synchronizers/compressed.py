@@ -79,7 +79,8 @@ class CompressedTransport:
         self.side_stream = False  # whether NCCL runs each exchange of GPU tensors as a whole
         self._dense, self._pipeline, self._context = dense, pipeline, context
         self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
-        self._feedback, self._chunks = ErrorFeedback(), ChunkGather(context)
+        self._feedback = ErrorFeedback()
+        self._chunks = ChunkGather(context)
         self._hierarchy = hierarchy
 
     def begin(self, arena: Arena, adds: bool) -> None:
@@ -167,7 +168,8 @@ class CompressedTransport:
         return self._context._replace(turn=step, place=offset, scale=self._scale())
 
     def _probe(self, compressor: Compressor, part: Part) -> Steps:
-        count, context = part.span.numel(), self._context._replace(turn=PROBE_STEP)
+        count = part.span.numel()
+        context = self._context._replace(turn=PROBE_STEP)
         rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
         state = BucketState(None, [Segment(0, count, rows)], context)
         return self._exchange(compressor, part.span, state, self._hierarchy)
@@ -257,7 +259,9 @@ class ChunkGather:
         self.errors = {part: error for part, error in self.errors.items() if part in self.previous}
 
     def gather(self, compressor: Compressor, part: Part, context: RankContext) -> ExchangeSteps:
-        span, previous, own = part.span, self.previous.pop(part, None), self._own(part)
+        span = part.span
+        previous = self.previous.pop(part, None)
+        own = self._own(part)
         dtype = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
         if previous is None:  # gradients
             values = span.to(dtype)
@@ -297,7 +301,8 @@ def tensor_bounds(part: Part) -> list[tuple[int, int]]:
 
 
 def _slots(part: Part) -> Iterator[tuple[Slot, int, int]]:
-    count, first = part.span.numel(), part.span.storage_offset()
+    count = part.span.numel()
+    first = part.span.storage_offset()
     for slot in part.bucket.slots:
         lo = slot.view.storage_offset() - first
         hi = min(lo + slot.view.numel(), count)

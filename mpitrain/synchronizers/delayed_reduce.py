@@ -40,7 +40,9 @@ class ReduceBuffer:
     _work: Work  # the all-reduce of `counts`
 
     def __init__(self, replica: Replica, flats: Flats, param_count: int) -> None:
-        self.replica, self.flats, self.views = replica, flats, replica.views_of(flats)
+        self.replica = replica
+        self.flats = flats
+        self.views = replica.views_of(flats)
         self.parts = [Part(p.index, p.bucket, self._span(p), p.what) for p in replica.arena.parts]
         # Summed over the ranks: whether a rank trained, then whether it had each gradient.
         self.counts = torch.zeros(param_count + 1, device="cpu")
@@ -152,7 +154,9 @@ class PipelinedMethod(LocalMethod):
     """The base of Stale, SSP and LASG: each step launches an exchange, with `depth` in flight."""
 
     def __init__(self, tools: Tools, depth: int) -> None:
-        self._tools, self._depth, self._queue = tools, depth, ReduceQueue(tools)
+        self._tools = tools
+        self._depth = depth
+        self._queue = ReduceQueue(tools)
         self._steps = 0
         self._trained = False  # in this step; not so after an overflow or without a batch
 

@@ -169,6 +169,7 @@ class Gossip:
             links = partial(schedule.links, rank)
             method = GossipMixing(tools, [], links, 0, *options, schedule.links(rank))
         else:
-            edges, period = self.edges(size, 0), self.period(size)
+            edges = self.edges(size, 0)
+            period = self.period(size)
             method = GossipMixing(tools, edges, self.links(size, rank), period, *options)
         return LocalRounds(tools, method, self.start)

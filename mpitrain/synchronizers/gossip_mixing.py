@@ -202,7 +202,9 @@ class GossipMixing(LocalMethod):
         for i, (to, source, weight, sent_weight) in enumerate(self._links(self._exchanges)):
             for part in parts:
                 if (compressor := useful_compressor(part)) is None:
-                    pair, out_weight, estimates = self._dense_pair(i, part), weight, None
+                    pair = self._dense_pair(i, part)
+                    out_weight = weight
+                    estimates = None
                 else:
                     own = self._estimates["to", to, part.index]
                     estimates = own, self._estimates["from", source, part.index]

@@ -63,7 +63,9 @@ class OuterMomentum:
         """Make all tensors whole, in new memory. Collective."""
         self.complete()
         if self._shards and self._pieces:
-            self._tensors, self._pieces, self._partial = self._assemble(), {}, True
+            self._tensors = self._assemble()
+            self._pieces = {}
+            self._partial = True
             self.complete()
 
     @torch.no_grad()

@@ -40,7 +40,9 @@ class ParameterServers:
 
     def all_reduce(self, part: Part) -> None:
         """Average `part.span`. Collective and blocking."""
-        span, what, bounds = part.span, part.what, self._bounds(part.span.numel())
+        span = part.span
+        what = part.what
+        bounds = self._bounds(part.span.numel())
         self._channel.reduce_scatter(span, op="mean", what=what, bounds=bounds).wait()
         self._channel.all_gather(span, what=what, bounds=bounds).wait()
         self._meter.send(span.nbytes, 2)

@@ -101,7 +101,8 @@ class BoundedStaleness(PipelinedMethod):
     def _apply_means(self, max_in_flight: int) -> None:
         queue, size = self._queue, self._tools.comm.size
         while len(queue) > max_in_flight or queue.ready():
-            buffer, own = queue.receive(), self._own_updates.popleft()
+            buffer = queue.receive()
+            own = self._own_updates.popleft()
             for kind, anchor in queue.replica.anchors.items():
                 anchor.add_(buffer.flats[kind], alpha=buffer.correction(size))
                 anchor.sub_(own[kind], alpha=1 / size)

@@ -153,7 +153,9 @@ def imbalances(edges: Iterable[Edge], size: int) -> list[float]:
 def mixer(edges: Iterable[Edge]) -> Callable[[torch.Tensor], torch.Tensor]:
     """Return a function that multiplies a vector by the `mixing_matrix`, without forming it."""
     table = torch.tensor(list(edges), dtype=torch.float64, device="cpu").view(-1, 3)
-    senders, receivers, weights = table[:, 0].long(), table[:, 1].long(), table[:, 2]
+    senders = table[:, 0].long()
+    receivers = table[:, 1].long()
+    weights = table[:, 2]
 
     def mix(values: torch.Tensor) -> torch.Tensor:
         sent = values[senders] * weights

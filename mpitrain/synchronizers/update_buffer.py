@@ -96,7 +96,8 @@ def buffer_parts(replica: Replica) -> list[BufferPart]:
         (slot.param.device, slot.param.data_ptr(), slot.param.nbytes): slot.index
         for slot in replica.arena.slots
     }
-    distinct, anchors = set(by_memory.values()), replica.anchors_by_index()
+    distinct = set(by_memory.values())
+    anchors = replica.anchors_by_index()
     return [
         BufferPart(part, slots, anchors, replica.all_params)
         for part in replica.arena.parts

@@ -226,7 +226,9 @@ class Callback(TrainerCallback):
     def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
         """Get ready for what follows a step or an epoch."""
         self._overrides.close()
-        self._save_began, self._log_due, self._unsaved = time.monotonic(), control.should_log, None
+        self._save_began = time.monotonic()
+        self._log_due = control.should_log
+        self._unsaved = None
         self.stopped_by_loop, self._exits_on_save = control.should_training_stop, exits
         if exits:
             control.should_save = True

@@ -225,7 +225,9 @@ def _stateful_callbacks(trainer: Trainer) -> list[Any]:
 
 def restore_state(trainer: Trainer, start: Start) -> None:
     """Restore what Trainer's resume leaves out, and put the record into its state."""
-    state, args, callbacks = trainer.state, trainer.args, _stateful_callbacks(trainer)
+    state = trainer.state
+    args = trainer.args
+    callbacks = _stateful_callbacks(trainer)
     if start.saved:
         state.compute_steps(args, state.max_steps)  # or the checkpoint's intervals would apply
         best = start.saved.folder.parent / start.saved.best

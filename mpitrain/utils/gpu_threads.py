@@ -55,7 +55,9 @@ def bind() -> None:
 
 def inherit(target: Callable[[], None]) -> Callable[[], None]:
     """Return `target` for a new thread, to run on the calling thread's GPU and stream."""
-    device, stream, torch = _selected, None, sys.modules.get("torch")
+    device = _selected
+    stream = None
+    torch = sys.modules.get("torch")
     if torch and (kind := gpu_type(initialized=True)):
         current = torch.get_device_module(kind).current_stream()
         # GPU 0's default stream is also current in a thread that has chosen nothing.

@@ -58,7 +58,8 @@ def active_ports(devices: Path | None = None) -> dict[str, Path]:
 
 def measure(send: Callable[[], object], nbytes: int) -> NodeTraffic:
     """Read the counters around send(), which must deliver `nbytes` to another node."""
-    rdma_before, tcp_before = _rdma_bytes(), _tcp_segments()
+    rdma_before = _rdma_bytes()
+    tcp_before = _tcp_segments()
     send()
     time.sleep(COUNTER_DELAY)
     rdma_after = _rdma_bytes()
@@ -75,7 +76,8 @@ def raise_memlock() -> None:
 
 def low_memlock() -> str:
     """Describe a hard limit on locked memory that is too low for RDMA here; else return ""."""
-    limit, ports = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1], active_ports()
+    limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+    ports = active_ports()
     if not ports or limit == resource.RLIM_INFINITY or limit >= MIN_MEMLOCK:
         return ""
     capabilities = _read("/proc/self/status").partition("CapEff:")[2].split()

@@ -48,7 +48,8 @@ def read(path: str | Path, max_bytes: int = MAX_BYTES) -> str:
 
 
 def _read_bytes(path: str, max_bytes: int) -> bytes:
-    data, ready = bytearray(), select.poll()
+    data = bytearray()
+    ready = select.poll()
     with open(path, "rb", 0, opener=lambda *args: os.open(path, args[1] | os.O_NONBLOCK)) as file:
         ready.register(file, select.POLLIN)
         while ready.poll(1000 * PIPE_SECONDS):  # first: a FIFO reads as empty until it has a writer

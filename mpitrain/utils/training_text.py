@@ -57,7 +57,8 @@ def _extract(text: str | None, name: str, strict: bool) -> tuple[bytes | None, s
         raise NoText("Git LFS pointer, whose content `git lfs pull` fetches")
     has_records = name.endswith((".jsonl", ".ndjson")) or _is_json_lines(text)
     if bad := _BAD_BYTE.search(text):
-        count, line = _BAD_BYTE.subn("", text)[1], text.count("\n", 0, bad.start()) + 1
+        count = _BAD_BYTE.subn("", text)[1]
+        line = text.count("\n", 0, bad.start()) + 1
         near = textfile.plain(text[max(bad.start() - 20, 0) : bad.end() + 20])
         note = f"not UTF-8 in line {line}, near {near!r} ({count} bad byte{'s' * (count > 1)})"
         is_utf8 = _is_mostly_utf8(text)

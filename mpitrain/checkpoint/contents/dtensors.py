@@ -136,8 +136,11 @@ def view_of(flat: Tensor, part: Box, outer: Box, offset: int) -> Tensor:
 
 def fill(tensor: Any, name: str, read: Callable[[memoryview, int], None]) -> None:
     """Overwrite this rank's shard. read(buffer, start) gives bytes of the whole tensor. Local."""
-    box, local, shape = shard_box(tensor, name), local_tensor(tensor), shape_of(tensor)
-    bounds, itemsize = box.bounds(shape), local.element_size()
+    box = shard_box(tensor, name)
+    local = local_tensor(tensor)
+    shape = shape_of(tensor)
+    bounds = box.bounds(shape)
+    itemsize = local.element_size()
     if not bounds:
         return
     if len(bounds) == box.numel and local.is_cpu and local.is_contiguous():

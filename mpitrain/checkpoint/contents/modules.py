@@ -52,7 +52,8 @@ def check_names(saved: Mapping[str, Any], current: Mapping[str, Any], module: Mo
 def check_model(reader: Reader, document: Any, model: Module, buffers: Any = ()) -> None:
     """Raise Mismatch unless `model` fits. buffers: This rank's, where they are not rank 0's."""
     saved = {name: decode(item, reader.outline) for name, item in document.items()} | dict(buffers)
-    current, parameters = names.model_state(model), names.parameter_names(model)
+    current = names.model_state(model)
+    parameters = names.parameter_names(model)
     check_names(saved, current, names.unwrapped(model))
     seen: dict[Any, Any] = {}
     for name, value in current.items():
@@ -75,12 +76,16 @@ def load_model(
     reader: Reader, model: Module, buffers: Mapping[str, Any], threads: int, warns: bool = True
 ) -> None:
     """Load the model in place. Raises Mismatch, or whatever its own load logic does."""
-    document, inner = reader.document("model"), names.unwrapped(model)
-    custom, owners = _custom_prefixes(inner), reader.tree("owners") or {}
+    document = reader.document("model")
+    inner = names.unwrapped(model)
+    custom = _custom_prefixes(inner)
+    owners = reader.tree("owners") or {}
     for name, value in names.model_state(model).items():
         if is_lazy(value) and name in document:
             value.materialize(decode(document[name], reader.outline).shape)
-    current, state, direct = names.model_state(model), copy.deepcopy(dict(buffers)), {}
+    current = names.model_state(model)
+    state = copy.deepcopy(dict(buffers))
+    direct = {}
     live = _live(current, inner)
     for name in (name for name in document if name not in buffers):
         value, saved = current.get(name), document[name]
@@ -194,7 +199,8 @@ def renamed(saved: Mapping[str, Any], module: Module, versions: Any) -> Any:
     current = module.state_dict()
     metadata = torch_compat.module_metadata(current) or {}
     prefixes = {_prefix(name): f"{name}.".lstrip(".") for name in metadata}
-    known, state = {names.clean(name): name for name in current}, OrderedDict()
+    known = {names.clean(name): name for name in current}
+    state = OrderedDict()
     for name, value in saved.items():
         name = owner = names.clean(name)
         while owner and owner not in prefixes:

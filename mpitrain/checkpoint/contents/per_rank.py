@@ -134,7 +134,8 @@ class Row:
             digest.update(buffer)
         text = json.dumps(header).encode()
         self._buffers.insert(0, len(text).to_bytes(LENGTH_BYTES, "little") + text)
-        self.digest, self.nbytes = digest.digest(), sum(map(len, self._buffers))
+        self.digest = digest.digest()
+        self.nbytes = sum(map(len, self._buffers))
 
     def padded(self, nbytes: int) -> bytes:
         return b"".join(self._buffers).ljust(nbytes, b"\0")

@@ -109,7 +109,8 @@ class SnapshotDirectory:
 
     def _sweep(self) -> None:
         """Remove this node's directories of the user's dead jobs; take over this run's unsaved."""
-        prefix, host = re.escape(cleanup.snapshot_prefix()), re.escape(os.uname().nodename)
+        prefix = re.escape(cleanup.snapshot_prefix())
+        host = re.escape(os.uname().nodename)
         pattern = re.compile(rf"{prefix}\w+-[0-9a-f]+-{host}(\+\d+)?")
         with contextlib.suppress(OSError):
             for name in filter(pattern.fullmatch, os.listdir(self._root)):

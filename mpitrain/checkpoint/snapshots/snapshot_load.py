@@ -78,7 +78,8 @@ class Snapshot:
 
     def __init__(self, comm: Any, channel: Any, directory: SnapshotDirectory, name: Name) -> None:
         self._comm, self._channel, self._directory, self._name = comm, channel, directory, name
-        self._nodes, self.file_name = ranks_by_node(comm), file_name(name.step)
+        self._nodes = ranks_by_node(comm)
+        self.file_name = file_name(name.step)
         self._copy: NodeFile | None = None
         self._files = directory.names()  # listed before the fence, so none is a later attempt's
         problem = None if str(name) in self._files else "missing"
@@ -123,7 +124,8 @@ class Snapshot:
             if len(numbers := numpy.unique(numpy.concatenate([missing[rank] for rank in ranks])))
         }
         if wanted:
-            holders, final = self._holders(wanted), directory.file(self._name)
+            holders = self._holders(wanted)
+            final = directory.file(self._name)
             path = final if self._copy else directory.file(f".tmp-{token}")
             try:
                 offsets = on_all(comm, lambda: self._prepare(path, wanted), SaveFailed)[comm.rank]
@@ -203,8 +205,8 @@ class Snapshot:
         if comm.size > 1:
             comm.all_reduce(torch.from_numpy(holders), "max")
         for numbers in wanted.values():
-            for entry, _, _ in self._blocks.spans(numbers[holders[numbers] < 0][:1]):
-                lost = f"a part of {self._blocks.entries[entry].path} is on no node"
+            if missing := self._blocks.spans(numbers[holders[numbers] < 0][:1]):
+                lost = f"a part of {self._blocks.entries[missing[0].entry].path} is on no node"
                 raise Damaged("; ".join([lost, *(f"it is {note}" for note in self.notes)]))
         return holders
 
@@ -223,7 +225,9 @@ class Snapshot:
 
     def _send(self, wanted: dict[int, Any], holders: Any, target: BlockFile, own: Any = ()) -> None:
         """Write into each rank's `target` the blocks that it wants of others, and its `own`."""
-        comm, blocks, nothing = self._comm, self._blocks, numpy.empty(0, int)
+        comm = self._comm
+        blocks = self._blocks
+        nothing = numpy.empty(0, int)
 
         def between(sender: int, receiver: int) -> list[Span]:
             numbers = wanted.get(receiver, nothing)

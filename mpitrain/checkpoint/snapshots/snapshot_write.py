@@ -71,7 +71,9 @@ class SnapshotWriter:
     """Writes the snapshots of one Checkpoints object."""
 
     def __init__(self, comm: Any, directory: SnapshotDirectory) -> None:
-        self._comm, self._directory, self._nodes = comm, directory, ranks_by_node(comm)
+        self._comm = comm
+        self._directory = directory
+        self._nodes = ranks_by_node(comm)
         self.node = next(node for node, ranks in enumerate(self._nodes) if comm.rank in ranks)
         self._plan: Plan | None = None
         self._lengths: dict[str, int] = {}  # of padded datasets

@@ -70,10 +70,14 @@ class Snapshots:
         foreign: Callable[[], set[str]],
     ) -> None:
         self._comm, self._shared, self._pruner, self._foreign = comm, shared, pruner, foreign
-        self._finish, self._wait, self._pid = finish, wait, os.getpid()
+        self._finish = finish
+        self._wait = wait
+        self._pid = os.getpid()
         self._directory = _claim(comm, shared, local)
         self._writer = SnapshotWriter(comm, self._directory)
-        self._token, self._serial, self._is_recorded = self._new_token(), 0, False
+        self._token = self._new_token()
+        self._serial = 0
+        self._is_recorded = False
         self._loaded: Name | None = None
         self._newest: Name | None = None  # that is complete, and was written or loaded here
         self._saved = -1  # the newest step that this object has saved
@@ -133,7 +137,9 @@ class Snapshots:
 
     def set_back(self, step: int) -> None:
         """Disown all snapshots but a new one of `step`, to which the run went back. Collective."""
-        self._token, self._saved, self._is_recorded = self._new_token(), -1, False
+        self._token = self._new_token()
+        self._saved = -1
+        self._is_recorded = False
         self._loaded = self._newest = self._newest if self.newest_step == step else None
         if self._comm.rank == 0 and not fence.is_superseded():
             with contextlib.suppress(OSError):  # the next snapshot or save records it

@@ -59,7 +59,8 @@ class Claims:
         fence.check(f"save {name}")
         self._lock()
         self._directory.record("saving", name, **self.me)
-        owner, final = self._others().get(name), self._directory.file(name)
+        owner = self._others().get(name)
+        final = self._directory.file(name)
         if owner is None:
             return
         text = f"{final} is claimed by another job, {owner['by']}; give each job its own directory"

@@ -33,7 +33,8 @@ class ShardedTensor:
     """This rank's shard of a DTensor, and the ranks that hold each shard."""
 
     def __init__(self, tensor: Tensor, path: str, boxes: tuple[Box, ...], rank: int) -> None:
-        self.local, self.shape = dtensors.local_tensor(tensor), dtensors.shape_of(tensor)
+        self.local = dtensors.local_tensor(tensor)
+        self.shape = dtensors.shape_of(tensor)
         self.box, self.rank = boxes[rank], rank
         self.bounds = self.box.bounds(self.shape)
         self.holders: dict[Box, list[int]] = {}
@@ -65,7 +66,8 @@ class ShardedTensor:
 
     def incoming(self, span: Span) -> tuple[Tensor, Messages]:
         """Return the elements of this rank's Span, and (sender, view) of those still missing."""
-        (lo, hi), own = self.elements(span), self.bounds
+        lo, hi = self.elements(span)
+        own = self.bounds
         contiguous = len(own) == self.box.numel and self.local.is_contiguous()
         if contiguous and lo in own and hi - 1 in own:
             return self.local.as_strided((len(own),), (1,))[lo - own.start : hi - own.start], []
@@ -114,7 +116,8 @@ class Gather:
         if not self._tensors:
             yield plain
             return
-        spans, rounds = self._task.spans(), self._rounds()
+        spans = self._task.spans()
+        rounds = self._rounds()
 
         def source_of(which: int) -> Source:
             number, lo, hi = spans[which]

@@ -147,7 +147,8 @@ def _steps(rank: read.Rank) -> list[TracedStep]:
         whole = [(step.begin, step.end)]
         forward = length(minus(common(whole, forwards), waits))
         intervals = minus(common(whole, backwards), waits)
-        backward, end = length(intervals), intervals[-1][1] if intervals else step.begin
+        backward = length(intervals)
+        end = intervals[-1][1] if intervals else step.begin
         sent = [span for span in buckets if step.begin <= span.begin < step.end]
         nbytes = {span.name: size for span in sent if (size := _nbytes(span))}
         full = {span.name: span.begin for span in sent}

@@ -72,7 +72,8 @@ def measure(values: Tensor, compressors: dict[str, Compressor]) -> dict[str, dic
 
 
 def _calls(compressor: Compressor, values: Tensor, out: Tensor) -> dict[str, Callable[[], Any]]:
-    count, residual = values.numel(), torch.empty_like(values) if compressor.feedback else None
+    count = values.numel()
+    residual = torch.empty_like(values) if compressor.feedback else None
 
     def exchange() -> float:
         out.copy_(values)  # an exchange works in place

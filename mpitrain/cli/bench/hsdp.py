@@ -45,7 +45,8 @@ def check(argv: list[str]) -> argparse.Namespace:
 
 def main(argv: list[str]) -> int:
     """Measure all contenders; rank 0 reports. All ranks must call it."""
-    args, comm = check(argv), mpitrain.init()
+    args = check(argv)
+    comm = mpitrain.init()
     if comm.size % args.shards or comm.size == args.shards:
         raise UsageError(f"--shards {args.shards} on {comm.size} ranks: give -n {2 * args.shards}")
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
@@ -96,7 +97,8 @@ def _spread(ratios: Any) -> str:
 
 
 def _mesh(comm: Any, shards: int, backend: str) -> Any:
-    dist, ranks = peers.gloo_group(comm), torch.arange(comm.size).view(-1, shards)
+    dist = peers.gloo_group(comm)
+    ranks = torch.arange(comm.size).view(-1, shards)
     peers.own_group(comm)  # registers the backend
     rows = ranks.T.tolist(), ranks.tolist()
     groups = [dist.new_subgroups_by_enumeration(each, backend=backend)[0] for each in rows]

@@ -79,7 +79,8 @@ def _options(method: str) -> dict[str, Any]:
 
 def main(argv: list[str]) -> int:
     """Measure each method in turn; rank 0 reports. All ranks must call it."""
-    args, comm = check(argv), mpitrain.init()
+    args = check(argv)
+    comm = mpitrain.init()
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
     prepare_process()
     if DDP in args.methods:

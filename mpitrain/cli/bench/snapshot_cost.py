@@ -24,7 +24,9 @@ def main(folder: Path, pairs: int, block: int) -> None:
     """Write the slowest rank's seconds to `folder`/seconds.json. All ranks must call it."""
     sys.path.insert(0, str(resources.example_folder()))
     example = importlib.import_module("train_text")
-    args, text, comm = example.options([]), example.language_reference(), mt.init()
+    args = example.options([])
+    text = example.language_reference()
+    comm = mt.init()
     train, _ = example.split(text, args.context, args.batch * comm.size)
     model, optimizer, scheduler = example.learner(args, comm.device)
     sampler = mt.Sampler(len(train), args.batch, seed=args.seed)

@@ -18,7 +18,9 @@ def is_shared_run(path: str) -> bool:
 
 def read(path: str) -> tuple[list[str], list[RoundResult]]:
     """Return the lines of a summary, and the sound verdicts. Raises UsageError."""
-    store, verdicts, damaged = Store(path), [], []
+    store = Store(path)
+    verdicts = []
+    damaged = []
     try:
         listing = store.look()
         for number in sorted(map(int, filter(str.isdecimal, store.names("verdicts")))):
@@ -27,7 +29,8 @@ def read(path: str) -> tuple[list[str], list[RoundResult]]:
                     verdicts.append(verdict)
             except Damaged as error:
                 damaged.append(f"{error}; its samples show as lost")
-        settings, claimed = store.read(SETTINGS), blocks.claimed(store)
+        settings = store.read(SETTINGS)
+        claimed = blocks.claimed(store)
     except (OSError, Damaged) as error:
         raise UsageError(f"cannot read the shared run: {error}") from None
     state = f"stopped; {TO_CONTINUE}" if listing.stopped else "unfinished"

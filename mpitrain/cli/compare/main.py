@@ -167,7 +167,9 @@ def run_spec(args: Namespace, size: int, method: str, steps: int, seed: int) -> 
 
 
 def train(spec: RunSpec) -> Run:
-    ranks, method, slow = spec["ranks"], parse_method(spec["method"]), spec.get("slow", 1.0)
+    ranks = spec["ranks"]
+    method = parse_method(spec["method"])
+    slow = spec.get("slow", 1.0)
     task = make_task(spec.get("task", "text"), spec["batch"], ranks, spec["width"], spec["context"])
     steps, seed, rate = spec["steps"], spec["seed"], spec["rate"]
     return train_ranks(task, method.options, ranks, steps, seed, rate, slow, method.make_optimizer)

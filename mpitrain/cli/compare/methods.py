@@ -33,7 +33,9 @@ def split_optimizer(method: str) -> tuple[str, str]:
     >>> split_optimizer("local_sgd+sgd(momentum=0.9)+int8"), split_optimizer("int8")
     (('sgd(momentum=0.9)', 'local_sgd+int8'), ('adamw', 'int8'))
     """
-    names, given, rest = method_spec.part_names(method), [], []
+    names = method_spec.part_names(method)
+    given = []
+    rest = []
     for name, part in zip(names, method.split("+"), strict=True):
         if name in optimizers.TABLE:
             given.append(part)
@@ -54,7 +56,8 @@ def with_optimizer(method: str, optimizer: str | None) -> str:
             f"--optimizer={optimizer!r}: give one of {', '.join(optimizers.TABLE)}, with options "
             "as in sgd(momentum=0.9)"
         )
-    names, (given,) = method_spec.part_names(method), method_spec.part_names(optimizer)
+    names = method_spec.part_names(method)
+    (given,) = method_spec.part_names(optimizer)
     has_own = set(names) & set(optimizers.TABLE) or optimizers.needed_by(names) not in (None, given)
     return method if has_own else f"{method}+{optimizer}"
 

@@ -89,7 +89,8 @@ class TrainingPool:
     def submit(self, specs: Sequence[RunSpec]) -> None:
         missing = [spec for spec in specs if self._cache.get(spec) is None]
         missing = [spec for spec in missing if cache_key(spec) not in self._futures]
-        work, cores = sum(map(work_of, missing)), min(launch.cores(), len(missing))
+        work = sum(map(work_of, missing))
+        cores = min(launch.cores(), len(missing))
         self._total += work
         if self._workers is None:
             if cores < 2 or work < MIN_WORK:

@@ -33,7 +33,9 @@ class Task(Protocol):
 class Text:
     """Next-byte prediction on Python's language reference, as in `jobs/train_text.py`."""
 
-    unit, scale, rate = "bits per byte", 1 / log(2), 4e-3
+    unit = "bits per byte"
+    scale = 1 / log(2)
+    rate = 4e-3
     about = "a small GPT on Python's language reference"
 
     def __init__(self, batch: int, ranks: int, width: int = 64, context: int = 64) -> None:

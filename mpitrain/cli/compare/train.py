@@ -41,7 +41,9 @@ class SharedUpdate:
 
     def __init__(self, model: nn.Module, make_optimizer: MakeOptimizer) -> None:
         self.params = list(copy.deepcopy(model).parameters())
-        self._optimizer, self._lock, self._steps = make_optimizer(self.params), threading.Lock(), 0
+        self._optimizer = make_optimizer(self.params)
+        self._lock = threading.Lock()
+        self._steps = 0
 
     def step(self, number: int, params: Sequence[Tensor], rate: float) -> None:
         """Take step `number` with the gradients of `params`, unless another rank already has."""

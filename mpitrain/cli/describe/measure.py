@@ -53,7 +53,9 @@ class Profiler:
         self.nbytes: dict[int, int] = {}
         self.ddp = False
         self._parameters: list[Tensor] = []  # kept alive, so that their ids stay unique
-        self._wanted, self._current, self._depth = steps + WARMUP, StepTimes(), 0
+        self._wanted = steps + WARMUP
+        self._current = StepTimes()
+        self._depth = 0
 
     def __enter__(self) -> Profiler:
         from torch.nn.modules import module

@@ -23,7 +23,8 @@ def check_collectives(comm: Any) -> str:
     # Sums of small integers are exact in float32, in any order.
     base = torch.arange(1001 * comm.size).float() % 251
     rank, size = comm.rank, comm.size
-    local, total = (base + rank % 7).to(comm.device), base * size + sum(r % 7 for r in range(size))
+    local = (base + rank % 7).to(comm.device)
+    total = base * size + sum(r % 7 for r in range(size))
     gathered = torch.stack([base[:1001] + r % 7 for r in range(size)])
     pairs = {
         "all_reduce": (comm.all_reduce(local.clone()), total),

@@ -60,7 +60,8 @@ def gather(ranks: list[Facts], seconds: int) -> list[TrialResult]:
         os.sched_setaffinity(0, {core for rank in local for core in rank.mask})
         results = run_trials(ranks, launch.rank_environment({}, env), seconds)
     limit = (MAX_PLACEMENTS + len(TRANSPORTS)) * (seconds + 2 * job.GONE_SECONDS)
-    barrier, deadline = world.Ibarrier(), run_clock.now() + limit
+    barrier = world.Ibarrier()
+    deadline = run_clock.now() + limit
     while not barrier.Test():  # a blocking call would spin on the cores that the trials use
         if run_clock.now() > deadline:
             cause = f"a rank is missing after {limit:g} s of GPU trials; try --transport-timeout 0"

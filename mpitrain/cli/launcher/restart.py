@@ -228,7 +228,8 @@ class Launch:
 
 def _not_started(run_dir: Path, obstacle: str) -> int:
     """Leave the outcome of a launch whose next attempt cannot start; return its exit code."""
-    starts, step = outcome.counted_starts(run_dir), outcome.read_saved(run_dir)[0]
+    starts = outcome.counted_starts(run_dir)
+    step = outcome.read_saved(run_dir)[0]
     first = outcome.following(run_dir, Outcome(REQUEUE, f"not started: {obstacle}"))
     result = outcome.worth_another(first, starts, step)
     say(result.why)

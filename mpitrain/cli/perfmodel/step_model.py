@@ -167,7 +167,10 @@ def pipelined_seconds(
         return min(
             pipelined_seconds(profile, exchange, speed, ahead, cores, host, p) for p in plans
         )
-    encoder, layer_end, nbytes, count = Encoder(exchange, speed, cores), 0.0, 0, 0
+    encoder = Encoder(exchange, speed, cores)
+    layer_end = 0.0
+    nbytes = 0
+    count = 0
     for layer in reversed(profile.layers):
         layer_end = max(layer_end, encoder.clock.now - ahead) + layer.backward
         encoder.clock.compute(host.program_load * layer.backward)
@@ -266,7 +269,9 @@ def averaging_seconds(
 
     `message` and the CPU seconds `work` are for the whole model. Half the work precedes the send.
     """
-    clock, half, start = Clock(cluster.cores), work / period.fragments / 2, 0.0
+    clock = Clock(cluster.cores)
+    half = work / period.fragments / 2
+    start = 0.0
     due: dict[int, Transfer] = {}  # by the step after which it is applied
 
     def apply(step: int) -> None:
@@ -317,7 +322,9 @@ def gossip_seconds(
 
     `work` is the CPU time with one peer: a quarter each to read, copy, add and write the model.
     """
-    clock, start, parts = Clock(cluster.cores), 0.0, ceil(nbytes / PART_BYTES)
+    clock = Clock(cluster.cores)
+    start = 0.0
+    parts = ceil(nbytes / PART_BYTES)
     in_flight: list[Transfer] = []
 
     def mix() -> None:

@@ -17,7 +17,9 @@ def mask(rows: Iterable[Row]) -> bytearray:
     What a rank has written after the first row of a later attempt is lost too.
     """
     series: dict[object, array[float]] = defaultdict(lambda: array("d"))  # index, step, index, ...
-    seen, newest, kept = set(), "", bytearray()
+    seen = set()
+    newest = ""
+    kept = bytearray()
 
     def undo(key: object, first_step: float) -> None:
         pairs = series[key]

@@ -31,7 +31,8 @@ def describe(entries: Sequence[Entry], saved: int, now: float) -> list[str]:
     """Return the report's lines on the attempts. `saved` is the newest saved step, or 0."""
     if not entries:
         return []
-    count, launches = len(restarted(entries)), len({entry.job for entry in entries})
+    count = len(restarted(entries))
+    launches = len({entry.job for entry in entries})
     title = f"{count} restart{'s' * (count != 1)}" + f" in {launches} launches" * (launches > 1)
     rows = [
         (

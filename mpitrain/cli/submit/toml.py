@@ -53,7 +53,8 @@ def read(path: str | Path) -> dict[str, Any]:
         raise UsageError(
             f"{str(path)!r}: {error.strerror}; give a TOML file as {EXAMPLE}"
         ) from None
-    lines, loads = text.split("\n"), partial(tomllib.loads, parse_float=_Float)
+    lines = text.split("\n")
+    loads = partial(tomllib.loads, parse_float=_Float)
     try:
         if _LONG_KEY.search(text):
             raise textfile.BeyondLimit(textfile.TOO_DEEP)

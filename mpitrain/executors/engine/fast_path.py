@@ -193,7 +193,9 @@ def _try_complete(engine: Engine, mode: int) -> bool:
 
 def _drive_resting(engine: Engine, operation: Operation) -> None:
     """Advance the resting operation as the driver, for up to a SLICE. Safe to interrupt."""
-    seat, lane, thread = engine.seat, operation.work.lane, get_ident()
+    seat = engine.seat
+    lane = operation.work.lane
+    thread = get_ident()
     engine.resting, seat.driver = None, thread
     engine.pending += 1
     lane.active += [operation]  # not append(): an interrupt can follow any call

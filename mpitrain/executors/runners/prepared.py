@@ -39,7 +39,8 @@ class Prepared:
         # Releasing the GIL is worth its cost only if the call may block or yield the core.
         brief = library.held if plan.rests and runner.polite else library
         self._by_mode = brief.mt_begin, brief.mt_briefly, library.mt_again
-        again, address = getattr(runner, "again", None), ctypes.addressof(call)
+        again = getattr(runner, "again", None)
+        address = ctypes.addressof(call)
         self.entry = again and again.Entry(address, *library.entries, brief is not library)
 
     def start(self, buffer: int, mode: int, tag: int = 0) -> bool:

@@ -69,8 +69,10 @@ class Analyser:
         "others" and "lost", text on the missing and the dead ranks; "alive", whether a missing rank
         runs and does not wait itself; "busy", whether such a rank has made an announcement.
         """
-        now, reader = time.time(), None if describe_me else me
-        missing, lost = blame.absent(pages, work, me), blame.lost(pages, work, reader, now)
+        now = time.time()
+        reader = None if describe_me else me
+        missing = blame.absent(pages, work, me)
+        lost = blame.lost(pages, work, reader, now)
         alive = [
             pages[rank]
             for rank in missing

@@ -49,7 +49,8 @@ def decode(data: bytes, parsed: dict[bytes, Any]) -> Copy:
     for line in lines:
         if line not in parsed:
             parsed[line] = json.loads(line)
-    copy, lanes = Copy(**json.loads(head)), [parsed[line] for line in lines]
+    copy = Copy(**json.loads(head))
+    lanes = [parsed[line] for line in lines]
     for page in copy.pages:
         page["lanes"] = lanes[page["lanes"]]
     return copy

@@ -144,7 +144,8 @@ class Monitor:
         if self._copy is None:
             self._state, self._unanswered, self._missed = [], None, None
             self._lease.renew(self.report)  # before the slow part
-        began, pages = time.time(), self._read_pages()
+        began = time.time()
+        pages = self._read_pages()
         state = [
             (page["rank"], page["busy"], page["fate"], page.get("stalled"), page.get("asked"))
             for page in pages

@@ -206,9 +206,9 @@ def _check_parameters(params: dict[str, Any]) -> None:
 
 
 def _check_managed(params: Parameters, managed: set[int]) -> None:
-    for name in (name for name, param in params.items() if id(param) not in managed):
+    if names := [name for name, param in params.items() if id(param) not in managed]:
         raise UsageError(
-            f"parameter {name!r} is a DTensor of no fully_shard module in this model: pass the "
+            f"parameter {names[0]!r} is a DTensor of no fully_shard module in this model: pass the "
             "root module, and tie or replace weights before you call fully_shard"
         )
 

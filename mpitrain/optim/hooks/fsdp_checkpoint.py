@@ -35,7 +35,8 @@ def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
     kept: StateDict = {}
     for (kind, key), dtype in sorted({k: v for each in gathered for k, v in each.items()}.items()):
         if all(each.get((kind, key), dtype) for each in gathered):
-            param, tensor = params[split_key(key)[1]], own.get(kind, {}).pop(key, None)
+            param = params[split_key(key)[1]]
+            tensor = own.get(kind, {}).pop(key, None)
             if tensor is None or not tensor.numel():  # empty views would look like tied weights
                 tensor = torch.zeros_like(shard_of(param), dtype=dtype)
             shard = tensor.view(shard_of(param).shape)
@@ -66,7 +67,9 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
             whole = tensor.reshape(param.shape)
             tensor = distribute_tensor(whole, mesh, placements, src_data_rank=None)
         kept[kind][key] = shard_of(tensor).flatten() if split_key(key)[0] else shard_of(tensor)
-    weights, per_shard, (rank, size) = kept.pop(REPLICA, {}), state.get("per_shard", []), place
+    weights = kept.pop(REPLICA, {})
+    per_shard = state.get("per_shard", [])
+    rank, size = place
     own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
     if len(per_shard) == size:
         own = per_shard[rank]

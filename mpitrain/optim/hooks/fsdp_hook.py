@@ -96,7 +96,7 @@ class ShardReducer:
     def _begin(self, *_: object) -> None:
         if self._in_backward:
             return
-        for change in filter(None, (unit.find_change() for unit in self._units)):
+        if change := next(filter(None, (unit.find_change() for unit in self._units)), None):
             raise UsageError(
                 f"{change} after the method was registered: do that first, or close() the state "
                 "on all ranks before it and register again"
@@ -111,7 +111,9 @@ class ShardReducer:
     def _after_reduce_scatter(self, param: Tensor) -> None:
         self._begin()
         unit, slot = self._unit_of[id(param)], self._slots[id(param)]
-        strategy, gradient, bucket = self._strategy, shard_of(param.grad), slot.bucket
+        strategy = self._strategy
+        gradient = shard_of(param.grad)
+        bucket = slot.bucket
         if not gradient.is_cpu:
             self._writers.add(gradient.device)
         elif unit.mesh.device_type != "cpu":  # before torch 2.13, the offload is still in flight
@@ -252,7 +254,8 @@ def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strate
     order: list[int] = []
     groups = []
     for own in *by_unit, small:
-        kinds, nbytes = kinds_of(shards, own, strategy.codecs), [shards[i].nbytes for i in own]
+        kinds = kinds_of(shards, own, strategy.codecs)
+        nbytes = [shards[i].nbytes for i in own]
         for group in cut(kinds, nbytes, BUCKET_BYTES, BUCKET_BYTES):
             groups.append(range(len(order), len(order) + len(group)))
             order += [own[position] for position in group]

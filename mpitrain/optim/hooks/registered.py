@@ -469,10 +469,10 @@ def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
     stepped = {
         id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad
     }
-    for name in (name for name, param in named.items() if id(param) not in stepped):
+    if names := [name for name, param in named.items() if id(param) not in stepped]:
         raise UsageError(
-            f"the optimizer lacks parameter {name!r}, and a synchronizer needs the whole model: "
-            "pass a list of all its optimizers, or freeze it before you wrap the model"
+            f"the optimizer lacks parameter {names[0]!r}, and a synchronizer needs the whole "
+            "model: pass a list of all its optimizers, or freeze it before you wrap the model"
         )
     if stepped - set(map(id, named.values())):
         raise UsageError(

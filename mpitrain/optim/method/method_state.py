@@ -153,7 +153,9 @@ class MethodState:
                 "state_dict() lacks the updates that this synchronizer has in flight: "
                 "call synchronize() on all ranks first, or save with mt.Checkpoints"
             )
-        state, rank, size = self.collect(), self._comm.rank, self._comm.size
+        state = self.collect()
+        rank = self._comm.rank
+        size = self._comm.size
         residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
         for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
             # DCP then loads the count into a new state, for `_warn_if_incomplete`.

@@ -241,7 +241,8 @@ def _compare_splits(
     whole = _Split(optimizer, examples, [everything])
     by_tensor = _Split(optimizer, examples, [[], everything[::2], everything[1::2]])
     by_element: _Split | None = _Split(optimizer, examples, [heads, tails])
-    tracer, generator = OpTracer(), torch.Generator().manual_seed(0)
+    tracer = OpTracer()
+    generator = torch.Generator().manual_seed(0)
     all_options = options_of(optimizer)
     options = [all_options[group] for group in whole.groups]
     for group in (group for group in options if "param_names" in group):
@@ -466,7 +467,8 @@ def _flows(func: Any, inputs: list[Any], result: Any) -> Iterator[tuple[Any, Any
     """
     if func._schema.name.startswith(_LIST_OPS):
         lists = [x for x in inputs if isinstance(x, (list, tuple)) and x]
-        scalars, results = [x for x in inputs if isinstance(x, (int, float))], _tensors(result)
+        scalars = [x for x in inputs if isinstance(x, (int, float))]
+        results = _tensors(result)
         for position, row in enumerate(zip(*lists, strict=False)):
             yield [*row, *scalars], _tensors(row) + results[position : position + 1]
     else:

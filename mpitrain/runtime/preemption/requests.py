@@ -78,7 +78,8 @@ class RequestReader:
         asked = outcome.asked(self._run_dir)
         if asked is None:
             return None
-        signals, now = outcome.signals(self._run_dir), time.time()
+        signals = outcome.signals(self._run_dir)
+        now = time.time()
         try:
             written = os.stat(os.path.join(self._run_dir, "stop")).st_mtime
         except OSError:

@@ -144,7 +144,8 @@ class Forwarder:
         handlers of other ranks already communicate.
         """
         seats = [engine.seat for engine in list(_engines)]
-        main, sending = threading.main_thread().ident, threading.RLock()
+        main = threading.main_thread().ident
+        sending = threading.RLock()
         signals: list[int | None] = []  # once decided: the signal, or None for no handler
 
         def attempt() -> None:

@@ -29,7 +29,8 @@ BASH = ("/bin/bash", "--norc", "-p")  # reads no start-up file; dash would drop 
 
 def check_directory(text: str) -> str:
     """Return the value of --stage-env as an absolute path, or raise UsageError."""
-    directory, prefix = os.path.abspath(os.path.expanduser(text)), os.path.realpath(sys.prefix)
+    directory = os.path.abspath(os.path.expanduser(text))
+    prefix = os.path.realpath(sys.prefix)
     if not text or name_in(prefix, directory):
         problem = "give a directory on each node's own disk, outside the environment, such as /tmp"
     elif "$" in text:
