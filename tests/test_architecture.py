@@ -3,6 +3,7 @@
 import ast
 import subprocess
 import sys
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -187,6 +188,34 @@ def test_the_project_itself_uses_no_old_import_path():
         and resolve(name.partition(".")[2]) != name.partition(".")[2]
     }
     assert not old
+
+
+@pytest.mark.parametrize(
+    "start", ["comm.nccl", "comm.nccl_collectives", "executors.devices.launch_order"]
+)
+def test_the_nccl_files_are_in_no_import_cycle(start):
+    trees = dict(modules())
+    reached, pending = set(), [start]
+    while pending:
+        names = {name.removeprefix("mpitrain.") for name in imported(trees[pending.pop()])}
+        names |= {name.rpartition(".")[0] for name in names}
+        new = (names & trees.keys()) - reached
+        reached |= new
+        pending += new
+    assert reached and start not in reached
+
+
+def test_classes_share_a_name_only_with_the_protocol_that_they_implement():
+    untyped = (ROOT / "tests" / "untyped.txt").read_text().split()
+    counts = Counter(
+        node.name
+        for path in sources("mpitrain")
+        if str(path.relative_to(ROOT)) not in untyped
+        for node in parsed(path).body
+        if isinstance(node, ast.ClassDef)
+    )
+    shared = {name for name, count in counts.items() if count > 1}
+    assert shared == {"Channel", "Comm", "TrainingState", "Work"}
 
 
 def test_few_modules_read_the_environment():

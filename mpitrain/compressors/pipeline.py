@@ -1,6 +1,6 @@
 """Runs the compressed exchanges of several buckets concurrently.
 
-CommPhase i of every exchange uses channel i, in the order in which the exchanges began. That order is
+Phase i of every exchange uses channel i, in the order in which the exchanges began. That order is
 the same on all ranks, so collectives match without negotiation, and one bucket's second phase
 overlaps the next bucket's first. The computation between phases runs on the training thread,
 whenever it launches another bucket, polls or waits.

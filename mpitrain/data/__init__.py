@@ -17,7 +17,7 @@ also if that number changes in mid-epoch, save for the tail: fewer samples than 
 the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
 would make the mean over ranks differ from the mean over samples.
 
-**SampleWeights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
+**Weights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
 function of seed, epoch and its position in the epoch. Ranks divide the positions in the same way.
 
 **Chunks.** With `chunks` the permutation keeps small groups of samples from one chunk of a file

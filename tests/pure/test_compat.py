@@ -1,6 +1,7 @@
 """Import paths and top-level names of the releases 2da3fb4 and f9b6353 still work."""
 
 import importlib
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -70,6 +71,25 @@ def test_every_row_of_the_tables_leads_somewhere():
     for old, pairs in _compat.RENAMED.items():
         for pair in pairs.split():
             getattr(importlib.import_module(f"mpitrain.{old}"), pair.partition("=")[0])
+
+
+def test_a_moved_module_is_still_an_attribute_of_its_package():
+    for package, name in ("checkpoint", "layout"), ("optim", "ddp"):
+        module = importlib.import_module(f"mpitrain.{package}")
+        assert module.__getattr__(name) is importlib.import_module(f"mpitrain.{package}.{name}")
+        assert not hasattr(module, "nothing")
+
+
+def test_pickle_finds_classes_under_their_released_names():
+    def unpickle(module, name):
+        return pickle.loads(f"cmpitrain.{module}\n{name}\n.".encode())
+
+    assert unpickle("optim.ddp", "DDPState") is mpitrain.DDPState
+    assert unpickle("checkpoint.snapshots", "Snapshots").__name__ == "Snapshots"
+    assert unpickle("checkpoint.blocks", "Blocks").__name__ == "BlockIndex"  # moved and renamed
+    for module, pairs in _compat.CLASSES.items():
+        for old, new in (pair.split("=") for pair in pairs.split()):
+            assert unpickle(module, old).__name__ == new
 
 
 def test_the_documented_exchange_takes_its_released_keywords():
