@@ -99,11 +99,13 @@ def _build_extension(command, output):
 
 def nvcc():
     """Return nvcc's command, None if there is none; raises BuildError for a wrong NVCC."""
+    if os.environ.get("NVCC") == "none":
+        return None
     if os.environ.get("NVCC"):
         command = shlex.split(os.environ["NVCC"])
         if not command or shutil.which(command[0]) is None:
-            raise BuildError(f"NVCC={os.environ['NVCC']!r}: there is no such program; unset it, or "
-                             "give the path of nvcc")
+            raise BuildError(f"NVCC={os.environ['NVCC']!r}: there is no such program; unset it, "
+                             "give the path of nvcc, or skip the GPU kernels with NVCC=none")
         return command
     home = os.environ.get("CUDA_HOME") or "/usr/local/cuda"
     found = shutil.which("nvcc") or shutil.which(f"{home}/bin/nvcc")

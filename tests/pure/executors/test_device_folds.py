@@ -168,6 +168,13 @@ def test_an_nvcc_that_is_named_and_missing_is_an_error_with_a_remedy(tmp_path, m
         BUILD["build_cuda"](tmp_path / "made.so")
 
 
+def test_nvcc_none_skips_the_kernels(tmp_path, monkeypatch):
+    (tmp_path / "nvcc").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("NVCC", "none")
+    assert BUILD["build_cuda"](tmp_path / "made.so") is None
+
+
 def test_nvcc_may_be_given_with_options(monkeypatch):
     monkeypatch.setenv("NVCC", "sh -ccbin g++")
     assert BUILD["nvcc"]() == ["sh", "-ccbin", "g++"]
