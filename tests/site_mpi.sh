@@ -36,7 +36,7 @@ MPICC=$(command -v "mpicc.$mpi") CFLAGS=-O0 "${pip[@]}" -c constraints.txt --no-
 "${pip[@]}" .
 
 mkdir "$home/copy"
-cp -r tests jobs setup.cfg "$home/copy"
+cp -r docs tests jobs README.md setup.cfg "$home/copy"
 cd "$home/copy"
 "$python" - "$says" "$home" << 'END'
 import sys
