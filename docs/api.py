@@ -69,7 +69,7 @@ def find(path: str) -> Definition:
 
 def members(path: str) -> dict[str, Definition]:
     """Return the documented members that a program uses. Of methods, it only sets the options."""
-    node = find(path.replace("DDPState", "optim.registered.RegisteredMethod"))  # it inherits them
+    node = find(path.replace("DDPState", "optim.hooks.registered.RegisteredMethod"))  # it inherits them
     if isinstance(node, ast.FunctionDef) or is_dataclass(node) or path.endswith("Strategy"):
         return {}
     defined = [x for x in node.body if isinstance(x, ast.ClassDef | ast.FunctionDef)]
