@@ -51,9 +51,14 @@ def start(collective, comm, span, op=None, root=0, bounds=None):
     counts = [hi - lo for lo, hi in pairwise(bounds)]
     if collective == "broadcast":
         return Call(comm.Ibcast(memory, root))
-    if collective == "all_gather":
-        return Call(comm.Iallgatherv(MPI.IN_PLACE, [memory[0], counts, bounds[:-1], memory[1]]))
     size, rank = comm.Get_size(), comm.Get_rank()
+    # Not Iallgatherv: mpi4py 4.1 frees its counts at once, and UCC reads them until it ends.
+    if collective == "all_gather" and all(count * size == span.count for count in counts):
+        return Call(comm.Iallgather(MPI.IN_PLACE, memory))
+    if collective == "all_gather":
+        own = _view(span, bounds[rank], bounds[rank + 1]).copy()
+        return Call(comm.Ialltoallv([own, [len(own)] * size, [0] * size, memory[1]],
+                                    [memory[0], counts, bounds[:-1], memory[1]]))
     if op == "mean" and span.dtype.kind == "half":
         scale(span.dtype, _view(span, 0, span.count), size)
     operator = _operator(op, span.dtype)
