@@ -57,6 +57,7 @@ COMMANDS = {
     **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
+    "ucc": Command(900, 3, f"python {PYTEST} tests/ucc"),
     "check": Command(1500, 0, "make --keep-going check docs"),
     "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
     **{end: Command(3600, 4, f"tests/versions.sh {end}") for end in ("lowest", "newest")},
@@ -194,7 +195,8 @@ PARTS = {  # of `make test-all`
         )
     ],
     "all-versions": [
-        Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest", "newest"]), ranks=1)
+        Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest", "newest"]), ranks=1),
+        Stage(Suite("ucc", mpi="mpich")),
     ],
     "all-faults": [Stage(Suite("torture"))],
 }
