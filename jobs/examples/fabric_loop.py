@@ -1,0 +1,23 @@
+"""Train with local SGD in a Lightning Fabric loop.
+
+    mpitrain launch -n 2 jobs/examples/fabric_loop.py
+
+Needs task.py and `pip install lightning`. Fabric takes the functions for DDP (docs/ddp.md), not
+`MPITrainStrategy`.
+"""
+
+from lightning import Fabric
+
+import mpitrain as mt
+from task import batches, loss_of, make_optimizer, net
+
+comm = mt.init()
+nodes = comm.size // comm.local_size
+fabric = Fabric(accelerator="cpu", strategy="ddp", devices=comm.local_size, num_nodes=nodes)
+fabric.launch()
+model, optimizer = fabric.setup(net, make_optimizer())
+method = mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=4))
+for x, y in batches("runs/fabric", optimizer, method):
+    optimizer.zero_grad()
+    fabric.backward(loss_of(model(x), y))
+    optimizer.step()

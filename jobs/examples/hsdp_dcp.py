@@ -1,0 +1,64 @@
+"""Train sharded replicas (HSDP) with DiLoCo, and save them with torch.distributed.checkpoint.
+
+    mpitrain launch -n 4 jobs/examples/hsdp_dcp.py
+
+Needs task.py, whose data is enough for 32 ranks, and sharding.py. A program with its own
+checkpoints, such as torchtitan, adds `method.stateful()` to them. See docs/resume.md.
+"""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+import mpitrain as mt
+from sharding import shard
+from task import dataset, loss_of, make_optimizer, net
+
+dist.init_process_group("mpitrain")
+shard(net)
+optimizer = make_optimizer()
+method = mt.register_synchronizer(net, optimizer, mt.DiLoCo(every=4), compressor="top_k")
+
+
+class TrainingState:
+    """The model and the optimizer, in the form that torch.distributed.checkpoint takes."""
+
+    def state_dict(self) -> dict[str, Any]:
+        weights, moments = get_state_dict(net, optimizer)
+        return {"model_state_dict": weights, "optim_state_dict": moments}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        set_state_dict(net, optimizer, **state)
+
+
+parts = {"method": method.stateful(), "training": TrainingState()}
+# torch writes .metadata last, so that file marks a complete checkpoint.
+saved_steps = [int(file.parent.name) for file in Path("runs/dcp").glob("*/.metadata")]
+step = max(saved_steps, default=0)
+if step:
+    dcp.load(parts, checkpoint_id=f"runs/dcp/{step}")
+
+saving: Any = None  # the future of the last save
+stop = False
+while step < 16 and not stop:
+    generator = torch.Generator().manual_seed(step)  # so that a resumed run draws the same batches
+    batches = torch.randperm(len(dataset), generator=generator).split(16)
+    x, y = dataset[batches[dist.get_rank()]]
+    optimizer.zero_grad()
+    loss_of(net(x), y).backward()
+    optimizer.step()
+    step += 1
+    stop = mt.should_stop()
+    if stop or step % 8 == 0:
+        if saving:
+            saving.result()
+        saving = dcp.async_save(parts, checkpoint_id=f"runs/dcp/{step}")
+if saving:
+    saving.result()
+if dist.get_rank() == 0:
+    print(f"step {step} is saved in runs/dcp")
+dist.destroy_process_group()

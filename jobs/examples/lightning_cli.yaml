@@ -1,0 +1,13 @@
+# For lightning_cli.py: sets the strategy (docs/lightning.md) and DiLoCo (docs/local-sgd.md).
+seed_everything: 0
+trainer:
+  accelerator: cpu
+  max_epochs: 2
+  default_root_dir: runs/cli
+  strategy:
+    class_path: mpitrain.lightning.MPITrainStrategy
+    init_args:
+      resume: true
+      synchronizer:
+        class_path: mpitrain.DiLoCo
+        init_args: {every: 4}
