@@ -122,7 +122,7 @@ docs: .venv-docs/.packages  ## the manual as a site, build/site/index.html; fail
 figures: $(INSTALLED)  ## draw the manual's pictures from their sources in docs/figures; needs Graphviz
 	@$(BIN)/python docs/figures/draw.py
 
-recipes: .venv/recipes/.packages  ## the further libraries for the tests of docs/recipes.md
+recipes: .venv/recipes/.packages  ## the further libraries for the tests of jobs/examples
 
 native: $(INSTALLED)  ## compile native/ (done by install, too, if there is a compiler)
 	@$(BIN)/python native/build.py

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -52,11 +53,10 @@ def test_ranks_run_on_the_hosts_named_and_get_the_environment(cluster, tmp_path,
 
 
 def test_the_lightning_recipe_trains_one_model_on_two_nodes(cluster, tmp_path):
-    page = (HERE.parents[1] / "docs" / "recipes.md").read_text()
-    programs = dict(re.findall(r"\n## ([^\n]*).*?```python\n(.*?)```", page, re.DOTALL))
+    shutil.copytree(HERE.parents[1] / "jobs" / "examples", tmp_path, dirs_exist_ok=True)
     result = "print('result', trainer.num_nodes, trainer.global_step, net[0].weight.sum().item())"
-    (tmp_path / "task.py").write_text(programs["Your model and data"])
-    (tmp_path / "train.py").write_text(programs["Lightning on several nodes"] + result)
+    source = (tmp_path / "lightning_trainer.py").read_text()
+    (tmp_path / "train.py").write_text(f"{source}from task import net\n{result}")
     done = launch(cluster, tmp_path, sys.executable, "-H", "node1,node2", "train.py")
     first, second = re.findall("result (.*)", done.stdout)
     assert first == second and first.startswith("2 32 ")

@@ -1,20 +1,11 @@
-"""The README's training loop as a program."""
+"""The README's training loop, jobs/examples/loop.py, shortened or slowed down for tests."""
 
-import re
 from pathlib import Path
 
-README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
-GIVEN = """
-from torch.utils.data import DataLoader, TensorDataset
-torch.manual_seed(0)
-Model = lambda: torch.nn.Linear(4, 1)
-dataset = TensorDataset(torch.randn(640, 4), torch.randn(640, 1))
-loss_of = torch.nn.functional.mse_loss
-"""
+LOOP = (Path(__file__).resolve().parents[2] / "jobs" / "examples" / "loop.py").read_text()
 # 200 steps, which are slow until the file `fast` exists.
 PACED = """
 import os, pathlib, time
-dataset = TensorDataset(torch.randn(1280, 4), torch.randn(1280, 1))
 calls = []
 def loss_of(output, target):
     calls.append(1)
@@ -26,18 +17,22 @@ def loss_of(output, target):
 """
 RESULT = """
 if comm.rank == 0:
-    pathlib.Path("result").write_bytes(model.weight.detach().numpy().tobytes())
+    weights = torch.nn.utils.parameters_to_vector(model.parameters())
+    pathlib.Path("result").write_bytes(weights.detach().numpy().tobytes())
 """
 
 
-def program(sign, more=""):
-    """Return the side of the diff whose lines carry `sign`, with what it takes for granted."""
-    diff = re.search("```diff\n(.*?)```", README, re.DOTALL)[1].splitlines()
-    lines = [line[1:] for line in diff if not line or line[0] in (" ", sign)]
-    start = lines.index("model = Model()")
-    return "\n".join([*lines[:start], GIVEN, more, *lines[start:]])
+def replace_once(source, old, new):
+    assert source.count(old) == 1, f"loop.py must contain {old!r} once"
+    return source.replace(old, new)
+
+
+def program(samples):
+    """Return loop.py with a dataset of so many samples."""
+    return replace_once(LOOP, "SAMPLES = 128_000", f"SAMPLES = {samples}")
 
 
 def paced(call="mt.should_stop()"):
     """Return the loop, asking by `call`. A start adds its step to `starts`; the end, `result`."""
-    return program("+", PACED).replace("mt.should_stop()", call) + RESULT
+    source = replace_once(program(1280), "model = Model()", PACED + "model = Model()")
+    return replace_once(source, "mt.should_stop()", call) + RESULT

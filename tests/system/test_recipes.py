@@ -1,23 +1,30 @@
-"""The programs of docs/recipes.md run with the real libraries; recipe_cases.py has the checks."""
+"""The programs of jobs/examples run with the real libraries; recipe_cases.py has the checks."""
 
+import ast
 import os
 import re
+import runpy
 from pathlib import Path
 
 import pytest
+from launched import PROGRAMS
 
 pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "jobs" / "examples"
+SOURCES = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
 RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_trainer_cases.py
-    "TensorBoard",  # first: event files are read by name, and a process's 10th precedes its 9th
-    "Muon with DiLoCo",
-    "Fabric",
-    "Lightning on several nodes",
-    "LightningCLI",
-    "Hydra",
-    "Accelerate",
-    "LoRA with PEFT",
-    "TRL",
+    # First: event files are read by name, and a process's 10th precedes its 9th.
+    "tensorboard_logging",
+    "muon_diloco",
+    "fabric_loop",
+    "lightning_trainer",
+    "lightning_cli",
+    "lightning_hydra",
+    "accelerate_loop",
+    "text_data",
+    "peft_lora",
+    "trl_sft",
 ]
 
 
@@ -32,12 +39,42 @@ def variables(environ, tmp_path):
     return {"PYTHONPATH": ":".join(paths), "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
 
 
-def test_every_recipe_is_launched():
-    page = (ROOT / "docs" / "recipes.md").read_text()
-    titles = re.findall("(?m)^## (.*)", page)
-    sharded = "FSDP2", "HSDP with torch.distributed.checkpoint"
-    assert set(titles) == {"Your model and data", *sharded, *RECIPES}
-    assert page.count("```python") == len(titles)
+def used_names(source):
+    """Return the dotted names that a program imports, or reaches through what it imports."""
+    nodes = list(ast.walk(ast.parse(source)))
+    imports = {}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imports |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
+    names = set(imports.values())
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and (owner := imports.get(ast.unparse(node.value))):
+            names.add(f"{owner}.{node.attr}")
+    return names
+
+
+def test_every_example_is_run_or_imported_by_one_that_is():
+    cases = (PROGRAMS / "hsdp_trainer_cases.py").read_text()
+    sharded = re.findall(r'recipe_cases.check\("(\w+)"\)', cases)
+    run = {"loop", *sharded, *RECIPES}  # test_readme.py runs the loop
+    imported = {name.partition(".")[0] for stem in run for name in used_names(SOURCES[stem])}
+    assert not set(SOURCES) - run - imported
+
+
+def test_the_manual_lists_every_example_file_and_the_loop_first():
+    page = (ROOT / "docs" / "examples.md").read_text()
+    listed = re.findall(r"\]\(\.\./jobs/examples/([\w.]+)\)", page)
+    assert set(listed) == {path.name for path in EXAMPLES.glob("[!.]*.*")}
+    assert listed[0] == "loop.py"
+
+
+def test_the_examples_use_only_the_names_of_the_api_page():
+    sections = runpy.run_path(str(ROOT / "docs" / "api.py"))["SECTIONS"]
+    public = {f"mpitrain.{name}" for names in sections.values() for name in names.split()}
+    for stem, source in SOURCES.items():
+        assert {name for name in used_names(source) if name.startswith("mpitrain.")} <= public, stem
+        assert not re.findall(r"\._[a-z]\w*", source), stem
 
 
 @pytest.mark.long

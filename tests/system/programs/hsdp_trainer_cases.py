@@ -207,9 +207,9 @@ def the_fsdp2_recipes_and_the_program_of_the_manual():  # last: they make their 
     os.chdir(FOLDER)
     import recipe_cases
 
-    recipe_cases.fsdp2(recipe_cases.PROGRAMS["FSDP2"])
+    recipe_cases.check("fsdp2")
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the stop would apply to all later runs
-    recipe_cases.hsdp(recipe_cases.PROGRAMS["HSDP with torch.distributed.checkpoint"])
+    recipe_cases.check("hsdp_dcp")
 
 
 if __name__ == "__main__":

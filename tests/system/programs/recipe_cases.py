@@ -1,15 +1,15 @@
-"""Runs and checks programs of docs/recipes.md in every rank: recipe_cases.py FOLDER TITLE...
+"""Runs and checks programs of jobs/examples in every rank: recipe_cases.py FOLDER NAME...
 
-FOLDER holds the model `tiny` and `notes.txt`. Each start of a program gets new globals and a new
-`task` module, but shares the process with the others.
+FOLDER holds the model `tiny` and `notes.txt`. Each start of a program gets new globals and
+imports `task` anew, but shares the process with the others.
 """
 
+import io
 import os
 import re
 import signal
 import sys
-from contextlib import suppress
-from functools import partial
+from contextlib import redirect_stderr, suppress
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -26,8 +26,9 @@ from mpitrain.comm import stopping
 from mpitrain.runtime.launch import LAUNCHERS
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
-PAGE = (DOCS / "recipes.md").read_text()
-PROGRAMS = dict(re.findall(r"(?ms)^## (.*?)$.*?```python\n(.*?)```", PAGE))
+EXAMPLES = DOCS.parent / "jobs" / "examples"
+PROGRAMS = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
+sys.path.insert(0, str(EXAMPLES))
 comm = mt.init()
 EPOCH = 512 // 16 // comm.size  # steps
 
@@ -37,8 +38,8 @@ class Crash(Exception):
 
 
 def new_task():
-    task = sys.modules["task"] = ModuleType("task")
-    exec(PROGRAMS["Your model and data"], vars(task))
+    task = ModuleType("task")
+    exec(PROGRAMS["task"], vars(task))
     return task
 
 
@@ -51,7 +52,8 @@ def start(source, folder, crash_at=None, signal_at=None):
 
     The last rank gets SIGTERM after update number `signal_at`.
     """
-    names = {"__name__": "__main__", "updates": 0}
+    file = str(EXAMPLES / "train.py")  # the programs look for their YAML files beside it
+    names = {"__name__": "__main__", "__file__": file, "updates": 0}
 
     def count(optimizer, *_):
         if type(optimizer) not in (torch.optim.SGD, torch.optim.AdamW):
@@ -64,10 +66,13 @@ def start(source, folder, crash_at=None, signal_at=None):
         if names["updates"] == crash_at:
             raise Crash
 
-    new_task()
+    for name in PROGRAMS:
+        sys.modules.pop(name, None)
     source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
     with register_optimizer_step_post_hook(count), suppress(SystemExit if signal_at else Crash):
-        exec(compile(source, os.path.abspath(f"{folder}/train.py"), "exec"), names)
+        exec(compile(source, file, "exec"), names)
+    if "task" in sys.modules:
+        names["net"] = sys.modules["task"].net
     if signal_at:
         forget_stop()
     if names.get("writer"):
@@ -89,13 +94,13 @@ def forget_stop():
 def weights(names):
     """Return the parameters that a start has ended with, of FSDP2 this rank's shards."""
     model = names["net"] if "net" in names else names["trainer"].model
-    return flat(p.to_local() if "mesh" in names else p for p in model.parameters())
+    return flat(p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
 
 
-def check_restarts(source, epoch=EPOCH):
+def check_restarts(source, epoch=EPOCH, shards=1):
     """Check that replicas agree, a crash changes no bit, and a finished run stays as it is."""
     whole = start(source, "whole")
-    replicas, shards = comm.all_gather_object(weights(whole)), whole.get("shards", 1)
+    replicas = comm.all_gather_object(weights(whole))
     assert torch.equal(replicas[comm.rank], replicas[comm.rank % shards])
     assert start(source, "resumed", crash_at=epoch + 2)["updates"] < whole["updates"]
     for updates in whole["updates"] - epoch, 0:
@@ -131,18 +136,15 @@ def module_saving_at(source, step):
             self.trainer.save_checkpoint("runs/unused.ckpt")
 
     def training_step"""
-    return source.replace("def training_step", hook)
+    module = PROGRAMS["lightning_module"].replace("def training_step", hook)
+    return source.replace("from lightning_module import Module", module)
 
 
-def start_configured(title, source, folder, **options):
-    """Start a program in `folder`, with the config.yaml and the arguments of its section."""
-    section = PAGE.partition(f"## {title}\n")[2]
-    if comm.rank == 0:
-        Path(folder).mkdir(exist_ok=True)
-        Path(folder, "config.yaml").write_text(re.search("(?s)```yaml\n(.*?)```", section)[1])
-    comm.barrier()
+def start_configured(source, folder, **options):
+    """Start a program in `folder`, with the arguments of the first command in its docstring."""
+    Path(folder).mkdir(exist_ok=True)
     os.chdir(folder)
-    with mock.patch("sys.argv", re.search("launch -n 4 (.*)", section)[1].split()):
+    with mock.patch("sys.argv", re.search("launch -n 2 (.*)", source)[1].split()):
         names = start(source, ".", **options)
     os.chdir("..")
     return names
@@ -189,6 +191,7 @@ def check_compressed(method):
     assert 0 < method.traffic.sent < method.traffic.dense / 3
 
 
+@mock.patch("sys.argv", ["train.py", "notes.txt"])
 def check_trainer(source):
     """Return the trained model, after comparing a run without a method with `trainer.train()`."""
     plain = start(re.sub(r"(?m)^train\(.*", "trainer.train()", source), "plain")
@@ -196,7 +199,19 @@ def check_trainer(source):
     return check_restarts(source, epoch=2)["trainer"].model
 
 
-def lora(source):
+def text_data(_):
+    from text_data import load_lines
+
+    with mock.patch("sys.argv", ["train.py"]):
+        assert len(load_lines()) == 48
+    for file in "missing.txt", os.devnull, "tiny/model.safetensors":
+        with mock.patch("sys.argv", ["train.py", file]), redirect_stderr(io.StringIO()) as errors:
+            with suppress(SystemExit):
+                load_lines()
+        assert repr(file) in errors.getvalue()
+
+
+def peft_lora(source):
     from peft import AutoPeftModelForCausalLM
 
     model = check_trainer(source)
@@ -205,30 +220,30 @@ def lora(source):
     assert flat(p for name, p in saved.named_parameters() if "lora_B" in name).any()
 
 
-def trl(source):
+def trl_sft(source):
     model = check_trainer(source)
     saved, initial = (type(model).from_pretrained(path) for path in ("resumed/sft/model", "tiny"))
     assert torch.equal(flat(saved.parameters()), flat(model.parameters()))
     assert not torch.equal(flat(saved.parameters()), flat(initial.parameters()))
 
 
-def accelerate(source):
+def accelerate_loop(source):
     if dist.is_initialized():
         dist.destroy_process_group()  # Accelerate chooses another backend name than Lightning
     check_compressed(check_restarts(source)["method"])
     assert_close(weights(start_dense(source)), plain_torch())
 
 
-def fabric(source):
+def fabric_loop(source):
     assert_close(weights(check_restarts(source)), plain_torch(every=4))
 
 
 def fsdp2(source):
-    check_compressed(check_restarts(source)["method"])
+    check_compressed(check_restarts(source, shards=2)["method"])
     start_dense(source)
     expected = plain_torch()
     if comm.rank == 0:
-        command = re.search("`mpitrain (ckpt export .*?)`", PAGE)[1].replace("runs/", "dense/")
+        command = re.search("mpitrain (ckpt export .*)", source)[1].replace("runs/", "dense/")
         assert cli.main(command.split()) == 0
         model = new_task().net
         model.load_state_dict(torch.load("model.pt"))
@@ -237,13 +252,13 @@ def fsdp2(source):
     assert Path("manual/hsdp/step-00000040.h5").exists()
 
 
-def hsdp(source):
+def hsdp_dcp(source):
     whole = check_signal(source, loop_saving_at, signal_at=4)
     check_compressed(whole["method"])
 
 
-def muon(source):
-    task = PROGRAMS["Your model and data"]
+def muon_diloco(source):
+    task = PROGRAMS["task"]
     check_signal(source.replace("from task import batches, loss_of, net", task), loop_saving_at)
     trained, sampler = weights(start(source, "whole")), mt.Sampler(512, 16)
     order = [list(map(int, batch)) for _ in range(2) for batch in sampler]
@@ -270,7 +285,7 @@ def muon(source):
     assert error < 4 * torch.finfo(torch.bfloat16).eps, "in which Muon orthogonalizes"
 
 
-def lightning(source):
+def lightning_trainer(source):
     """Each rank poses as a node, by its host name and the launcher's variables."""
     alone = {}
     for _, _, local_rank, local_size in LAUNCHERS.values():
@@ -288,19 +303,19 @@ def lightning(source):
     assert_close(weights(dense), plain_torch(order=order))
 
 
-def lightningcli(source):
-    whole = check_signal(source, module_saving_at, partial(start_configured, "LightningCLI"))
+def lightning_cli(source):
+    whole = check_signal(source, module_saving_at, start_configured)
     synchronizer = whole["trainer"].strategy.synchronizer
     assert isinstance(synchronizer, mt.DiLoCo) and synchronizer.every == 4
 
 
-def hydra(source):
-    whole = check_signal(source, module_saving_at, partial(start_configured, "Hydra"))
+def lightning_hydra(source):
+    whole = check_signal(source, module_saving_at, start_configured)
     check_compressed(whole["trainer"].strategy.method)
     assert len(list(Path("stopped/runs/small").glob("rank-*.log"))) == comm.size
 
 
-def tensorboard(source):
+def tensorboard_logging(source):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     def logged(folder, tag, purge=True):
@@ -318,9 +333,14 @@ def tensorboard(source):
     assert_close(weights(start_dense(source)), plain_torch())
 
 
+def check(name):
+    """Check an example with the function of the same name."""
+    globals()[name](PROGRAMS[name])
+
+
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
-    for title in sys.argv[2:]:
-        globals()[title.split()[0].lower()](PROGRAMS[title])
-        print(f"recipe passed: {title}", flush=True)
+    for name in sys.argv[2:]:
+        check(name)
+        print(f"recipe passed: {name}", flush=True)
