@@ -14,7 +14,7 @@ exclude_docs: |
   *.py
   __pycache__/
 hooks: [docs/hooks.py]
-watch: [mpitrain, jobs/README.md]
+watch: [mpitrain, jobs/README.md, jobs/examples]
 
 theme:
   name: material
@@ -51,12 +51,11 @@ plugins:
 
 nav:
   - Home: index.md
-  - Getting started:
+  - Start:
       - Overview: overview.md
-      - getting-started.md
-      - from-ddp-and-horovod.md
-      - recipes.md
-  - How-to guides:
+      - guide.md
+      - examples.md
+  - Run a job:
       - launching.md
       - jobs.md
       - stopping.md
@@ -64,22 +63,24 @@ nav:
       - checkpoints.md
       - resume.md
       - data.md
-      - validation.md
+      - gpus.md
+      - rdma.md
+  - Train faster:
+      - tracing.md
       - choosing.md
       - schedules.md
       - large-batches.md
       - compressors.md
       - local-sgd.md
       - stragglers.md
+  - Keep your framework:
+      - from-ddp-and-horovod.md
       - ddp.md
       - fsdp.md
       - torch-distributed.md
       - transformers.md
       - lightning.md
       - horovod.md
-      - gpus.md
-      - rdma.md
-      - tracing.md
   - Reference:
       - api.md
       - combinations.md

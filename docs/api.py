@@ -16,9 +16,9 @@ HEAD = """# Python API
 
 <!-- Generated from the docstrings: python docs/api.py -->
 
-`mt` is `import mpitrain as mt`. The site that `make docs` builds explains every argument, as does
-`help()`. All ranks must make a *collective* call, in the same order; any rank may make a *local*
-call alone. Other modules are internal, but the import paths of earlier releases still work.
+`mt` is `import mpitrain as mt`. `help()` and the site (`make docs`) explain every argument and
+member. All ranks must make a *collective* call; any rank may make a *local* call alone.
+Other modules are internal, but the import paths of earlier releases still work.
 """
 TAIL = """## Horovod
 
@@ -47,8 +47,8 @@ INTERNAL = re.compile(  # members that only mpitrain calls
     "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict|empty_shards"
     "|follow|follow_scheduler|follow_state|exchange|forward|listen|.*communication_state"
 )
-SCOPE = re.compile("Collective|Local[.:]|All ranks must|.* are collective")
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef
+FILES: dict[Definition, Path] = {}  # of what `find` has returned
 
 
 @cache
@@ -57,10 +57,13 @@ def find(path: str) -> Definition:
     stem = PAGE.parents[1].joinpath(*path.split("."))
     for file in stem.with_suffix(".py"), stem / "__init__.py":
         if file.is_file():
-            return ast.parse(file.read_bytes())
+            tree = ast.parse(file.read_bytes())
+            FILES[tree] = file.relative_to(PAGE.parents[1])
+            return tree
     module, name = path.rsplit(".", 1)
     for node in ast.walk(find(module)):
         if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name == name:
+            FILES[node] = FILES[find(module)]
             return node
         if isinstance(node, ast.ImportFrom) and any(alias.name == name for alias in node.names):
             return find(f"{node.module}.{name}")
@@ -69,7 +72,9 @@ def find(path: str) -> Definition:
 
 def members(path: str) -> dict[str, Definition]:
     """Return the documented members that a program uses. Of methods, it only sets the options."""
-    node = find(path.replace("DDPState", "optim.hooks.registered.RegisteredMethod"))  # it inherits them
+    node = find(
+        path.replace("DDPState", "optim.hooks.registered.RegisteredMethod")
+    )  # it inherits them
     if isinstance(node, ast.FunctionDef) or is_dataclass(node) or path.endswith("Strategy"):
         return {}
     defined = [x for x in node.body if isinstance(x, ast.ClassDef | ast.FunctionDef)]
@@ -103,20 +108,17 @@ def signature(node: Definition) -> str:
     return next((signature(x) for x in methods if x.name == "__init__"), "")
 
 
-def item(name: str, node: Definition) -> str:
-    """Return a list item: the signature, the first sentence, and whether it is collective."""
-    prose = re.split(r"\n\w*:?\n ", ast.get_docstring(node) or "")[0]  # up to `Args:` or a drawing
-    first, *rest = re.split(r"(?<=\.) (?![a-z(])", " ".join(prose.split()))
-    scope = [sentence for sentence in rest if SCOPE.match(sentence)]
-    return " ".join([f"- `{name}{signature(node)}`:", first, *scope])
-
-
 def summary(path: str) -> str:
-    """Return the entry of a name for api.md."""
+    """Return the entry of a name for api.md: its signature, source file and members."""
     name = path.rpartition(".")[2]
     label = f"mt.{name}" if path.count(".") == 1 else name if name in RETURNED else path
-    nested = [item(f".{member}", node) for member, node in members(path).items()]
-    return "\n    ".join([item(label, find(path)), *nested])
+    node = find(path)
+    entry = f"- [`{label}`](../{FILES[node]})"
+    if parameters := signature(node):
+        entry += f"`{parameters}`"
+    if names := members(path):
+        entry += ": " + ", ".join(f"`.{member}`" for member in names)
+    return entry
 
 
 def directive(path: str) -> str:

@@ -41,8 +41,15 @@ for model in mlp resnet50; do
     run .venv/bin/mpitrain bench step -n 2 --model $model --optimizer adamw --schedule auto,dear \
         --peers ddp,ddp_mpitrain --rounds 20 --steps 2
 done
+# Our save also compares the ranks' weights, tries direct and cached writes and keeps the faster. It
+# verifies and prunes in a background thread; the peers only delete.
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp
+# Kills at seeded steps. All contenders save to /dev/shm every 10 steps: mpitrain with snapshots,
+# and torchrun with a static rendezvous, DDP over gloo and torch.distributed.checkpoint.
 run .venv/bin/mpitrain bench recovery -n 2
+# 8192 synthetic 64 x 64 images from the page cache, with two workers; it needs 1.2 GB of temporary
+# space. The peer keeps the file open and reads one sample per call. Peak memory is measured over
+# one epoch, read chunk by chunk.
 run .venv/bin/mpitrain bench data
 run .venv/bin/mpitrain bench hsdp -n 4 --memory --steps 2 \
     --methods 'int8,int4,top_k,diloco(every=2),diloco(every=2)+int4'

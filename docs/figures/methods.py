@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 
 HERE = Path(__file__).resolve().parent
 MARKERS = "osD^vP<X>"
+RECOMMENDED = {"int8", "int4", "one_bit_adam", "local_sgd", "fast_sgd"}  # in the guide
 # A label stands to the right of its point. These would collide there, and have offsets in points.
 OFFSETS = {
     "asp": (-6, 0),
@@ -56,9 +57,12 @@ def draw() -> Figure:
     for point, names in labels.items():
         offset = OFFSETS.get(names[0], (6, 0))
         align = "left" if offset[0] > 0 else "right"
-        axes.annotate(
+        text = axes.annotate(
             ", ".join(names), point, offset, textcoords="offset points", ha=align, va="center"
         )
+        text.set(**{"weight": "bold"} if RECOMMENDED & set(names) else {"color": "0.45"})
+    x, y = zip(*(point for point in labels if RECOMMENDED & set(labels[point])), strict=True)
+    axes.scatter(x, y, s=260, color="gold", label="Try these first", zorder=1.5)
     dense = next(float(row["loss"]) for row in rows if row["method"] == "dense")
     axes.axhspan(dense - 0.1, dense + 0.1, color="0.93", label="Within the noise of dense")
     axes.xaxis.set_major_formatter("{x:g} %")

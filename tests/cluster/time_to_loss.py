@@ -5,6 +5,27 @@
 It chooses the learning rate, the link rates and each method's options with seed 0, and then trains
 with three other seeds. FOLDER keeps the results of `mpitrain bench finetune`, so a second start
 continues. FOLDER/time_to_loss.csv has all curves; `make figures` draws the copy in docs/figures.
+
+Links. GPT-2 has 652 MB of gradients, and its backward takes 46 ms on an A800 (profile of
+trl730109/DreamDDP); we add half for forward. Sending them takes 7.6 times as long at 10 Gbit/s, and
+76 times at 1 Gbit/s. Here 86 and 8.6 Mbit/s gave those ratios, for a step of 24 ms. In the final
+runs a step took 16 to 22 ms, so the ratios were up to half higher. No latency is added.
+
+Training. `mpitrain bench finetune` trains a Llama of 0.5 M float32 parameters from scratch on the
+bytes of Python's language reference: 2 sequences of 128 per rank, AdamW, clipping at 1. DDP runs
+over gloo. For each seed, all get the same weights and batches.
+
+Tuning, with seed 0. All use default buckets and DDP's best learning rate of four, 0.001. mpitrain,
+PowerSGD and post-local SGD each get five trials per link. All sets were revised; mpitrain's once,
+after seeds 1 to 3 showed it only level with post-local SGD on the slower link. The curves include
+the trials.
+
+Timing. Start-up and evaluation are not timed. 64 held-out sequences are evaluated every 32 steps,
+or after each longer round. Times are interpolated, so post-local SGD's are the least exact. DDP and
+fp16, which the link bounds, run separately and end after 320 steps.
+
+Torch's PowerSGD must begin with two uncompressed steps, which take 0.4 and 4 s. It is limited to
+one bucket in flight, without which it deadlocks on gloo.
 """
 
 import argparse

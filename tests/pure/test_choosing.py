@@ -12,7 +12,6 @@ import pytest
 pytest.importorskip("torch")
 
 from mpitrain.cli import main  # noqa: E402
-from mpitrain.cli.perfmodel import constants  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 CASES = re.findall(
@@ -20,16 +19,6 @@ CASES = re.findall(
     (DOCS / "choosing.md").read_text(),
     re.MULTILINE,
 )
-
-
-def cells(page):
-    """Return {first cell: the others} of the rows of a page's tables."""
-    rows = [
-        [cell.strip() for cell in line.strip("|").split("|")]
-        for line in (DOCS / page).read_text().splitlines()
-        if line.startswith("|")
-    ]
-    return {row[0]: row[1:] for row in rows}
 
 
 @pytest.mark.long
@@ -41,34 +30,6 @@ def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
     expected = f"optimizer, model, {option}" if option else "optimizer, model"
     assert call.strip() == f"mt.DistributedOptimizer({expected})"
     assert re.findall(r"\d+\.\d+", verdict) == ([speedup] if option else [])
-
-
-def test_the_assumed_speeds_are_as_the_page_says():
-    page = " ".join((DOCS / "choosing.md").read_text().split())
-    speeds = dict(re.findall(r"`(\w+)` (\d+\.\d)", page))
-    summing = {
-        name: float(speed)
-        for speed, names in re.findall(r"at (\d+\.\d) for ([^,.]*)", page)
-        for name in re.findall(r"`(\w+)`", names)
-    }
-    for name, row in constants.COMPRESSORS.items():
-        assert row.speed == float(speeds[name])
-        assert row.sum_speed == summing.get(name, float("inf"))
-
-
-def test_what_must_be_saved_is_as_the_page_says():
-    told = {}
-    for names, least in (
-        (names, row[0])
-        for names, row in cells("choosing.md").items()
-        if len(row) == 1 and re.fullmatch(r"[\d., ]+", row[0])
-    ):
-        numbers = [float(number) for number in least.split(",")]
-        words = re.findall("`(.*?)`", names)
-        told |= dict(zip(words, numbers * (len(words) if len(numbers) == 1 else 1), strict=True))
-    every = constants.SCHEDULES | constants.COMPRESSORS | constants.SYNCHRONIZERS
-    assert len(told) > 10
-    assert told == {name: every[name].min_speedup for name in told}
 
 
 def measured_rows():

@@ -1,7 +1,7 @@
-"""The method that the page "How it works" adds: one file and one row, as it stands there."""
+"""The page "How it works", and the compressor that it refers to."""
 
-import importlib.util
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -17,18 +17,11 @@ network(0)  # drawn before there are threads
 
 
 @pytest.fixture
-def int16(tmp_path, monkeypatch):
-    """Return the example's class, in the table as the page has it."""
-    source, row = re.findall("```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    file = tmp_path / "int16.py"
-    file.write_text(source)
-    spec = importlib.util.spec_from_file_location("int16", file)
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(__import__("sys").modules, "int16", module)
-    spec.loader.exec_module(module)
-    word, kind = re.search(r'"(\w+)": (\w+),', row).groups()
-    monkeypatch.setitem(compressors.TABLE, word, getattr(module, kind))
-    return getattr(module, kind)
+def int16(monkeypatch):
+    """Return the example's class, which also gets a name in the table."""
+    kind = runpy.run_path(str(PAGE.parents[1] / "jobs/examples/custom_compressor.py"))["Int16"]
+    monkeypatch.setitem(compressors.TABLE, "int16", kind)
+    return kind
 
 
 @pytest.mark.long

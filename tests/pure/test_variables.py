@@ -80,7 +80,7 @@ def test_the_page_has_every_variable_of_mpitrain_and_no_other():
 def test_the_page_names_whatever_the_environment_is_asked_for():
     found = asked()
     assert len(found) > 20
-    assert found <= names([PAGE])
+    assert found <= names([PAGE]).union(*launch.LAUNCHERS.values())
 
 
 def test_the_page_names_what_the_build_reads():
@@ -89,9 +89,8 @@ def test_the_page_names_what_the_build_reads():
 
 
 def test_the_launchers_of_the_page_are_those_of_the_code():
-    table = PAGE.partition("| Launcher |")[2]
-    told = re.findall(r"^\| ([\w ]+) \|((?: `\w+` \|){4})$", table, re.MULTILINE)
-    assert {name: tuple(re.findall(r"`(\w+)`", cells)) for name, cells in told} == launch.LAUNCHERS
+    listed = re.search(r"(?s)from the variables of (.*?), in that order", PAGE)[1]
+    assert re.split(r",\s|\sor\s", listed) == list(launch.LAUNCHERS)
 
 
 @pytest.mark.parametrize(

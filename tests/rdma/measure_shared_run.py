@@ -5,6 +5,11 @@
     python tests/rdma/measure_shared_run.py nfs FOLDER     the pause, on the nodes of bed.sh
 
 FOLDER must be new. `nfs` needs `make build/rdma/release`, and 9 GiB of memory.
+
+After each round, a plain copy moves the same bytes: both jobs write a delta, one reads the other's
+and writes a mean, and the other reads that. Each has 328 MB, or 83 MB with `int8`. A checkpoint,
+here without optimizer state, adds 328 MB. The jobs end their steps together, and never time out.
+QEMU emulates both NFS 4.2 clients, CPUs included; one is also the server.
 """
 
 import argparse

@@ -10,7 +10,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from launched import Launch, execute, in_turn, mpitrain
+from launched import execute, in_turn, mpitrain
 
 import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
@@ -25,22 +25,14 @@ def snippets(page):
 
 SCHEDULES = (DOCS / "schedules.md").read_text()
 MIGRATION = (DOCS / "from-ddp-and-horovod.md").read_text()
-VALIDATION = re.search("```python\n(.*?)```", (DOCS / "validation.md").read_text(), re.DOTALL)[1]
-RESUME, WRONG_RESUME, *_ = snippets("resume.md")
-SETUP, *VERSIONS, ACCUMULATION = snippets("from-ddp-and-horovod.md")
-DDP, HOROVOD, OURS = (SETUP + version for version in VERSIONS)
-
-# Horovod is not installed here
-STAND_IN = """
-import sys, types
-import mpitrain.horovod
-sys.modules["horovod"] = types.SimpleNamespace(torch=mpitrain.horovod)
-sys.modules["horovod.torch"] = mpitrain.horovod
-"""
+EXAMPLES = DOCS.parent / "jobs" / "examples"
+VALIDATION = (EXAMPLES / "validation.py").read_text()
+THREE_WAYS = f"import sys\nsys.path.append({str(EXAMPLES)!r})\nimport three_ways"
+(ACCUMULATION,) = snippets("from-ddp-and-horovod.md")
 
 
-def losses(text):
-    found = re.findall(r"epoch (\d), loss ([\d.]+)", text)
+def losses(name, text):
+    found = re.findall(rf"{name}: epoch (\d), loss ([\d.]+)", text)
     assert [epoch for epoch, _ in found] == ["0", "1", "2"], text
     return [float(loss) for _, loss in found]
 
@@ -50,10 +42,9 @@ def run(shell, tmp_path_factory):
     """Return a function that gives the directory in which a program has run on two ranks."""
     folder = tmp_path_factory.mktemp("docs")
     programs = {
-        "ddp": DDP,
-        "ours": OURS,
-        "horovod": STAND_IN + HOROVOD + "hvd.shutdown()",
+        "three_ways": THREE_WAYS,
         "validation": VALIDATION,
+        "stops": STOPS,
         "schedules": SCHEDULE_SETUP + "".join(map(with_a_step, snippets("schedules.md"))),
         "wrong_resume": WRONG_RESUME_PROGRAM,
         "methods": METHODS,
@@ -66,15 +57,13 @@ def run(shell, tmp_path_factory):
 
 @pytest.mark.long
 def test_the_three_programs_print_the_same_losses(run):
-    expected, *others = (
-        losses((run(name) / "output.0").read_text()) for name in ("ddp", "ours", "horovod")
-    )
+    output = (run("three_ways") / "output.0").read_text()
+    expected, *others = (losses(name, output) for name in ("DDP", "mpitrain", "Horovod"))
     assert others == [pytest.approx(expected, abs=2e-5)] * 2
-    assert list((run("ours") / "runs" / "mine").glob("step-*.h5"))
 
 
 def validated_in_one_process(epochs):
-    """Return the errors that the program of the page has in plain torch, on the same samples."""
+    """Return the errors that the example has in plain torch, on the same samples."""
     told = {}
     start = VALIDATION.partition("optimizer = ")[0].replace("mt.init()", "alone")
     exec(start, {"alone": SimpleNamespace(rank=0, size=1)}, told)
@@ -101,8 +90,8 @@ def test_validation_on_two_ranks_is_that_of_one_process(run, environ):
     found = [float(line.partition("validation ")[2]) for line in lines]
     assert found == pytest.approx(validated_in_one_process(5), abs=2e-4)
     assert found[-1] < found[0] / 10
-    assert list((folder / "runs/mine/best").glob("step-*.h5"))
-    page = mpitrain("report", folder / "runs/mine", environ=environ, code=0).stdout
+    assert list((folder / "runs/validation/best").glob("step-*.h5"))
+    page = mpitrain("report", folder / "runs/validation", environ=environ, code=0).stdout
     assert "over steps 1 to 60" in page
 
 
@@ -135,7 +124,7 @@ def test_the_snippets_of_the_schedules_run(run):
 
 
 def test_the_names_of_the_table_exist():
-    table = MIGRATION.partition("## Other equivalents")[2].partition("\n## ")[0]
+    table = MIGRATION.partition("## Equivalents")[2].partition("\n## ")[0]
     ours = " ".join(row.split("|")[3] for row in table.splitlines() if row.startswith("| "))
     assert "optimizer.no_sync" in ours
     for name in set(re.findall(r"\bmt\.(\w+)", ours)):
@@ -147,34 +136,37 @@ def test_the_names_of_the_table_exist():
         assert hasattr(Communicator, name), name
 
 
-@pytest.mark.rare
-def test_the_program_of_the_resume_page_prints_the_same_after_stops(environ, tmp_path):
-    def printed(name, stop):
-        folder = tmp_path / f"{name}-{stop}"
-        folder.mkdir()
-        program = RESUME.replace("runs/mine", str(tmp_path / name))
-        program = program.replace("mt.should_stop()", f"step == {stop}")
-        (folder / "train.py").write_text("import torch\ntorch.manual_seed(0)\n" + program)
-        with Launch(3, [str(folder / "train.py")], (), (), environ, folder) as running:
-            ended = running.finish()
-        assert ended.code == 0, ended
-        return [line for line in ended.output if ", loss " in line]
+STOPS = f"""
+import contextlib
+for stop in 7, 24, 0:  # within an epoch, at its last batch, and never
+    with contextlib.suppress(SystemExit):
+        exec({VALIDATION.replace("mt.should_stop()", "step == stop")!r})
+    checkpoints.close()
+    best.close()
+    assert step == (stop or 60)
+"""
 
-    expected = sorted(printed("whole", 0))
-    assert len(expected) == 9
-    assert sorted(line for stop in (7, 40, 0) for line in printed("parts", stop)) == expected
+
+@pytest.mark.long
+def test_the_validation_example_prints_the_same_after_stops(run):
+    assert (run("stops") / "output.0").read_text() == (run("validation") / "output.0").read_text()
 
 
 WRONG_RESUME_PROGRAM = f"""
 import logging
 logging.getLogger().addHandler(handler := logging.FileHandler("warnings.log"))
-{RESUME.partition("for epoch in")[0]}{WRONG_RESUME.replace("...", "step += 1")}
+{VALIDATION.partition("for epoch in")[0]}
+for epoch in sampler.epochs(3):
+    for _ in sampler.batches(loader):
+        step += 1
+    checkpoints.save(step, **parts)
+    scheduler.step(1.0)
 logging.getLogger().removeHandler(handler)
 """
 
 
 @pytest.mark.long
-def test_the_wrong_loop_of_the_resume_page_gets_a_warning(run):
+def test_a_scheduler_that_steps_after_the_save_gets_a_warning(run):
     assert "scheduler.step()" in (run("wrong_resume") / "warnings.log").read_text()
 
 
@@ -220,13 +212,11 @@ def test_the_examples_of_the_methods_leave_equal_replicas(run):
 
 
 HDF5 = f"""
-import h5py
 import torch
 import mpitrain as mt
-{snippets("getting-started.md")[0]}
 if __name__ == "__main__":
     comm = mt.init()
-    dataset = Images("images.h5")
+    {re.search("`(dataset = mt.HDF5Dataset.*?)`", (DOCS / "guide.md").read_text())[1]}
     loader = torch.utils.data.DataLoader(dataset, batch_sampler=mt.Sampler(len(dataset), 4),
                                          num_workers=1, multiprocessing_context="START_METHOD")
     images, labels = map(torch.cat, zip(*loader))
@@ -236,7 +226,8 @@ if __name__ == "__main__":
 
 
 def write_images(folder):
-    with h5py.File(folder / "images.h5", "w") as file:
+    (folder / "train").mkdir()
+    with h5py.File(folder / "train" / "images.h5", "w") as file:
         file["labels"] = numpy.arange(32)
         images = numpy.arange(32.0).repeat(4).reshape(32, 2, 2)
         file.create_dataset("images", data=images, chunks=(1, 2, 2), compression="gzip")

@@ -70,7 +70,7 @@ def test_a_loop_with_ending_ends_when_all_is_done_and_when_it_is_asked_to(enviro
     assert list((tmp_path / "out").glob("step-*.h5"))
 
 
-@pytest.mark.parametrize("page", ["docs/getting-started.md", "jobs/README.md"])
+@pytest.mark.parametrize("page", ["docs/guide.md", "jobs/README.md"])
 def test_the_options_and_verbs_of_a_page_exist(capsys, page):
     text = re.sub(r"(?<=\S)\n(?=\S)", " ", (ROOT / page).read_text())  # a command may be wrapped
     commands = re.findall(

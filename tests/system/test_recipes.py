@@ -16,6 +16,8 @@ SOURCES = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
 RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_trainer_cases.py
     # First: event files are read by name, and a process's 10th precedes its 9th.
     "tensorboard_logging",
+    "custom_compressor",
+    "ddp_loop",
     "muon_diloco",
     "fabric_loop",
     "lightning_trainer",
@@ -57,7 +59,8 @@ def used_names(source):
 def test_every_example_is_run_or_imported_by_one_that_is():
     cases = (PROGRAMS / "hsdp_trainer_cases.py").read_text()
     sharded = re.findall(r'recipe_cases.check\("(\w+)"\)', cases)
-    run = {"loop", *sharded, *RECIPES}  # test_readme.py runs the loop
+    run = {*sharded, *RECIPES}
+    run |= {"loop", "three_ways", "validation"}  # by test_readme.py and test_docs.py
     imported = {name.partition(".")[0] for stem in run for name in used_names(SOURCES[stem])}
     assert not set(SOURCES) - run - imported
 
@@ -73,7 +76,8 @@ def test_the_examples_use_only_the_names_of_the_api_page():
     sections = runpy.run_path(str(ROOT / "docs" / "api.py"))["SECTIONS"]
     public = {f"mpitrain.{name}" for names in sections.values() for name in names.split()}
     for stem, source in SOURCES.items():
-        assert {name for name in used_names(source) if name.startswith("mpitrain.")} <= public, stem
+        ours = {name for name in used_names(source) if re.match(r"mpitrain\.(?!horovod)", name)}
+        assert ours <= public, stem
         assert not re.findall(r"\._[a-z]\w*", source), stem
 
 

@@ -1,6 +1,6 @@
 """The states of a run, and the events that change them.
 
-The launcher and the batch scripts follow this table, and jobs/README.md prints it. Two rules shape
+The launcher and the batch scripts follow this table, which jobs/README.md sums up. Two rules shape
 it: a person's request to stop wins over every automatic restart, and only a person starts a run
 again whose outcome is final.
 """

@@ -7,6 +7,10 @@
 #   tests/cuda/stand_in/run.sh COMMAND ...          python's own arguments; for example
 #   tests/cuda/stand_in/run.sh -m mpitrain launch -n 2 -m stand_in.kernels jobs/train_text.py
 #
+# The simulated NCCL has no network and no asynchronous errors. The host runs ahead of all kernels
+# but random and sparse ones, and streams stall for up to 100 ms; `STAND_IN_SEED` selects the
+# stalls. Triton does not run there.
+#
 # The first use makes .venv-cuda, some 6 GB, and the stand-in itself, which takes a C++ compiler.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."

@@ -228,16 +228,3 @@ def test_a_job_can_be_stopped_before_its_launch(tmp_path, there):
     (tmp_path / there).touch()
     assert jobs.main(["stop", os.fspath(tmp_path)]) == 0
     assert outcome.state(tmp_path) == life.STOPPING
-
-
-def test_the_manual_prints_the_table():
-    text = (JOBS / "README.md").read_text()
-    table = re.search(r"(?m)^\| Event \|.*\n(\|.*\n)+", text)[0].replace("`", "").splitlines()
-    (_, *states), _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table)
-    printed = [
-        (state, event.partition(":")[0].lower(), cell)
-        for event, *cells in lines
-        for state, cell in zip(states, cells, strict=True)
-        if cell
-    ]
-    assert sorted(printed) == sorted(ROWS)

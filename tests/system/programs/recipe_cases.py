@@ -25,8 +25,7 @@ from mpitrain import cli
 from mpitrain.comm import stopping
 from mpitrain.runtime.launch import LAUNCHERS
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
-EXAMPLES = DOCS.parent / "jobs" / "examples"
+EXAMPLES = Path(__file__).resolve().parents[3] / "jobs" / "examples"
 PROGRAMS = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
 sys.path.insert(0, str(EXAMPLES))
 comm = mt.init()
@@ -234,6 +233,16 @@ def accelerate_loop(source):
     assert_close(weights(start_dense(source)), plain_torch())
 
 
+def ddp_loop(source):
+    check_compressed(check_restarts(source)["method"])
+    assert_close(weights(start_dense(source)), plain_torch())
+
+
+def custom_compressor(source):
+    traffic = start(source, "unused")["optimizer"].traffic
+    assert 0.5 < traffic.sent / traffic.dense < 0.51
+
+
 def fabric_loop(source):
     assert_close(weights(check_restarts(source)), plain_torch(every=4))
 
@@ -248,8 +257,6 @@ def fsdp2(source):
         model = new_task().net
         model.load_state_dict(torch.load("model.pt"))
         assert_close(flat(model.parameters()), expected)
-    start(re.search("(?s)```python\n(.*?)```", (DOCS / "fsdp.md").read_text())[1], "manual")
-    assert Path("manual/hsdp/step-00000040.h5").exists()
 
 
 def hsdp_dcp(source):

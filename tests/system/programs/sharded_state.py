@@ -1,6 +1,7 @@
 """Saves and loads over gloo, without mpitrain.init; prints how much each call raises peak memory.
 
 Usage: sharded_state.py DIRECTORY MIB [all]. MIB: of parameters and momentum together.
+The figures of docs/checkpoints.md: torchrun --standalone --nproc-per-node 4 THIS DIR 1024 all
 """
 
 import json
