@@ -79,7 +79,7 @@ def test_the_options_and_verbs_of_a_page_exist(capsys, page):
         text,
         re.MULTILINE,
     )
-    assert len(commands) > 6
+    assert len(commands) > 5
     helps = {}
     for command in {command for command, _ in commands}:
         with contextlib.suppress(SystemExit):

@@ -28,7 +28,7 @@ for op, expected in ("mean", total / comm.size), ("max", comm.size), ("min", 1):
 begin("reduce_scatter")
 assert (comm.reduce_scatter(values(), **LIBRARY) == total).all()
 begin("all_gather")
-assert (comm.all_gather(values(), **LIBRARY).T == torch.arange(comm.size) + 1).all()
+assert (torch.arange(comm.size) + 1 == comm.all_gather(values(), **LIBRARY).T).all()
 begin("all_gather_v")
 blocks = [torch.full((COUNT * rank,), rank + 1.0) for rank in range(comm.size)]
 assert comm.all_gather_v(blocks[comm.rank], **LIBRARY).equal(torch.cat(blocks))
