@@ -27,6 +27,8 @@ for op, expected in ("mean", total / comm.size), ("max", comm.size), ("min", 1):
     assert (comm.all_reduce(values(), op, **LIBRARY) == expected).all()
 begin("reduce_scatter")
 assert (comm.reduce_scatter(values(), **LIBRARY) == total).all()
+begin("uneven reduce_scatter")
+assert (comm.reduce_scatter(values()[1:], **LIBRARY) == total).all()
 begin("all_gather")
 assert (torch.arange(comm.size) + 1 == comm.all_gather(values(), **LIBRARY).T).all()
 begin("all_gather_v")

@@ -14,6 +14,7 @@ PREFIX = ROOT / "build" / "ucc"
 EXPECTED = {
     **dict.fromkeys(["sum of float32", "sum of float64", "sum of int32", "mean"], {"Allreduce"}),
     "gradients with library": {"Allreduce"},
+    "uneven reduce_scatter": {"Allreduce"},
     "all_gather": {"Allgather"},
     "all_gather_v": {"Alltoallv"},
     "broadcast": {"Bcast"},

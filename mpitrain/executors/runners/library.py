@@ -6,7 +6,8 @@ to chance (max, min of floats), the arithmetic of `folds` is registered as a red
 from the native part if it is there, else in Python, which is right but slow.
 
 Floats never travel as MPI_BYTE in a reduction: Open MPI then returns garbage without an error.
-All buffers are in place, for aliased ones are an error in MPICH.
+Buffers are never aliased, which is an error in MPICH. Iallgatherv and Ireduce_scatter are not used:
+mpi4py 4.1 frees their counts when the call returns, but MPI may read them later, as UCC does.
 """
 
 from collections.abc import Callable
@@ -52,8 +53,8 @@ def start(collective, comm, span, op=None, root=0, bounds=None):
     if collective == "broadcast":
         return Call(comm.Ibcast(memory, root))
     size, rank = comm.Get_size(), comm.Get_rank()
-    # Not Iallgatherv: mpi4py 4.1 frees its counts at once, and UCC reads them until it ends.
-    if collective == "all_gather" and all(count * size == span.count for count in counts):
+    even = all(count * size == span.count for count in counts)
+    if collective == "all_gather" and even:
         return Call(comm.Iallgather(MPI.IN_PLACE, memory))
     if collective == "all_gather":
         own = _view(span, bounds[rank], bounds[rank + 1]).copy()
@@ -63,11 +64,11 @@ def start(collective, comm, span, op=None, root=0, bounds=None):
         scale(span.dtype, _view(span, 0, span.count), size)
     operator = _operator(op, span.dtype)
     divide = op == "mean" and span.dtype.kind != "half"
-    if collective == "all_reduce":
+    if collective == "all_reduce" or collective == "reduce_scatter" and not even:
         request = comm.Iallreduce(MPI.IN_PLACE, memory, operator)
         return Call(request, _divider(span, 0, span.count, size) if divide else None)
     if collective == "reduce_scatter":
-        request = comm.Ireduce_scatter(MPI.IN_PLACE, memory, counts, operator)
+        request = comm.Ireduce_scatter_block(MPI.IN_PLACE, memory, operator)
         return Call(request, _mover(span, bounds[rank], bounds[rank + 1], size if divide else None))
     if rank != root:
         return Call(comm.Ireduce(memory, None, operator, root))
