@@ -322,7 +322,7 @@ RENAMED = {
     "comm.process_group": "OPS=comm.group_channel:OPS Sizes=comm.group_channel:Sizes "
     "Work=comm.group_channel:Work",
     # cli
-    "advise.apart": "Round=Period averaged=averaging_seconds mixed=gossip_seconds",
+    "advise.apart": "Round=SyncSchedule averaged=averaging_seconds mixed=gossip_seconds",
     "advise.choice": "PLAIN=BASELINE USUAL=REFERENCE_SPEEDS arguments=as_arguments "
     "rows=predict_rows",
     "advise.cores": "Arrival=Transfer LEAST=EPSILON shared=share_cores",

@@ -490,9 +490,9 @@ class MPITrainStrategy(DDPStrategy):
         trainer, stopped_by = self._trainer, entry.get("stopped_by")
         if stopped_by and stopped_by.items() <= self._limits.items():
             trainer.should_stop = self._stop_is_final = True
+        self._position = LoopPosition(trainer, entry)
         self._resumes = False
         self._loaded = entry
-        self._position = LoopPosition(trainer, entry)
         if trainer.train_dataloader is not None or self._position.finished:
             reload_train_loader(trainer)
         if self._position.finished:

@@ -1,7 +1,7 @@
 """Every private name of torch that mpitrain uses; a test checks that the installed torch has them.
 
 Importing this loads no more of torch than `import torch` does. Registering the backend must not
-depend on it, and uses `backend/c10d.py` instead. Those of FSDP2 are in `hooks/fsdp_internals.py`.
+depend on it, and uses `backend/c10d.py` instead. FSDP2's are in `optim/hooks/fsdp_internals.py`.
 """
 
 import contextlib

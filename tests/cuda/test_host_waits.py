@@ -1,4 +1,4 @@
-"""How often the host waits for the GPU in a training step; docs/gpus.md has the table.
+"""How often the host waits for the GPU in a training step; docs/gpus.md lists the cases.
 
 A wait is a call of the driver that synchronizes, or a wait of mpitrain for a collective that needs
 the GPU's progress. It counts even if the GPU happens to be done already.

@@ -1,4 +1,4 @@
-"""The options that docs/getting-started.md names exist, and its released loop still works."""
+"""The options that docs/guide.md names exist, and a released manual's loop still works."""
 
 import contextlib
 import re

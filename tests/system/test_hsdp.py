@@ -1,4 +1,4 @@
-"""`mpitrain bench hsdp`. The program of docs/fsdp.md runs in recipe_cases.py."""
+"""`mpitrain bench hsdp`. The FSDP2 examples run in recipe_cases.py."""
 
 import pytest
 from launched import in_turn

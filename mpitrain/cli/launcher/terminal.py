@@ -81,8 +81,8 @@ class Terminal:
         self._modes = None
         with contextlib.suppress(OSError, termios.error):
             if os.isatty(0) and _is_foreground():
-                self._paths[0] = os.ttyname(0)
                 self._modes = termios.tcgetattr(0)
+                self._paths[0] = os.ttyname(0)
         self._tty_fds = [fd for fd in (1, 2) if os.isatty(fd)]
         if not self._tty_fds:
             return
