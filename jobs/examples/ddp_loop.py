@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 import mpitrain as mt
 from task import batches, loss_of, make_optimizer, net
 
-dist.init_process_group("gloo")
+dist.init_process_group()  # on CPUs: MPI under `mpitrain launch`, and gloo under torchrun
 model = DistributedDataParallel(net, gradient_as_bucket_view=True)
 optimizer = make_optimizer()
 method = mt.register_compression(model, "int8")

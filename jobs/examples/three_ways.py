@@ -18,7 +18,6 @@ from task import dataset, loss_of, net
 
 
 def with_ddp(model: nn.Module) -> None:
-    dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters())
     sampler = DistributedSampler[int](dataset, shuffle=False, drop_last=True)
@@ -35,7 +34,6 @@ def with_ddp(model: nn.Module) -> None:
         dist.all_reduce(mean)
         if dist.get_rank() == 0:
             print(f"DDP: epoch {epoch}, loss {mean:.5f}")
-    dist.destroy_process_group()
 
 
 def with_horovod(model: nn.Module) -> None:
@@ -79,6 +77,8 @@ def with_mpitrain(model: nn.Module) -> None:
             print(f"mpitrain: epoch {epoch}, loss {mean:.5f}")
 
 
+dist.init_process_group("gloo")
 with_ddp(deepcopy(net))
 with_horovod(deepcopy(net))
 with_mpitrain(deepcopy(net))
+dist.destroy_process_group()  # last: gloo can hang if a DDP model is freed right after this
