@@ -32,10 +32,9 @@ DEAD = 2**22 + 1  # no process has this number
 class Clock:
     """The time as `exchange` sees it: once a rank was killed, each look is past all patience."""
 
-    sleep = staticmethod(time.sleep)
     ahead = step = 0.0
 
-    def monotonic(self):
+    def now(self):
         self.ahead += self.step
         return time.monotonic() + self.ahead
 
@@ -88,8 +87,8 @@ def main():
     hdf5.h5py.get_config()
     files.open_direct = lambda path: open_direct(path) or os.open(path, os.O_WRONLY)
     opening.Lister = lambda: lambda path, name: hdf5.index(path)  # every rank is a process anyway
-    exchange.time = Clock()
-    signal.signal(signal.SIGUSR1, exchange.time.run_out)
+    exchange.run_clock = Clock()
+    signal.signal(signal.SIGUSR1, exchange.run_clock.run_out)
     for line in sys.stdin:
         children = []
         for case in json.loads(line):
