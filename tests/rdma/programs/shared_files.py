@@ -9,7 +9,8 @@ from mpitrain.executors.watchdog import status
 from mpitrain.runtime.preemption import outcome
 
 comm = mt.init()
-for run in ("/nfs3/files3", "/nfs4/files4"):
+launch = comm.broadcast_object(os.getpid())  # each MPI runs this on the same nodes
+for run in (f"/nfs3/files3-{launch}", f"/nfs4/files4-{launch}"):
     os.makedirs(run, exist_ok=True)
     assert not (outcome.read(run) or outcome.asked(run) or exclude.read(f"{run}/bad"))
     time.sleep(0.1)  # the directory's time stamp has a resolution of one clock tick
