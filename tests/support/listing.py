@@ -26,10 +26,12 @@ class Lister:
         if self.process is None:
             code = (
                 "import sys, json; sys.path[:] = json.loads(sys.argv[1])\n"
-                "import io\nfrom mpitrain.checkpoint.reading import opening\n"
+                "import io, resource, time\nfrom mpitrain.checkpoint.reading import opening\n"
+                "limits = resource.getrlimit(resource.RLIMIT_CPU)\n"
                 "for line in sys.stdin:\n"
+                "    resource.setrlimit(resource.RLIMIT_CPU, limits)\n"  # each file gets its own
                 "    sys.stdout, out = io.StringIO(), sys.stdout\n"
-                "    opening.main(json.loads(line))\n"
+                "    opening.main(json.loads(line), int(time.process_time()) + opening.SECONDS)\n"
                 "    sys.stdout, text = out, sys.stdout.getvalue()\n"
                 "    print(text, flush=True)\n"
             )
