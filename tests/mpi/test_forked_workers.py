@@ -2,6 +2,7 @@
 
 import multiprocessing
 import signal
+from contextlib import closing
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import mpitrain as mt
 from mpitrain.errors import UsageError
-from mpitrain.runtime.preemption.ending import SIGNALS, Ending
+from mpitrain.runtime.preemption.ending import Ending
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 REFUSAL = "a forked process, such as a DataLoader worker, cannot communicate"
@@ -96,14 +97,10 @@ def test_a_worker_forked_after_a_step_sees_the_new_parameters(comm, schedule):
 
 def test_terminate_ends_a_worker_of_a_rank_that_catches_sigterm(comm):
     context = multiprocessing.get_context("fork")
-    started, before = context.Event(), {number: signal.getsignal(number) for number in SIGNALS}
+    started = context.Event()
     worker = context.Process(target=lambda: (started.set(), signal.pause()), daemon=True)
-    try:
-        Ending(comm)
+    with closing(Ending(comm)):
         worker.start()
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
     assert started.wait(60)
     worker.terminate()
     worker.join(60)

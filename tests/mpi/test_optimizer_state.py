@@ -76,7 +76,8 @@ def test_broadcast_gives_every_rank_the_parameters_and_the_optimizer_state_of_th
 
 
 @pytest.mark.mpi(min_size=2)
-def test_a_stop_asked_of_one_rank_is_seen_by_all_at_the_same_step(comm):
+def test_a_stop_asked_of_one_rank_is_seen_by_all_at_the_same_step(comm, monkeypatch):
+    monkeypatch.delenv("MPITRAIN_RUN_DIR", raising=False)  # a request there would stop later tests
     model = MLP()
     opt = DistributedOptimizer(sgd(model.parameters()), model, comm)
     seen = []
