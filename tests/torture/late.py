@@ -2,19 +2,30 @@
 
 import json
 import sys
-from pathlib import Path
+import time
+
+import numpy as np
 
 import mpitrain
+from mpitrain.executors.watchdog.arrivals import slowest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "mpi"))
-from test_slowest import train  # noqa: E402
-
-RUNS, LATE = 20, 0.020
+RUNS, STEPS = 20, 40
+COMPUTE, LATE = 0.010, 0.020  # seconds per step
 
 
 def named(comm, late):
-    """Return the rank that was found slowest, or None."""
-    found = train(comm, late, LATE)
+    """Return the rank that was found slowest, or None, in a run in which rank `late` is late."""
+    waits, gradient, begun = [], np.ones(50_000, np.float32), time.monotonic()
+    for _ in range(STEPS):
+        end = time.monotonic() + COMPUTE
+        while time.monotonic() < end:
+            gradient.sum()
+        if comm.rank == late:
+            time.sleep(LATE)
+        arrived = time.monotonic()
+        comm.all_reduce(gradient, op="mean")
+        waits.append(time.monotonic() - arrived)
+    found = slowest(comm.all_gather_object(waits), (time.monotonic() - begun) / STEPS)
     return found and found.rank
 
 

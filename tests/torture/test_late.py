@@ -14,7 +14,7 @@ PROGRAM = Path(__file__).parent / "late.py"
 def test_a_rank_20_ms_late_is_named_19_times_of_20_and_nobody_in_20_without():
     told = subprocess.run(
         [sys.executable, "-m", "mpitrain", "launch", "-n", "2", "--no-tag-output", str(PROGRAM)],
-        capture_output=True,
+        stdout=subprocess.PIPE,
         text=True,
         stdin=subprocess.DEVNULL,
         timeout=300,
