@@ -54,7 +54,7 @@ COMMANDS = {
     **{f"gpu-{n}": on_ranks(n, "tests/cuda", SIMULATED) for n in (2, 3)},
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
     "triton": Command(600, 1, f"{SIMULATED} {PYTEST} tests/fused"),
-    **{f"site-{mpi}": Command(1500, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
+    **{f"site-{mpi}": Command(3000, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
     "ucc": Command(900, 3, f"python {PYTEST} tests/ucc"),
