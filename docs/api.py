@@ -34,7 +34,8 @@ SECTIONS = {  # names below `mpitrain`
     "Transformers and Lightning": "transformers.train lightning.MPITrainStrategy "
     "lightning.last_checkpoint",
     "Data": "Sampler HDF5Dataset data.Seeded Loop check_data",
-    "Checkpoints and preemption": "Checkpoints SharedRun should_stop Ending note_step",
+    "Checkpoints and preemption": "Checkpoints SharedRun should_stop protect_workers Ending "
+    "note_step",
     "Logging": "record Progress trace.span",
     "Compressors": "BF16 FP16 Int8 Int4 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "
     "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",

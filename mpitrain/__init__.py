@@ -49,6 +49,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.data.checks import check_data
     from mpitrain.data.hdf5 import HDF5Dataset
     from mpitrain.data.resume import Loop
+    from mpitrain.data.worker_signals import protect_workers
     from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
     from mpitrain.optim.hooks.fsdp import FSDPState
     from mpitrain.optim.lamb import LAMB
@@ -89,6 +90,7 @@ _HOMES = {
     "data.checks": "check_data",
     "data.hdf5": "HDF5Dataset",
     "data.resume": "Loop",
+    "data.worker_signals": "protect_workers",
     "optim.hooks.ddp": "DDPState register_compression register_synchronizer",
     "optim.hooks.fsdp": "FSDPState",
     "optim.lamb": "LAMB",
@@ -112,7 +114,7 @@ __all__ = [
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS", "SharedRun",
-    "LASG", "FastSGD", "SparseLoCo", "average_parameters",
+    "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

@@ -25,6 +25,8 @@ optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.02)
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
 sampler = mt.Sampler(len(train), batch_size=64 // comm.size)
 loader = DataLoader(train, batch_sampler=sampler)
+# With num_workers, a loader outside `sampler.batches` needs this call to survive a stop signal.
+valid_loader = mt.protect_workers(DataLoader(shard, batch_size=256))
 meter = {"total": 0.0, "lowest": float("inf")}  # a resume would lose plain variables
 
 checkpoints = mt.Checkpoints("runs/validation")
@@ -44,7 +46,7 @@ def validate() -> float:
     """Return the mean loss of all ranks' shards. All ranks must call it."""
     model.eval()
     total = torch.zeros(1)
-    for x, y in DataLoader(shard, batch_size=256):
+    for x, y in valid_loader:
         total += mse_loss(model(x), y, reduction="sum")
     model.train()
     return float(comm.all_reduce(total)) / len(valid)

@@ -59,6 +59,8 @@ def should_stop(comm: Any = None) -> bool:
     call behind. While calls are more than 10 s apart, they are not late. In an interactive session
     of one process, only one call returns True.
 
+    Pass each DataLoader with workers to `protect_workers`, unless `Sampler.batches` runs it.
+
     Args:
         comm: A Communicator, a torch process group of any backend, or "self". Default: the ranks
             of `mpitrain.init`, else the default process group, else this process alone.

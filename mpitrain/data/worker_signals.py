@@ -1,49 +1,172 @@
 """Keeps DataLoader workers alive while their rank saves and stops.
 
 Slurm, torchrun and a terminal signal every process of a job. A worker that died of the signal would
-make torch raise in the rank before it has saved.
+make torch raise in the rank before it has saved. torch installs its own handler in each worker, so
+a worker starts with the signals blocked, and unblocks them once it has replaced that handler.
+
+The loader's `multiprocessing_context` does this. Its `worker_init_fn` stays as it is, because
+Lightning seeds the workers only if there is none.
 """
 
 import functools
-import multiprocessing.sharedctypes
+import multiprocessing
 import multiprocessing.util
 import os
 import signal
+import threading
+import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from contextlib import suppress
+from multiprocessing.context import BaseContext
+from multiprocessing.process import BaseProcess
+from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
 
+from mpitrain.errors import UsageError
+from mpitrain.runtime import loader_workers
 from mpitrain.runtime.preemption.ending import SIGNALS
+from mpitrain.utils import torch_compat
+from mpitrain.utils.user_code import warn
+
+Loader = TypeVar("Loader")
+EXIT_SIGNAL = signal.SIGRTMIN  # a rank sends it instead of SIGTERM; no scheduler does
+EXIT_SECONDS = 5.0  # until SIGKILL, for a worker that is stuck outside Python
+BLOCKED = (*SIGNALS, EXIT_SIGNAL)
+
+
+def protect_workers(loader: Loader) -> Loader:
+    """Let a DataLoader's workers survive a stop signal, so that their rank can save. Local.
+
+    They ignore SIGINT, SIGTERM, SIGUSR1 and SIGUSR2, and end with their rank. The start method,
+    seeds and `worker_init_fn` are kept. `Sampler.batches` and the adapters for Transformers and
+    Lightning do this for their loaders.
+
+    Args:
+        loader: A DataLoader, before its first loop. It is changed in place.
+
+    Returns:
+        The same loader.
+
+    Raises:
+        UsageError: If `loader` is no DataLoader.
+
+    Example:
+        `validation = mt.protect_workers(DataLoader(held_out, 64, num_workers=4))`
+    """
+    if not isinstance(loader, DataLoader):
+        raise UsageError(f"loader={loader!r:.60}: pass the torch DataLoader, before you wrap it")
+    return protect_if_loader(loader)
+
+
+def protect_if_loader(loader: Loader) -> Loader:
+    """Like `protect_workers`, but return any other iterable unchanged."""
+    inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+    if not (isinstance(inner, DataLoader) and getattr(inner, "num_workers", 0)):
+        return loader
+    if not isinstance(inner.multiprocessing_context, _WorkerContext):
+        inner.multiprocessing_context = _WorkerContext(inner.multiprocessing_context)
+        if torch_compat.has_running_workers(inner):
+            warn(
+                "this DataLoader's persistent workers run already, so a stop signal would end the "
+                "job without a save: call mt.protect_workers(loader) before its first loop"
+            )
+    return loader
 
 
 def start(loader: Any) -> Iterator[Any]:
     """Return `iter(loader)`. Workers that this starts leave requests to stop to their rank."""
-    if not (isinstance(loader, DataLoader) and loader.num_workers):
-        return iter(loader)
-    own = loader.worker_init_fn
-    loader.worker_init_fn = functools.partial(_init_worker, _exit_flag(os.getpid()), own)
-    try:
-        return iter(loader)
-    finally:
-        loader.worker_init_fn = own
+    return iter(protect_if_loader(loader))
+
+
+class _WorkerContext(BaseContext):
+    """The context `base`, or else the default one, with protected processes."""
+
+    def __init__(self, base: Any) -> None:
+        self._base = base
+
+    def get_context(self, method: Any = None) -> Any:
+        return (self._base or multiprocessing).get_context(method)
+
+    def get_start_method(self, allow_none: bool = False) -> Any:
+        return self.get_context().get_start_method(allow_none)
+
+    def Queue(self, maxsize: int = 0) -> Any:
+        return self.get_context().Queue(maxsize)
+
+    def Event(self) -> Any:
+        return self.get_context().Event()
+
+    def Process(self, target: Callable[..., None], args: tuple[Any, ...]) -> Any:
+        create = self.get_context().Process
+        protected = torch_compat.wrap_worker_init(target, args, _init_worker)
+        # A custom context may start threads, which need no protection.
+        if protected is None or not (isinstance(create, type) and issubclass(create, BaseProcess)):
+            return create(target=target, args=args)
+        if self.get_start_method() == "forkserver":
+            loader_workers.protect_forkserver()
+        _end_workers_at_exit(os.getpid())
+        return _ProtectedProcess(create(target=target, args=protected, daemon=True))
+
+
+class _ProtectedProcess:
+    """What the loader holds in the place of a worker's `process`."""
+
+    def __init__(self, process: Any) -> None:
+        self._process = process
+        setattr(process, loader_workers.PROTECTED, True)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._process, name)
+
+    def start(self) -> None:
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+        try:
+            self._process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def terminate(self) -> None:
+        _end_workers([self._process])
 
 
 @functools.cache
-def _exit_flag(pid: int) -> Any:
-    """Return a shared flag that is set before process `pid` ends its workers with SIGTERM."""
-    flag = multiprocessing.sharedctypes.RawValue("b", 0)
+def _end_workers_at_exit(pid: int) -> None:
+    """multiprocessing would send the workers of process `pid` SIGTERM, and wait for ever."""
+
+    def end_all() -> None:
+        children = multiprocessing.active_children()
+        _end_workers([child for child in children if hasattr(child, loader_workers.PROTECTED)])
+
     # An atexit handler would run too late in a rank that multiprocessing has started.
-    multiprocessing.util.Finalize(None, setattr, (flag, "value", 1), exitpriority=0)
-    return flag
+    multiprocessing.util.Finalize(None, end_all, exitpriority=0)
 
 
-def _init_worker(is_exiting: Any, own: Callable[[int], None] | None, worker: int) -> None:
-    def handle(*_: object) -> None:
-        if is_exiting.value:
-            os._exit(0)
+def _end_workers(workers: list[Any]) -> None:
+    for worker in filter(BaseProcess.is_alive, workers):
+        with suppress(ProcessLookupError):
+            os.kill(worker.pid, EXIT_SIGNAL)
+    deadline = time.monotonic() + EXIT_SECONDS
+    for worker in workers:
+        with suppress(RuntimeError):  # torch's report that an earlier one was killed
+            worker.join(max(deadline - time.monotonic(), 0))
+        worker.kill()
 
+
+def _init_worker(own: Callable[[int], None] | None, worker: int) -> None:
     for number in SIGNALS:
-        signal.signal(number, handle)  # subprocesses would inherit SIG_IGN
+        signal.signal(number, lambda *_: None)  # subprocesses would inherit SIG_IGN
+        signal.siginterrupt(number, False)  # or a read in a C library would fail
+    signal.signal(EXIT_SIGNAL, lambda *_: os._exit(0))
+    rank = multiprocessing.parent_process()
+    if rank is not None and rank.sentinel is not None:
+        threading.Thread(target=_exit_with, args=(rank,), daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
     if own is not None:
         own(worker)
+
+
+def _exit_with(rank: BaseProcess) -> None:
+    """torch notices a killed rank only between batches, and never through a forkserver."""
+    rank.join()
+    os._exit(0)

@@ -21,6 +21,7 @@ from mpitrain.checkpoint.contents import rng
 from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
+from mpitrain.data.worker_signals import protect_if_loader
 from mpitrain.errors import UsageError
 from mpitrain.optim.hooks.ddp import register_compression, register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
@@ -515,7 +516,8 @@ class MPITrainStrategy(DDPStrategy):
             restart.judge(self._trainer, self._settings, saved, finished, self._newest)
 
     def process_dataloader(self, dataloader: object) -> object:
-        """Skip the batches that a resumed run has done, and set the epoch of an `mt.Sampler`."""
+        """Protect the workers, skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
+        protect_if_loader(dataloader)
         stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
         trainer, resumed = self._trainer, self._batches_done() > 0
         if not (trainer.training and (resumed or has_our_sampler(dataloader))):

@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from transformers.trainer_utils import SaveStrategy, TrainOutput
 from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
+from mpitrain.data.worker_signals import protect_if_loader
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
@@ -32,6 +34,8 @@ from mpitrain.transformers.resume import Start, export_state, restore_state, say
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
 from mpitrain.utils.user_code import warn
+
+LOADER_METHODS = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
 
 
 class _NothingToTrain(Exception):
@@ -58,6 +62,8 @@ class Callback(TrainerCallback):
         self._evaluation, self._overrides = ExitStack(), ExitStack()
         self._generators: Any = None  # as they were before the evaluation that is going on
         trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
+        for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
+            setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
 
     def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
         """Call `trainer.train`, and save the result if the run has ended. Collective."""
@@ -320,6 +326,10 @@ class _FirstCallback(TrainerCallback):
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         self._last.end_evaluation(keep_weights=_loads_best(self._trainer))
+
+
+def _protected_loader(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return protect_if_loader(create(*args, **kwargs))
 
 
 def _loads_best(trainer: Trainer) -> bool:

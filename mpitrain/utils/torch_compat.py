@@ -5,6 +5,8 @@ depend on it, and uses `backend/c10d.py` instead. FSDP2's are in `optim/hooks/fs
 """
 
 import contextlib
+import functools
+import inspect
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -273,3 +275,20 @@ def register_hook(reducer: Any, state: Any, hook: Callable[..., Any]) -> None:
 def is_out_of_batches(ddp: Any) -> bool:
     """Return whether `join` has called the hook of a DDP model in place of a backward."""
     return ddp._join_config.enable and current_graph_task_id() == -1
+
+
+# DataLoader
+def has_running_workers(loader: Any) -> bool:
+    return loader.persistent_workers and getattr(loader, "_iterator", None) is not None
+
+
+def wrap_worker_init(loop: Any, args: tuple[Any, ...], wrapper: Any) -> tuple[Any, ...] | None:
+    """Return the `args` with which a worker's `loop` calls wrapper(worker_init_fn, worker).
+
+    None for a loop that is unlike those of torch and torchdata.
+    """
+    call = inspect.signature(loop).bind(*args)
+    if "init_fn" not in call.arguments:
+        return None
+    call.arguments["init_fn"] = functools.partial(wrapper, call.arguments["init_fn"])
+    return call.args
