@@ -17,7 +17,7 @@ import numpy
 import torch
 
 from mpitrain.comm import ranks
-from mpitrain.data import staging
+from mpitrain.data import hdf5_times, staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
@@ -113,8 +113,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
         comm = None if comm is None else ranks.find(comm)
-        options = self._sample_per_file, directory is not None
-        self.paths, checked = _scan(_as_list(paths), list(names), comm, *options, bool(decode))
+        joined = across_files and len(set(self._row_offsets)) > 1
+        options = self._sample_per_file, directory is not None, bool(decode), joined
+        self.paths, checked = _scan(_as_list(paths), list(names), comm, options)
         self._layouts = [layout for layout, _ in checked]  # None for a file that is not checked yet
         files = {path: each for path, each in zip(self.paths, self._layouts, strict=True) if each}
         self._comparison = Comparison(self.keys, decode)
@@ -123,15 +124,32 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
         self._row_starts = [0, *accumulate(length for length, _ in rows)]
         self.chunks = _count_windows(rows, span, across_files)
-        if span > 1 and across_files and self.paths == sorted(self.paths):
-            _check_order(self.paths)
         self._starts = [0, *accumulate(count for count, _ in self.chunks)]
+        if joined:
+            self._check_times()
         self._copies: list[staging.LocalCopy | None] = [None] * len(checked)
         if directory is not None:
             sources = [source for _, source in checked if source]
             unfit = [source for each, source in checked if each and not each.self_contained]
             reasons = dict.fromkeys(filter(None, unfit), NOT_SELF_CONTAINED)
             self._copies = staging.stage(sources, directory, reasons, comm)
+
+    def _check_times(self) -> None:
+        """Warn once of breaks between files; without coordinates, judge by the file names."""
+        paths, starts, window = self.paths, self._row_starts, self._row_offsets
+        ends = {n: each.ends for n, each in enumerate(self._layouts) if each and each.ends}
+        joins = [(ends[a], ends[b], starts[b] - starts[a + 1] + 1) for a, b in pairwise(ends)]
+        breaks = [
+            f"the coordinate of the first axis {fault} from {paths[a]!r} ({ends[a].labels[1]}) "
+            f"into {paths[b]!r} ({ends[b].labels[0]})"
+            for (a, b), fault in zip(pairwise(ends), hdf5_times.find_breaks(joins), strict=True)
+            if fault and starts[b] > min(window) and starts[a + 1] < self._starts[-1] + max(window)
+        ]
+        if breaks:
+            advice = "list the files in order of time, without gaps, or pass across_files=False"
+            warn(f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}")
+        elif len(ends) < sum(a < b for a, b in pairwise(starts)) and paths == sorted(paths):
+            _check_order(paths)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -364,13 +382,16 @@ def _pattern(name: str) -> str:
 
 
 def _scan(
-    names: list[str], keys: list[str], comm: Group | None, whole: bool, staged: bool, decode: bool
+    names: list[str], keys: list[str], comm: Group | None, options: tuple[bool, bool, bool, bool]
 ) -> tuple[list[str], list[tuple[FileLayout | None, staging.Source | None]]]:
     """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
+    whole, staged, decode, joined = options
 
     def inspect(path: str, probe_nbytes: int) -> FileLayout:
         file = open_file(path, keys, 0, whole)
-        return probe(file, probe_nbytes) if decode else file.layout
+        layout = probe(file, probe_nbytes) if decode else file.layout
+        ends = (each for data in file.datasets for each in hdf5_times.read_ends(data, whole))
+        return layout._replace(ends=next(ends, None)) if joined else layout
 
     def check(mine: list[str]) -> list[tuple[FileLayout | None, staging.Source | None]]:
         sources = staging.find_sources(mine) if staged else [None] * len(mine)

@@ -30,6 +30,7 @@ from mpitrain.data.hdf5_attributes import (
     find_encoding,
     read_attributes,
 )
+from mpitrain.data.hdf5_times import Ends
 from mpitrain.errors import UsageError
 
 MAX_OPEN_FILES = 128
@@ -56,6 +57,7 @@ class FileLayout(NamedTuple):
     columns: tuple[str, ...] = ()  # for each key: see `find_columns`
     shapes: tuple[tuple[int, ...], ...] = ()  # for each key, of the whole array
     meanings: tuple[dict[str, object], ...] = ()  # for each key: see `_find_meanings`
+    ends: Ends | None = None  # of the coordinate; only read if windows join files
 
     def describe_values(self) -> list[object]:
         """Return what gives the values their meaning; from an older pickle, only its beginning."""

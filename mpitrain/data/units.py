@@ -14,6 +14,10 @@ SPELLINGS = (
 SYMBOLS = {name: names.split()[0] for names in SPELLINGS.split(",") for name in names.split()}
 FACTOR = r"[ .*]*(/?) *([A-Za-z%]+)(?:\*\*|\^)?(-?\d+)?"
 ORIGIN = r"(\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::(\d+\.?\d*))?)? ?(?:Z|UTC|\+00:00)?"
+TIME = r"(\d+)-(\d+)-(\d+)[ T]*(\d+)?:?(\d+)?:?([\d.]+)?[ A-Z]*(?:([+-]?)(\d\d?):?(\d\d)?)?"
+SECONDS = {"nanosecond": 1e-9, "microsecond": 1e-6, "millisecond": 1e-3, "ms": 1e-3, "s": 1}
+SECONDS |= {"min": 60, "h": 3600, "d": 86400, "month": 30 * 86400, "year": 360 * 86400}
+YEAR_DAYS = {"360_day": 360, "noleap": 365, "365_day": 365, "all_leap": 366, "366_day": 366}
 
 
 def parse_units(text: str) -> object:
@@ -35,3 +39,22 @@ def parse_units(text: str) -> object:
     if powers["C"] and powers.keys() & {"g", "kg"} or powers.get("m") == 0:
         return None  # a mass of carbon, or a ratio of volumes, which is not one of masses
     return powers, date and [float(number) for number in date.groups("0")]
+
+
+def parse_time(units: str, calendar: str | None) -> tuple[object, float, float]:
+    """Return a value that comparable CF times share, and their unit and origin in seconds."""
+    name, _, origin = units.partition(" since ")
+    name = re.sub(r"(?<=..)s$", "", name.strip().lower())
+    unit, date = SECONDS.get(SYMBOLS.get(name, name)), re.fullmatch(TIME, origin.strip())
+    if not unit or not date:
+        return (origin, unit, 0) if unit else (units, 1, 0)
+    year, month, day, hour, minute, second = map(float, date.groups("0")[:6])
+    sign, zone_hours, zone_minutes = date.groups("0")[6:]
+    minute -= 60 * int(sign + zone_hours) + int(sign + zone_minutes)
+    year_days = 360 if name in ("month", "year") else YEAR_DAYS.get(str(calendar).lower(), 365.25)
+    years, months = divmod(12 * year + month - 3, 12)  # from March, so that a leap day comes last
+    days = years * year_days // 1 + round(months * (30 if year_days == 360 else 30.6)) + day
+    is_gregorian = calendar == "proleptic_gregorian" or (year, month, day) >= (1582, 10, 15)
+    if year_days == 365.25 and calendar != "julian" and is_gregorian:
+        days += 2 - years // 100 + years // 400
+    return year_days, unit, 86400 * days + 3600 * hour + 60 * minute + second

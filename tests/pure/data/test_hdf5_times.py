@@ -1,0 +1,143 @@
+"""HDF5Dataset warns if the coordinate breaks between two files that a window joins."""
+
+import os
+import warnings
+from unittest.mock import patch
+
+import cftime
+import h5py
+import numpy
+import pytest
+
+import mpitrain as mt
+from mpitrain.comm import threaded
+
+with patch.dict(os.environ):  # it sets HDF5_PLUGIN_PATH, which would give other tests its filters
+    import netCDF4
+
+DAYS = "days since 2020-01-01"
+STEPS = numpy.arange(24)
+MONTHS = cftime.date2num([cftime.datetime(2020 + n // 12, n % 12 + 1, 15) for n in STEPS], DAYS)
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(name, times, dtype="f8", **attributes):
+    with netCDF4.Dataset(f"{name}.nc", "w") as file:
+        file.createDimension("t")
+        file.createVariable("t", dtype, "t").setncatts(attributes)
+        file["t"][:] = times
+        file.createVariable("group/x", "f4", "t")[:] = numpy.zeros(len(times))
+    return f"{name}.nc"
+
+
+def warning(paths, key="group/x", window=(0, 1), **options):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        mt.HDF5Dataset(paths, key, window=window, **options)
+    assert len(caught) <= 1
+    return str(caught[0].message) if caught else ""
+
+
+@pytest.mark.parametrize("rows", [1, 4])
+@pytest.mark.parametrize(
+    "times, options",
+    [
+        (MONTHS, {"units": DAYS}),
+        (STEPS * 365.25 // 1, {"units": DAYS}),
+        (44000 + STEPS / 24, {"dtype": "f4", "units": DAYS}),
+        (2**60 + STEPS, {"dtype": "i8", "units": "nanoseconds since 1970-01-01"}),
+        (100 - STEPS, {"dtype": "u1"}),
+    ],
+)
+def test_only_breaks_get_a_warning(times, options, rows):
+    paths = [write(n, times[n * rows : (n + 1) * rows], **options) for n in range(5)]
+    assert not warning(paths)
+    assert "jumps" in warning(paths[:2] + paths[3:])
+    assert "backwards" in warning([*paths, paths[2]])
+    assert "repeats" in warning([*paths, write("again", times[5 * rows - 1 :][:rows], **options)])
+
+
+@pytest.mark.parametrize(
+    "calendar", ["standard", "proleptic_gregorian", "julian", "noleap", "all_leap", "360_day"]
+)
+def test_units_may_differ_per_file(calendar):
+    units = ["hours since 1-1-1 00:00:0.0", "days since 1900-02-28T06:00:00Z"]
+    units += ["seconds since 2020-03-01 00:00:00 -03:30", "microseconds since 2019-01-01"]
+    units += [f"minutes since 2100-{month}-01" for month in range(1, 13)]
+    dates = cftime.num2date(numpy.arange(32).reshape(16, 2) / 24, DAYS, calendar)
+    paths = [
+        write(n, cftime.date2num(dates[n], unit, calendar), units=unit, calendar=calendar)
+        for n, unit in enumerate(units)
+    ]
+    assert not warning(paths)
+    assert "jumps" in warning(paths[::2])
+
+
+def test_months_and_packing_may_differ_per_file():
+    for n in range(3):
+        write(n, range(12), "i2", units=f"months since 200{n}-1-1", scale_factor=0.5**n)
+    assert not warning("*.nc")
+    assert "jumps" in warning("[02].nc")
+    assert "cannot be checked" in warning(["0.nc", write("days", [0], units=DAYS)])
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        [[0, 1], [], [2, 3]],
+        [[0, 0.1, 0.4], [1.4, 2, 2.2], [2.21, 3]],
+        [[20200130, 20200131], [20200201, 20200202], [20200203]],
+        numpy.split(1.6e9 + 60 * STEPS.astype("f4"), 3),
+    ],
+)
+def test_a_right_coordinate_overrules_the_names(parts):
+    for name, times in zip([1, 10, 2], parts, strict=True):
+        write(name, times, getattr(times, "dtype", "f8"))
+    assert not warning("*.nc")
+
+
+def test_the_warning_names_files_that_a_window_joins():
+    paths = [write("a", [0, 1]), write("b", []), write("c", [7, 8, 9])]
+    with pytest.warns(UserWarning, match=r"a.nc' \(1.0\) into .*c.nc' \(7.0\).*across_files"):
+        options = {"window": (0, 1), "stage": "local"}
+        threaded.run(2, lambda comm: mt.HDF5Dataset(paths, "t", comm=comm, **options))
+    assert not warning(paths, across_files=False)
+    assert not any(warning(paths, window=each) for each in [None, [1], (2, 3), (-4, -3)])
+
+
+def test_a_dimension_scale_counts_only_while_it_is_usable():
+    for name in "10", "2":
+        with h5py.File(f"{name}.h5", "w") as file:
+            file["x"] = file["s"] = [0.0, 1.0]
+            file["x"].dims[0].attach_scale(file["s"])
+        with netCDF4.Dataset(f"{name}.nc", "w") as file:
+            file.createDimension("t", 2)
+            file.createVariable("x", "f4", "t")[:] = 0
+    assert "backwards" in warning("*.h5", "x")
+    with h5py.File("2.h5", "r+") as file:
+        file["s"][:] = 0
+    with h5py.File("10.h5", "r+") as file:
+        file["y"] = [0, 1]
+        file["y"].attrs["DIMENSION_LIST"] = "malformed"
+    assert not warning(["10.h5"] * 2, "y")
+    unusable = [write("n10", [5, numpy.nan]), write("n2", [0, 1])]
+    for text in warning("*.h5", "x"), warning("[12]*.nc", "x"), warning(unusable):
+        assert text.startswith("windows continue")
+
+
+def test_files_of_one_sample_are_compared_by_their_date(monkeypatch):
+    for n in range(8):
+        with netCDF4.Dataset(write(n, [10, 20], units="degrees_north"), "a") as file:
+            file["group/x"].coordinates = "start valid"
+            for name, role, day in ("start", "forecast_reference_time", 0), ("valid", "time", n):
+                scalar = file["group"].createVariable(name, "i4")
+                scalar[...], scalar.units, scalar.standard_name = day, DAYS, role
+    assert "jumps" in warning("[!3].nc", sample_per_file=True)
+    assert "backwards" in warning(["1.nc", "0.nc"], sample_per_file=True)
+    assert not warning("*.nc", "t", sample_per_file=True)
+    monkeypatch.setattr("mpitrain.data.hdf5.MAX_CHECKED_FILES", 3)
+    assert not warning("*.nc", sample_per_file=True)
