@@ -2,8 +2,8 @@
 
     mpitrain launch -n 2 jobs/examples/accelerate_loop.py
 
-Needs two or more ranks, task.py and `pip install accelerate`. `batches` saves the checkpoints; to
-keep `accelerator.save_state` instead, call `method.register_for_checkpointing(accelerator)`.
+Needs task.py and `pip install accelerate`. `batches` saves the checkpoints; to keep
+`accelerator.save_state` instead, call `method.register_for_checkpointing(accelerator)`.
 """
 
 from accelerate import Accelerator

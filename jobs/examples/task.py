@@ -36,7 +36,7 @@ def batches(
     state = {"method": method}
     parts: dict[str, Any] = {"model": net, "optimizer": optimizer, "data": sampler, "state": state}
     step = checkpoints.load(**parts)
-    if step and dist.get_rank() == 0:
+    if step and sampler.rank == 0:
         print(f"resuming from step {step} in {directory}")
     for _ in sampler.epochs(2):
         for _, batch in sampler.batches(loader):
@@ -45,7 +45,7 @@ def batches(
             stop = mt.should_stop()
             if stop or step % len(sampler) == 0:
                 checkpoints.save(step, **parts)
-                if dist.get_rank() == 0:
+                if sampler.rank == 0:
                     print(f"saved step {step} in {directory}; {method.traffic}")
             if stop:
                 raise SystemExit

@@ -15,7 +15,7 @@ from accelerate import Accelerator
 from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
 
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim.hooks.ddp import DDPState
+from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.optimizer_list import members_of
 
@@ -24,7 +24,7 @@ _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded
 
 def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
     """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
-    if isinstance(state, DDPState):
+    if not isinstance(state, FSDPState):
         accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
         accelerator.register_for_checkpointing(state)
         return

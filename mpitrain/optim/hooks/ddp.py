@@ -15,7 +15,9 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from mpitrain.comm import threaded
 from mpitrain.comm.process_group import comm_of
+from mpitrain.comm.ranks import in_job
 from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
@@ -44,7 +46,8 @@ def register_compression(
 
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
-            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
+            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
+            any model.
         compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
             name, as for `DistributedOptimizer`. Small tensors are sent dense.
         optimizer: If given, residuals are updated when it steps. By default, and for a list of
@@ -86,7 +89,8 @@ def register_synchronizer(
 
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
-            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`.
+            `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
+            any model.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
             such as of Muon and AdamW, a step is complete when each of them has stepped.
         synchronizer: "local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip" or "bsp", or
@@ -117,6 +121,8 @@ def _register(model: Any, replicas: Any, **arguments: Any) -> RegisteredMethod:
         return FSDPState(_unwrap(model, modules), replicas=replicas, **arguments)
     if replicas is not None:
         raise UsageError(f"replicas={replicas!r:.60} is for FSDP2 models: leave it out")
+    if isinstance(model, torch.nn.Module) and in_job()[1] == 1 and not _ddp_modules(model):
+        return SingleProcessState(model, **arguments)
     return DDPState(model, **arguments)
 
 
@@ -175,6 +181,22 @@ class DDPState(RegisteredMethod):
             ddp.broadcast_buffers = True
 
 
+class SingleProcessState(RegisteredMethod):
+    """The method of a plain model: Accelerate and Fabric add no DDP in a single process."""
+
+    def __init__(self, model: torch.nn.Module, **arguments: Any) -> None:
+        params = dict(model.named_parameters())
+        super().__init__(params, **arguments)
+        comm = threaded.Comm(threaded.Rendezvous(1, lazy=False, seconds=threaded.TIMEOUT), rank=0)
+        self._create_strategy(model, comm, params)
+        self._attach(model, BucketReducer(group=None, params=(), sparse=()))  # it gets no buckets
+
+
+def _ddp_modules(model: Any) -> list[DistributedDataParallel]:
+    modules = model.modules() if isinstance(model, torch.nn.Module) else ()
+    return [module for module in modules if isinstance(module, DistributedDataParallel)]
+
+
 def _unwrap(model: Any, candidates: list[Any]) -> Any:
     """Return the first submodule of `candidates` with all parameters, or else `model`."""
     inner = (x for x in candidates if len([*x.parameters()]) == len([*model.parameters()]))
@@ -182,8 +204,7 @@ def _unwrap(model: Any, candidates: list[Any]) -> Any:
 
 
 def _unwrap_ddp(model: Any) -> DistributedDataParallel:
-    modules = model.modules() if isinstance(model, torch.nn.Module) else ()
-    ddp = _unwrap(model, [x for x in modules if isinstance(x, DistributedDataParallel)])
+    ddp = _unwrap(model, _ddp_modules(model))
     if not isinstance(ddp, DistributedDataParallel):
         raise UsageError(
             f"model is a {type(model).__name__}: pass the DistributedDataParallel that wraps it, "
