@@ -9,6 +9,7 @@ from mpitrain import trace
 from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.contents import dtensors, names, per_rank, streams
+from mpitrain.checkpoint.contents.save_check import find_refusals
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name, step_of
 from mpitrain.checkpoint.load import load_parts, newest_sound
@@ -98,6 +99,7 @@ class Checkpoints:
         self._step = 0        # of the last load, save or snapshot
         self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
+        self._refusals = set()  # of which a load has warned
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
         self._choose_writers()
@@ -222,6 +224,7 @@ class Checkpoints:
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
         number of ranks may differ. Random generators are restored if more than the model is loaded.
         With `local`, a complete snapshot is loaded if it is newer, and rank 0 says which it was.
+        Rank 0 warns if `save` would refuse these objects.
 
         Args:
             extra: A dict to update with the saved values.
@@ -250,9 +253,11 @@ class Checkpoints:
         self._step, self._has_written = index.step if index else 0, False
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
+        if index is not None:
+            load_parts(self._comm, index, parts, self._streams)
+        self._warn_of_refusals(parts)
         if index is None:
             return 0
-        load_parts(self._comm, index, parts, self._streams)
         if hasattr(data, "follow_state"):
             training.loaded()
         if optimizer is not None:
@@ -299,6 +304,12 @@ class Checkpoints:
         self._snapshots.begin_load()
         index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
         return index, self._snapshots.end_load(index, self.skipped)
+
+    def _warn_of_refusals(self, parts):
+        for refusal in find_refusals(parts):
+            if self._comm.rank == 0 and refusal not in self._refusals:
+                self._refusals.add(refusal)
+                LOG.warning("save() will refuse these objects: %s", refusal)
 
     def _note_load(self, index, details, resumes, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""

@@ -21,6 +21,7 @@ from mpitrain.checkpoint.contents import (
     rng,
     streams,
 )
+from mpitrain.checkpoint.contents.callables import with_callables
 from mpitrain.checkpoint.contents.modules import check_model
 from mpitrain.checkpoint.contents.state import STATEFUL
 from mpitrain.checkpoint.format import classes
@@ -259,15 +260,16 @@ def _apply(comm, reader, parts, own):
 def _read_optimizer(reader, optimizer, model):
     """Return the saved optimizer; of the state of a DTensor parameter, only this rank's shard."""
     document, targets, state = reader.document("optimizer"), {}, optimizer.state
+    saved = {names.clean(name): slots for name, slots in document["state"].items()}
     for group, called in zip(optimizer.param_groups, names.group_names(optimizer, model),
                              strict=True):
         for param, name in zip(group["params"], called, strict=True):
-            slots = document["state"].get(name, {}) if dtensors.is_dtensor(param) else {}
+            slots = saved.get(name, {}) if dtensors.is_dtensor(param) else {}
             for slot, value in slots.items():
                 if isinstance(value, dict) and (path := value.get("$tensor")):
                     targets[path] = dtensors.empty_slot(param, slot, reader.outline(path),
                                                         state.get(param, {}).get(slot))
-    return _read_into(reader, document, targets)
+    return names.with_clean_names(_read_into(reader, document, targets))
 
 
 def _read_state(reader, item, document):
@@ -302,8 +304,10 @@ def _load_object(comm, reader, item, path, document):
         return _own_state(comm, reader, path, lambda: _read_state(reader, item, document))
 
     state, check = read(), contextlib.nullcontext()
-    if modules.loads_as_module(item):
+    if modules.loads_as_module(item) or modules.differs_by_wrappers(state, item):
         state = modules.renamed(state, item, torch_compat.module_metadata(state))
+    if isinstance(item, Module):
+        state = with_callables(state, item.state_dict, not comm.rank)
     if isinstance(item, Module) and isinstance(state, dict) and set(map(type, state)) == {str}:
         again = cache(lambda: {names.clean(name): value for name, value in read().items()})
         check = modules.verified(item, state, lambda name, x: x.copy_(again()[name]), not comm.rank)

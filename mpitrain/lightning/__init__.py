@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from mpitrain import config
-from mpitrain.checkpoint.contents import rng
+from mpitrain.checkpoint.contents import modules, rng
 from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
@@ -30,6 +30,7 @@ from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.torch_compat import module_metadata
 
 try:
     from lightning.pytorch import Callback, Trainer
@@ -465,8 +466,10 @@ class MPITrainStrategy(DDPStrategy):
             return super().load_checkpoint(checkpoint_path, weights_only)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        super().load_model_state_dict(checkpoint, strict)
-        trainer = self._trainer
+        trainer, saved = self._trainer, checkpoint["state_dict"]
+        if modules.differs_by_wrappers(saved, trainer.lightning_module):
+            saved = modules.renamed(saved, trainer.lightning_module, module_metadata(saved))
+        super().load_model_state_dict({**checkpoint, "state_dict": saved}, strict)
         if trainer.state.fn == "fit":
             newest = find_newest(trainer.default_root_dir) if self.is_global_zero else None
             # A branch from an older checkpoint must not delete the best model of the first run.

@@ -8,6 +8,7 @@ from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.shared_run.learner import Learner
 from mpitrain.utils.optimizer_list import members_of
+from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
 BATCH = "global batch"
@@ -37,6 +38,8 @@ def of_data(sampler: Sampler) -> dict[str, Any]:
 
 def compare(run: dict[str, Any], job: dict[str, Any], directory: str) -> None:
     """Raise Mismatch for a known difference. The learning rate may follow the job's batch."""
+    if "model" in run:  # older directories name activation checkpointing
+        run = run | {"model": {unwrapped_name(name): x for name, x in run["model"].items()}}
     known, others = list[str](), list[str]()
     for name in (name for name in job if name != BATCH):
         scaled = name == "optimizer.lr" and run.get(BATCH) != job[BATCH]

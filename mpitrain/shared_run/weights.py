@@ -23,6 +23,7 @@ from mpitrain.shared_run.member import BadDelta, Delta, reading_delta
 from mpitrain.synchronizers import DiLoCo
 from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.utils.digests import digest
+from mpitrain.utils.torch_compat import unwrapped_name
 
 CHUNK = 1 << 18  # elements, which stay in the CPU's cache; part of the stored format
 ENTRY = struct.Struct("<qI")
@@ -157,7 +158,7 @@ class Weights:
             self._anchors[name].copy_(flat_on_host(tensor))
         for chunk in self._all_chunks():
             chunk.residual = None
-        self._momentum = state["momentum"]
+        self._momentum = {unwrapped_name(name): x for name, x in state["momentum"].items()}
         self._update_checksum()
         return int(state["samples"])
 

@@ -73,6 +73,17 @@ EXTRA_STATE = torch.nn.modules.module._EXTRA_STATE_KEY_SUFFIX
 RECOMPUTED_PREFIX = "_checkpoint_wrapped_module."  # in the names of modules, not in a state dict
 
 
+def unwrapped_name(name: str) -> str:
+    """Return a name without the parts that torch.compile and activation checkpointing add."""
+    return name.replace("_orig_mod.", "").replace(RECOMPUTED_PREFIX, "")
+
+
+def persistent_buffer_names(module: torch.nn.Module) -> list[str]:
+    """Return the names of the module's own saved buffers, also of those that are still None."""
+    names = module._buffers.keys()  # of a scripted module it is no dict
+    return [name for name in names if name not in module._non_persistent_buffers_set]
+
+
 def module_metadata(state_dict: Any) -> Any:
     return getattr(state_dict, "_metadata", None)
 

@@ -17,6 +17,7 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from mpitrain.checkpoint.contents import dtensors, names
+from mpitrain.checkpoint.contents.callables import with_callables, without_callables
 from mpitrain.checkpoint.contents.differing import checksum
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.crew import share
@@ -106,7 +107,7 @@ def load_model(
         else:
             reader.fill(tensor, document[name]["$tensor"])
 
-    given = renamed(state, inner, owners.get("modules"))
+    given = with_callables(renamed(state, inner, owners.get("modules")), inner.state_dict, warns)
     with verified(inner, given, restore, warns):
         result = _load_leniently(inner, given)
         for name in map(names.clean, getattr(result, "missing_keys", ())):
@@ -180,7 +181,7 @@ def verified(
 def _signature(value: Any) -> tuple[Any, int | None]:
     try:
         local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
-        return getattr(value, "shape", None), checksum(local)
+        return getattr(value, "shape", None), checksum(without_callables(local))
     except (ValueError, RuntimeError):  # lazy, on the meta device, or nothing that could be saved
         return None, None
 
@@ -198,7 +199,9 @@ def renamed(saved: Mapping[str, Any], module: Module, versions: Any) -> Any:
     """
     current = module.state_dict()
     metadata = torch_compat.module_metadata(current) or {}
-    prefixes = {_prefix(name): f"{name}.".lstrip(".") for name in metadata}
+    # The keys of a state dict name torch.compile, but not activation checkpointing.
+    paths = (f"{name}.".replace(torch_compat.RECOMPUTED_PREFIX, "") for name in metadata)
+    prefixes = {names.clean(path).lstrip("."): path.lstrip(".") for path in paths}
     known = {names.clean(name): name for name in current}
     state = OrderedDict()
     for name, value in saved.items():
@@ -213,6 +216,14 @@ def renamed(saved: Mapping[str, Any], module: Module, versions: Any) -> Any:
     return state
 
 
+def differs_by_wrappers(saved: Any, item: object) -> bool:
+    """Return whether `item` is a module with the keys of `saved`, but for other wrappers."""
+    with suppress(Exception):  # it may have no state until it is loaded, or one that is no dict
+        if isinstance(item, Module) and (keys := item.state_dict().keys()) != saved.keys():
+            return set(map(names.clean, keys)) == set(map(names.clean, saved))
+    return False
+
+
 def loads_as_module(item: object) -> bool:
     """Return whether `item.load_state_dict` is that of torch's Module."""
     method = getattr(item, "load_state_dict", None)
@@ -224,7 +235,7 @@ def _custom_prefixes(model: Module) -> tuple[str, ...]:
     if not loads_as_module(model):
         return ("",)
     return tuple(
-        _prefix(name).replace(torch_compat.RECOMPUTED_PREFIX, "")
+        _prefix(name)
         for name, module in model.named_modules(remove_duplicate=False)
         for function in torch_compat.load_functions(module)
         if not str(getattr(function, "__module__", "")).startswith(STRICT)

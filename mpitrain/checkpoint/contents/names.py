@@ -9,11 +9,13 @@ from collections import OrderedDict
 
 import torch
 
+from mpitrain.checkpoint.contents.callables import without_callables
 from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state_dict
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.optimizer_list import is_zero, members_of
+from mpitrain.utils.torch_compat import unwrapped_name as clean
 
 
 def unwrapped(model):
@@ -53,14 +55,9 @@ def wrapper_buffers(model):
     return {} if unwrapped(model) is model else dict(model.named_buffers(recurse=False))
 
 
-def clean(name):
-    """Return `name` without the "_orig_mod." of compiled parts."""
-    return name.replace("_orig_mod.", "")
-
-
 def model_state(model):
-    """Return the model's state_dict by clean names, with its metadata."""
-    state, original = OrderedDict(), unwrapped(model).state_dict()
+    """Return the model's state_dict as it is saved: by clean names, with its metadata."""
+    state, original = OrderedDict(), without_callables(unwrapped(model).state_dict())
     for name, value in original.items():
         if clean(name) in state:
             raise UsageError(f"two entries of the model's state are called {clean(name)!r}")
@@ -124,9 +121,16 @@ def optimizer_state(optimizer, model):
                       if key in state["state"]}}
 
 
+def with_clean_names(saved):
+    """Return a saved optimizer without the wrappers' names, which older files have."""
+    groups = [{**group, "params": list(map(clean, group["params"]))} for group in saved["groups"]]
+    state = {clean(name): slots for name, slots in saved["state"].items()}
+    return {**saved, "groups": groups, "state": state}
+
+
 def check_optimizer(saved, optimizer, model):
     """Raise Mismatch at the first difference between saved state and this optimizer."""
-    mine = group_names(optimizer, model)
+    saved, mine = with_clean_names(saved), group_names(optimizer, model)
     if saved["class"] == "Optimizer" != _class_of(optimizer):  # in older files, any of mpitrain's
         had = saved["groups"][0].keys()
         has = {key for key, value in optimizer.defaults.items() if not callable(value)}

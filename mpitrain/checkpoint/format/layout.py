@@ -58,6 +58,7 @@ lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict":
 Two keys may name one path: they are one tensor (tied weights). Typed values are {"$parameter":
 [path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`. A NumPy
 scalar, or a list of one type of them, is tagged with kind and size: {"$f4": 0.5}, {"$i8": [1, 2]}.
+A function or class in a module's state dict is the text "mpitrain: not saved: NAME".
 
 The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
 metadata of the model's state dict, "wrapper", the buffers of a wrapper around the model, and the

@@ -80,7 +80,7 @@ def _model(reader):
         raise UsageError(f"{reader.index.name} was saved without model=")
     try:
         return {name: reader.stored(value["$tensor"]) for name, value in document.items()
-                if "$tensor" in value}
+                if isinstance(value, dict) and "$tensor" in value}
     except (TypeError, AttributeError) as error:
         raise Damaged(f"{reader.index.name}: its model document is not a list of "
                       "tensors") from error

@@ -13,6 +13,7 @@ import torch
 
 from mpitrain.gradients.arena import nbytes_of
 from mpitrain.gradients.schedule import TABLE
+from mpitrain.utils.torch_compat import unwrapped_name
 
 
 class Remembered(NamedTuple):
@@ -54,12 +55,12 @@ def fitting(plan, gradients, asked, comm):
                   "ranks": comm.size, "nodes": comm.node_count}
         if any(plan[key] != value for key, value in wanted.items()):
             return None
-        numbers = {name: index for index, name in enumerate(gradients.names)}
+        numbers = {unwrapped_name(name): index for index, name in enumerate(gradients.names)}
         found, groups = {}, []
         for bucket in plan["buckets"]:
             groups.append(tuple(bucket["places"]))
-            found.update(zip(groups[-1], (numbers[name] for name in bucket["parameters"]),
-                             strict=True))
+            indices = (numbers[unwrapped_name(name)] for name in bucket["parameters"])
+            found.update(zip(groups[-1], indices, strict=True))
         order = tuple(found[place] for place in range(len(found)))
         if plan["schedule"] not in TABLE or not order or sum(map(len, groups)) != len(order):
             return None

@@ -17,7 +17,7 @@ from torch import Tensor
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.utils.dtensors import is_dtensor
-from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, to_cpu
+from mpitrain.utils.torch_compat import to_cpu, unwrapped_name
 from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
@@ -45,12 +45,12 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
         if is_dtensor(tensor) and tensor.storage_offset():  # async_save could not copy it
             tensor = tensor.clone()
         if (kind, key) not in others or key == STEPS_KEY:
-            kept[kind][_unwrapped(key)] = tensor
+            kept[kind][unwrapped_name(key)] = tensor
     for (kind, key), param in template.items():
         if (kind, key) not in tensors:
             device = param.device if is_dtensor(param) else "cpu"
             zeros = torch.zeros_like(param, dtype=wide_dtype(param), device=device)
-            kept.setdefault(kind, {})[_unwrapped(key)] = zeros.contiguous()
+            kept.setdefault(kind, {})[unwrapped_name(key)] = zeros.contiguous()
     names, rounds = [*state["names"], (record,)], dict(state["rounds"])
     if "way" in rounds:  # these keys exist only within a round
         rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in ("age", "anchors")}
@@ -66,7 +66,7 @@ def unpack(state: StateDict, warns: bool) -> StateDict:
     kept: StateDict = {}
     lost = {}
     for kind, key in record["keys"]:
-        tensor = record["tensors"].get((kind, key), tensors.get((kind, _unwrapped(key))))
+        tensor = record["tensors"].get((kind, key), tensors.get((kind, unwrapped_name(key))))
         if tensor is not None:
             kept.setdefault(kind, {})[key] = tensor
         else:
@@ -105,11 +105,6 @@ def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
             f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
         )
     return {**state, "kept": {}, "owner": None, "shard": place}
-
-
-def _unwrapped(key: str) -> str:
-    """Return a key that does not depend on torch.compile or activation checkpointing."""
-    return key.replace("_orig_mod.", "").replace(RECOMPUTED_PREFIX, "")
 
 
 def _tensors(state: StateDict) -> dict[tuple[str, str], Tensor]:

@@ -39,6 +39,7 @@ from mpitrain.synchronizers.rounds import NamedState, Rounds
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
 CARRIED = ("gradients", "moves")  # the kinds of residuals that any other method can apply
@@ -131,6 +132,10 @@ class MethodState:
 
     def load(self, saved: dict[str, Any]) -> list[str]:
         """Load what `collect` has returned; return descriptions of the parts that are dropped."""
+        own = {unwrapped_name(name): name for name in self._names}
+        names = {split_key(key)[1] for held in saved.get("kept", {}).values() for key in held}
+        if others := names.difference(self._names):  # saved with other wrappers
+            saved = renamed(saved, {name: own.get(unwrapped_name(name), name) for name in others})
         self._model_average.load_state_dict(saved.get("replica", {}))
         self._rounds.load(saved.get("rounds", {}))
         if isinstance(self._transport, CompressedTransport):

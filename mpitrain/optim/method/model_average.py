@@ -7,6 +7,7 @@ the evaluated mean as its model, and the weights to continue from in the method'
 Weights are replaced only in training mode, because `eval()` may merge or cache them.
 """
 
+import inspect
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -26,6 +27,7 @@ from mpitrain.utils.digests import are_close, digest, has_mean, sketch
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
 Named = Mapping[str, Tensor]
@@ -130,7 +132,9 @@ class ModelAverage:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
         if self._restore_generators is not None:  # keep what a load inside the block restores
             self._tensors, self._restore_generators = {}, lambda: None
-        tensors = {**self._params, **self._named_buffers()}
+        named = {**self._params, **self._named_buffers()}
+        tensors = {unwrapped_name(name): tensor for name, tensor in named.items()}
+        state = {unwrapped_name(name): saved for name, saved in state.items()}
         names = tensors.keys() & state.keys()
         if names := {n for n in names if digest(memory_of(tensors[n])) == state[n]["replaces"]}:
             with self._training_mode():
@@ -221,8 +225,14 @@ class ModelAverage:
 
 def _set_modes(modes: list[tuple[Module, bool]]) -> None:
     for module, training in modes:  # a parent comes first, and sets its children
-        if module.training != training:
-            (module.train if training else module.eval)()
+        if module.training == training:
+            continue
+        if not training:
+            module.eval()
+        elif inspect.signature(module.train).parameters:
+            module.train(True)  # as torch calls it: `mode` may have no default
+        else:
+            module.train()
 
 
 def _copies(tensors: Named) -> Named:
