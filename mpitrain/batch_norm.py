@@ -53,7 +53,8 @@ class SyncBatchNorm(AnyBatchNorm):
         if isinstance(module, AnyBatchNorm):
             return cls._like(module, ranks)
         for name, child in module.named_children():
-            setattr(module, name, cls._converted(child, ranks))
+            if (converted := cls._converted(child, ranks)) is not child:  # a traced one refuses
+                setattr(module, name, converted)
         return module
 
     @classmethod

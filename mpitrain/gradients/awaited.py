@@ -143,6 +143,7 @@ class Watch:
                 whole = isinstance(module, _COMPOSITES) or torch_compat.is_compiled(module)
                 own = _waiters_of(module, waiters, recurse=whole)
                 group = self._groups[module] = _Group(below, streams)
+                group.at_once = isinstance(module, torch.jit.ScriptModule)  # it runs no hooks
                 self._handles.append(left_behind.before(module, *_pre_hooks(own, group)))
 
     def detach(self):

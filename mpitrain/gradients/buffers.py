@@ -7,7 +7,7 @@ Writes go through `.data`, or autograd would refuse a backward through an unchan
 
 import torch
 
-from mpitrain.utils import flatten
+from mpitrain.utils import flatten, torch_compat
 from mpitrain.utils.protocols import Channel, Work
 
 
@@ -22,8 +22,8 @@ class Buffers:
         self._names = [
             (module, name)
             for module in model.modules()
-            for name in module._buffers
-            if mode != "local" and name not in module._non_persistent_buffers_set
+            for name in torch_compat.persistent_buffer_names(module)
+            if mode != "local"
         ]
         self.enabled = bool(self._names)
         self._in_flight: list[tuple[Work, torch.Tensor, list[torch.Tensor]]] = []
@@ -70,7 +70,7 @@ class Buffers:
     def tensors(self) -> list[torch.Tensor]:
         unique = {}  # modules may share a buffer
         for module, name in self._names:
-            buffer = module._buffers.get(name)
+            buffer = getattr(module, name, None)
             if buffer is not None and (self._mode != "mean" or buffer.is_floating_point()):
                 unique[id(buffer)] = buffer
         return list(unique.values())

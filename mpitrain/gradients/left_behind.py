@@ -1,8 +1,9 @@
 """Hooks that stay with their module: a copy, a pickle or a script of the module has none of them.
 
 What is saved must load where mpitrain is not installed, and TorchScript cannot compile our hooks.
-So while a module has such a hook it also has two methods of its own, by which Python asks for what
+So while a module has such a hook it also has methods of its own, by which Python asks for what
 is copied or pickled, and torch.jit.script for what it is to compile: the module without them.
+A module that is scripted already takes no hooks, so ours are never called for it.
 
 torch.compile(module) compiles the module's forward and calls its hooks beside it. There the
 compiler would take each hook for a program of its own, and what a hook looked at once for constant:
@@ -10,7 +11,6 @@ so it is told to leave them alone. Where a module is called within compiled code
 compiled with it.
 """
 
-import copy
 from collections import OrderedDict
 from functools import partial
 from weakref import ref
@@ -28,12 +28,12 @@ def before(module, function, beside=None):
     beside: what is called instead where the hook runs beside compiled code, and before the module
     is scripted; `function`, if None.
     """
-    return _Handle(module, module.register_forward_pre_hook(_Hook(function, beside)))
+    return _Handle(module, module.register_forward_pre_hook, _Hook(function, beside))
 
 
 def after(module, function):
     """Call function(module, args, output) after each forward; return a handle to remove it."""
-    return _Handle(module, module.register_forward_hook(_Hook(function)))
+    return _Handle(module, module.register_forward_hook, _Hook(function))
 
 
 class LeftBehind:
@@ -44,12 +44,18 @@ class LeftBehind:
 
 
 class _Handle:
-    def __init__(self, module, handle):
-        self._module, self._handle = module, handle
-        module.__dict__.update({name: partial(method, ref(module))
-                                for name, method in _METHODS.items()})
+    def __init__(self, module, register, hook):
+        self._module, self._handle = module, None
+        if isinstance(module, torch.jit.ScriptModule):
+            return
+        self._handle = register(hook)
+        for name, method in _METHODS.items():
+            if method is _scriptable or hasattr(type(module), name):
+                module.__dict__[name] = partial(method, ref(module))
 
     def remove(self):
+        if self._handle is None:
+            return
         self._handle.remove()
         if not any(_ours(self._module)):
             for name in _METHODS:
@@ -80,18 +86,24 @@ def _ours(module):
             if type(hook) is _Hook]
 
 
-def _state(module):
-    """Return what a copy or a pickle of the module holds."""
-    module = module()
-    state = type(module).__getstate__(module)
-    if not isinstance(state, dict):
-        return state
-    state = {name: value for name, value in state.items() if name not in _METHODS}
+def _attributes(module):
+    """Return the module's attributes without our hooks and methods."""
+    state = {name: value for name, value in vars(module).items() if name not in _METHODS}
     for name in _HOOKS:
-        if name in state:
-            state[name] = OrderedDict((number, hook) for number, hook in state[name].items()
-                                      if type(hook) is not _Hook)
+        state[name] = OrderedDict((number, hook) for number, hook in state[name].items()
+                                  if type(hook) is not _Hook)
     return state
+
+
+def _without_hooks(name, module, *args):
+    """Call the method `name` of the module's class, which may read `__dict__` in any way."""
+    module = module()
+    attributes = vars(module)
+    object.__setattr__(module, "__dict__", _attributes(module))
+    try:
+        return getattr(module, name)(*args)
+    finally:
+        object.__setattr__(module, "__dict__", attributes)
 
 
 def _scriptable(module):
@@ -100,10 +112,13 @@ def _scriptable(module):
     for hook in _ours(module):
         if hook.beside is not None:
             hook.beside(module, ())
-    plain = copy.copy(module)
+    plain = object.__new__(type(module))  # copy.copy would refuse a parametrized module
+    vars(plain).update(_attributes(module))
     plain.__dict__["_modules"] = dict(plain._modules)  # torch puts what it compiles there
     own = getattr(plain, "__prepare_scriptable__", None)
     return plain if own is None else own()
 
 
-_METHODS = {"__getstate__": _state, "__prepare_scriptable__": _scriptable}
+_METHODS = {name: partial(_without_hooks, name)
+            for name in ("__getstate__", "__reduce_ex__", "__deepcopy__")}
+_METHODS["__prepare_scriptable__"] = _scriptable

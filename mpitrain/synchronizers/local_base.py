@@ -32,6 +32,7 @@ from mpitrain.synchronizers.rank_status import (
     partly_finished,
 )
 from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.utils.user_code import warn
 
 if TYPE_CHECKING:
     from mpitrain.synchronizers.background import BackgroundThread
@@ -284,15 +285,16 @@ class UnsyncedWarning:
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
+        if torch.compiler.is_exporting():  # a warning cannot be traced
+            return
         rounds = None if self.rounds is None or module.training else self.rounds()
         if rounds is not None and not rounds.level:
             self.rounds = None
-            warnings.warn(
+            warn(
                 "the program evaluates the model of one rank, which has taken local steps since "
                 "the last synchronization: do it on all ranks inside `with "
                 f"{self._owner}.averaged_model():`, or call {self._owner}.synchronize() on all "
-                "ranks first",
-                stacklevel=4,
+                "ranks first"
             )
 
     def saved(self, *args: object) -> None:

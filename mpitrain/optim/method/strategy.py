@@ -22,6 +22,7 @@ from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierar
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
+from mpitrain.gradients import left_behind
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
 from mpitrain.optim.method.compression_tuner import CompressionBenchmark, CompressionTuner
@@ -272,7 +273,7 @@ class Strategy:
         if isinstance(self.rounds, LocalRounds):
             self._cleanup.callback(self.rounds.extended_timeout.close)
             if self._comm.rank == 0 and self._comm.size > 1:
-                handle = model.register_forward_pre_hook(UnsyncedWarning(self, owner).evaluated)
+                handle = left_behind.before(model, UnsyncedWarning(self, owner).evaluated)
                 self._cleanup.callback(handle.remove)
 
     def _mean(self, flat: torch.Tensor) -> None:
