@@ -22,7 +22,7 @@ LAYERS = [
     {"gradients", "batch_norm", "data"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
-    {"horovod", "lightning", "shared_run", "start", "transformers"},
+    {"horovod", "lightning", "pytorch_lightning", "shared_run", "start", "transformers"},
     {"cli"},
     {"__main__"},
 ]
@@ -45,7 +45,9 @@ THIRD_PARTY = {
     "runtime.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "accelerate", "safetensors"},
     "optim.hooks.accelerate_state": {"torch", "accelerate"},
-    "lightning": {"torch", "lightning"},
+    "lightning": {"torch"},
+    "lightning.framework": {"lightning"},
+    "pytorch_lightning.framework": {"pytorch_lightning", "lightning_fabric"},
     "cli": None,
 }
 ENVIRONMENT = {"config", "runtime.launch", "runtime.pmi_proxy"}  # the modules that read it
@@ -77,7 +79,7 @@ def imported(tree):
     for node in nodes(tree):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
+        elif isinstance(node, ast.ImportFrom) and node.level != 1:  # not of its own package
             names |= {f"{node.module}.{alias.name}" for alias in node.names}
     return names
 
@@ -151,7 +153,7 @@ def test_every_part_has_a_layer():
 
 def test_the_top_level_stays_small():
     assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 8
-    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 17
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 18
 
 
 def test_modules_import_only_from_lower_layers():

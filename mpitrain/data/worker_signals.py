@@ -62,7 +62,7 @@ def protect_workers(loader: Loader) -> Loader:
 def protect_if_loader(loader: Loader) -> Loader:
     """Like `protect_workers`, but return any other iterable unchanged."""
     inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-    if not (isinstance(inner, DataLoader) and getattr(inner, "num_workers", 0)):
+    if not (isinstance(inner, DataLoader) and getattr(inner, "num_workers", None)):
         return loader
     if not isinstance(inner.multiprocessing_context, _WorkerContext):
         inner.multiprocessing_context = _WorkerContext(inner.multiprocessing_context)

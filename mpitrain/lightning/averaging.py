@@ -7,14 +7,14 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
-from lightning.pytorch.callbacks import WeightAveraging
-from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing, differing
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
+
+from .framework import WeightAveraging, rank_zero_warn
 
 
 class AveragingScope:

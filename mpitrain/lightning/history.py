@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch.utilities import rank_zero_warn
-
 from mpitrain.checkpoint.storage import fence
 from mpitrain.utils.filesystem import revalidate
+
+from .framework import get_filesystem, rank_zero_warn
 
 HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
 

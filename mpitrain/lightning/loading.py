@@ -11,14 +11,11 @@ from functools import cache
 from pathlib import Path, PosixPath, PurePosixPath
 from typing import Any
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch.plugins import TorchCheckpointIO
-from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
-from lightning.pytorch.utilities import rank_zero_warn
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
-from mpitrain.lightning.history import find_newest, is_truncated, read_history
-from mpitrain.lightning.restart import savers
+from .framework import TorchCheckpointIO, _SubprocessScriptLauncher, get_filesystem, rank_zero_warn
+from .history import find_newest, is_truncated, read_history
+from .restart import savers
 
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
 

@@ -10,10 +10,9 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lightning.pytorch import Callback, callbacks
-from lightning.pytorch.utilities import rank_zero_warn
-from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor
+
+from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_warn
 
 COUNTERS = ("ready", "started", "processed", "completed")
 REPEATABLE = (callbacks.GradientAccumulationScheduler, callbacks.StochasticWeightAveraging)
@@ -203,4 +202,4 @@ class LoopPosition:
 
 def is_builtin(callback: Callback) -> bool:
     """Return whether a callback is Lightning's or ours, and not the program's."""
-    return type(callback).__module__.startswith(("lightning.", "mpitrain."))
+    return type(callback).__module__.startswith((f"{PACKAGE}.", "mpitrain."))

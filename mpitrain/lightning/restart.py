@@ -6,18 +6,24 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
-from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
-from lightning.pytorch.callbacks import EarlyStopping, LearningRateFinder, ModelCheckpoint
-from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
 from torch.utils import data
 
 from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment, options_of
 from mpitrain.checkpoint.settings import attribute
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
-from mpitrain.lightning.loaders import PositionedLoader
-from mpitrain.lightning.position import is_builtin
 from mpitrain.optim.options import resolve_method
+
+from .framework import (
+    CombinedLoader,
+    DistributedSamplerWrapper,
+    EarlyStopping,
+    LearningRateFinder,
+    ModelCheckpoint,
+    rank_zero_warn,
+)
+from .loaders import PositionedLoader
+from .position import is_builtin
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
 SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")

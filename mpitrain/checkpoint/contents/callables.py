@@ -56,7 +56,7 @@ def _placeholder(value: Any) -> str | None:
     if isinstance(value, torch.nn.Module) and not [*value.parameters(), *value.buffers()]:
         value = type(value)  # an activation, such as GELU()
     if inspect.isroutine(value) or isinstance(value, type | numpy.ufunc):
-        return PLACEHOLDER + getattr(value, "__name__", type(value).__name__)
+        return PLACEHOLDER + str(getattr(value, "__name__", "function"))
     return None
 
 
