@@ -12,6 +12,7 @@ from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.protocol import Compressor, traits_of
 from mpitrain.config import check_choice, nearest
 from mpitrain.errors import UsageError
+from mpitrain.utils.torch_compat import unwrapped_name
 
 # Smaller tensors (biases, norm scales) are sent dense: they cost few bytes and affect accuracy.
 SMALL = 256  # elements of a matrix
@@ -64,18 +65,22 @@ def assign_compressors(
     """Return the compressor of each parameter by index, omitting those that are sent dense."""
     rows = compressor.rows if isinstance(compressor, ByName) else (("*", compressor),)
     for pattern, _ in rows:
-        if names and not any(fnmatchcase(name, pattern) for name in names):
+        if names and not any(_matches(name, pattern) for name in names):
             hint = nearest(pattern, names)
             raise UsageError(f"compressor={{{pattern!r}: ...}} matches no parameter; {hint}")
     assigned = {}
     for index, param in enumerate(params):
         name = names[index] if names else ""
-        chosen = next((value for pattern, value in rows if fnmatchcase(name, pattern)), None)
+        chosen = next((value for pattern, value in rows if _matches(name, pattern)), None)
         if param.numel() < (SMALL if param.dim() > 1 else VECTOR):
             chosen = traits_of(chosen).small
         if chosen is not None and param.is_floating_point():
             assigned[index] = chosen
     return assigned
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return fnmatchcase(name, pattern) or fnmatchcase(unwrapped_name(name), pattern)
 
 
 def dominant_compressor(

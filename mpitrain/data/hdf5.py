@@ -146,7 +146,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             if fault and starts[b] > min(window) and starts[a + 1] < self._starts[-1] + max(window)
         ]
         if breaks:
-            advice = "list the files in order of time, without gaps, or pass across_files=False"
+            advice = "list the files in order of time, without gaps"
+            advice += "" if self._sample_per_file else ", or pass across_files=False"
             warn(f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}")
         elif len(ends) < sum(a < b for a, b in pairwise(starts)) and paths == sorted(paths):
             _check_order(paths)

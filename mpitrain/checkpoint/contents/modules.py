@@ -19,6 +19,7 @@ from torch.nn.parameter import is_lazy
 from mpitrain.checkpoint.contents import dtensors, names
 from mpitrain.checkpoint.contents.callables import with_callables, without_callables
 from mpitrain.checkpoint.contents.differing import checksum
+from mpitrain.checkpoint.contents.names import loads_as_module
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.crew import share
 from mpitrain.checkpoint.reading.reader import Reader
@@ -222,12 +223,6 @@ def differs_by_wrappers(saved: Any, item: object) -> bool:
         if isinstance(item, Module) and (keys := item.state_dict().keys()) != saved.keys():
             return set(map(names.clean, keys)) == set(map(names.clean, saved))
     return False
-
-
-def loads_as_module(item: object) -> bool:
-    """Return whether `item.load_state_dict` is that of torch's Module."""
-    method = getattr(item, "load_state_dict", None)
-    return getattr(method, "__func__", None) is Module.load_state_dict
 
 
 def _custom_prefixes(model: Module) -> tuple[str, ...]:

@@ -55,6 +55,12 @@ def wrapper_buffers(model):
     return {} if unwrapped(model) is model else dict(model.named_buffers(recurse=False))
 
 
+def loads_as_module(item: object) -> bool:
+    """Return whether `item.load_state_dict` is that of torch's Module."""
+    method = getattr(item, "load_state_dict", None)
+    return getattr(method, "__func__", None) is torch.nn.Module.load_state_dict
+
+
 def model_state(model):
     """Return the model's state_dict as it is saved: by clean names, with its metadata."""
     state, original = OrderedDict(), without_callables(unwrapped(model).state_dict())

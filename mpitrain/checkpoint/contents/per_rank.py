@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from mpitrain.checkpoint.contents.callables import with_callables, without_callables
-from mpitrain.checkpoint.contents.names import settle
+from mpitrain.checkpoint.contents.names import loads_as_module, settle
 from mpitrain.checkpoint.contents.optimizers import whole_state_dict
 from mpitrain.checkpoint.format import classes
 from mpitrain.checkpoint.format.dtypes import DTYPES, dtype_name
@@ -23,7 +23,7 @@ from mpitrain.checkpoint.format.rawbytes import bytes_of, check_plain, empty, fi
 from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
-from mpitrain.errors import UsageError
+from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils.optimizer_list import is_zero
 
 FOLDER = "/per_rank/"
@@ -89,7 +89,11 @@ def set_state(item: Any, state: Any) -> None:
         state = with_callables(state, item.state_dict, warns=False)
     if classes.lacks_factory(state):
         classes.adopt_factories(state, item.state_dict() if hasattr(item, "state_dict") else item)
-    if hasattr(item, "load_state_dict"):
+    if loads_as_module(item):  # a child may add a dict of options that its parent refuses
+        missing, unexpected = item.load_state_dict(state, strict=False)
+        if wrong := missing + [key for key in unexpected if not isinstance(state.get(key), dict)]:
+            raise Mismatch(f"{wrong[0]!r} is in only one of the checkpoint and the module")
+    elif hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     else:
         _assign(item, state if type(state) is type(item) else dict(state), set())

@@ -43,6 +43,7 @@ from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Comm
 
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
+from mpitrain.utils.user_code import warn
 
 
 class Strategy:
@@ -140,6 +141,13 @@ class Strategy:
         self.needs_scale = feedback or any(each.needs_loss_scale for each in traits)
         self.keeps_state = feedback or any(each.state_names for each in traits)
         self._sync.may_scale |= self.needs_scale
+        compressor, comm = self._options["compressor"], self._comm
+        nbytes = sum(x.nbytes for x in self._params if x.is_complex() and x.requires_grad)
+        if compressor and comm.rank == 0 and comm.size > 1 and 2 * nbytes > self._nbytes:
+            warn(
+                f"compressor={compressor!r} leaves complex parameters dense, and they are "
+                f"{nbytes / self._nbytes:.0%} of this model's bytes: to send less, take local steps"
+            )
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
             self.layout = {"codes": self.codecs, "apart": True, "part": inf}
