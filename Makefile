@@ -122,7 +122,7 @@ docs: .venv-docs/.packages  ## the manual as a site, build/site/index.html; fail
 figures: $(INSTALLED)  ## draw the manual's pictures from their sources in docs/figures; needs Graphviz
 	@$(BIN)/python docs/figures/draw.py
 
-recipes: .venv/recipes/.packages  ## the further libraries for the tests of jobs/examples
+recipes: .venv/recipes/.packages  ## the further libraries for the tests of examples and models
 
 native: $(INSTALLED)  ## compile native/ (done by install, too, if there is a compiler)
 	@$(BIN)/python native/build.py
@@ -158,7 +158,10 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 .venv/recipes/.packages: $(VENV)/.packages
 	@rm -rf $(@D)
 	@$(PIP) install -c constraints.txt --no-compile --no-warn-script-location --prefix $(@D) \
-		--use-pep517 peft trl tensorboard hydra-core 'jsonargparse[signatures]'
+		--use-pep517 peft trl tensorboard hydra-core 'jsonargparse[signatures]' \
+		e3nn tensorly tensorly-torch torch-geometric
+	@$(PIP) install -c constraints.txt --no-compile --prefix $(@D) \
+		--no-deps neuraloperator  # its models need no experiment tracker
 	@touch $@
 
 $(VENV)/.coverage: $(VENV)/.packages

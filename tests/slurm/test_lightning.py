@@ -19,6 +19,26 @@ def samples(job):
     return {key: sorted(values) for key, values in found.items()}
 
 
+def assert_resumed_exactly(job, stops):
+    assert len(list(job.out.glob("stopped-*.ckpt"))) == stops
+    assert (job.out / "resumed.bytes").read_bytes() == (job.out / "straight.bytes").read_bytes()
+
+
+def test_lightning_with_workers_survives_preemption_and_scancel(slurm, tmp_path):
+    program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2", "2"]
+    job = slurm.submit(tmp_path, 0, pace=0.5, program=program)
+    job.until((job.out / "training.0").exists, "training")
+    slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
+    assert "outcome: requeue: preempted" in job.text() and " is saved in " in job.text(), job.text()
+    job.until((job.out / "training.1").exists, "training again")
+    slurm.run("scancel", job.number)
+    job.until_gone("CANCELLED")
+    assert job.outcome()[0] == "stop" and job.text().count(" is saved in ") == 2, job.text()
+    job = slurm.submit(tmp_path, 0, pace=0.5, program=program)
+    job.wait("COMPLETED")
+    assert_resumed_exactly(job, 2)
+
+
 @pytest.mark.parametrize(
     "by, stops", [("warning", 1), pytest.param("clock", 2, marks=pytest.mark.rare)]
 )
@@ -34,8 +54,7 @@ def test_lightning_with_the_strategy_survives_time_limits(slurm, tmp_path, by, s
     job.until_said("outcome: done")
     job.wait("COMPLETED")
     assert job.restarts() == stops and "auto-requeue signal" not in job.text(), job.text()
-    assert len(list(job.out.glob("stopped-*.ckpt"))) == stops
-    assert (job.out / "resumed.bytes").read_bytes() == (job.out / "straight.bytes").read_bytes()
+    assert_resumed_exactly(job, stops)
 
 
 @pytest.mark.rare

@@ -1,7 +1,7 @@
 """Ordinary programs are cancelled, preempted, stopped and timed out on a real Slurm.
 
-The jobs run side by side: the README's loop, the same with `optimizer.stop_requested` and a
-DataLoader worker, plain DDP with `should_stop`, and a program with no signal handler.
+The jobs run side by side: the README's loop, the same with `optimizer.stop_requested`, plain DDP
+with `should_stop`, and a program with no signal handler. All but the last have loader workers.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +12,7 @@ from support import readme
 
 PROGRAMS = {
     "readme": readme.paced(),
-    "flag": readme.paced("optimizer.stop_requested").replace(
-        "batch_sampler=sampler", "batch_sampler=sampler, num_workers=1"
-    ),
+    "flag": readme.paced("optimizer.stop_requested"),
     "ddp": (HERE / "programs" / "plain_ddp.py").read_text(),
     "no_handler": (HERE / "programs" / "no_handler.py").read_text(),
 }

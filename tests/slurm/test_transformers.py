@@ -13,6 +13,7 @@ def test_transformers_survives_a_time_limit_and_ends_with_the_same_bits(slurm, t
     job = slurm.submit(tmp_path, 0, program=[*program, *tiny_gpt2.arguments(tmp_path), *METHOD])
     job.until((job.out / "waiting").exists, "to train")
     assert not (job.out / "model").exists()
+    slurm.run("scancel", "--signal=USR1", job.number)  # to the ranks and their loader workers
     slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
     job.until_said("outcome: done")
     job.wait("COMPLETED")

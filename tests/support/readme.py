@@ -15,7 +15,13 @@ def loss_of(output, target):
     time.sleep(0 if os.path.exists("fast") else 0.6)
     return torch.nn.functional.mse_loss(output, target)
 """
+# Workers for training and validation. The latter exist, idle, from before the first step.
+WORKERS = """batch_sampler=sampler, num_workers=1, multiprocessing_context="fork")
+options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+validation = mt.protect_workers(DataLoader(dataset, 640, **options))
+assert len(list(validation)) == 2"""
 RESULT = """
+assert len(list(validation)) == 2
 if comm.rank == 0:
     weights = torch.nn.utils.parameters_to_vector(model.parameters())
     pathlib.Path("result").write_bytes(weights.detach().numpy().tobytes())
@@ -35,4 +41,5 @@ def program(samples):
 def paced(call="mt.should_stop()"):
     """Return the loop, asking by `call`. A start adds its step to `starts`; the end, `result`."""
     source = replace_once(program(1280), "model = Model()", PACED + "model = Model()")
+    source = replace_once(source, "batch_sampler=sampler)", WORKERS)
     return replace_once(source, "mt.should_stop()", call) + RESULT

@@ -2,6 +2,7 @@
 
 import pytest
 from launched import Launch
+from plans import ROOT
 
 from mpitrain.runtime import launch
 
@@ -45,3 +46,15 @@ def start_launch(environ, tmp_path):
     yield start
     for launched in running:
         launched.__exit__()
+
+
+@pytest.fixture(scope="session")
+def libraries(shell, tmp_path_factory):
+    """The variables that add the libraries of `make recipes`, and keep them off the network."""
+    found = [str(path) for path in ROOT.glob(".venv/recipes/lib/python*/site-packages")]
+    if not found:
+        report = pytest.fail if "CI" in shell else pytest.skip
+        report("the recipes' libraries are not installed: run `make recipes`")
+    paths = ":".join(filter(None, [*found, shell.get("PYTHONPATH")]))
+    home = tmp_path_factory.mktemp("hf")
+    return {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "HF_HOME": str(home)}

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from launched import LIMIT, PROGRAMS, mpitrain
+from launched import LIMIT, PROGRAMS, execute, mpitrain, processes_with, until
 
 pytestmark = pytest.mark.exits
 # `mpitrain.start` on a node that seems to have Slingshot
@@ -66,3 +66,11 @@ def test_a_plain_mpiexec_ends_such_a_job_too(environ):
         printed, shell=True, env=environ, capture_output=True, text=True, timeout=LIMIT, check=False
     )
     assert ended.returncode != 0 and "not ended" not in ended.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_protected_workers_survive_signals_but_not_their_rank(environ, tmp_path, method):
+    environ["MARK"] = str(tmp_path)
+    execute(sys.executable, PROGRAMS / "protected_workers.py", method, environ=environ, code=-9)
+    until(lambda: not processes_with(f"MARK={tmp_path}"))

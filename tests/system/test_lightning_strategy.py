@@ -11,7 +11,8 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 NAMES = """plain methods scaler optimizers resume sampler history model_checkpoint raised_max_steps
 other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
 derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
-same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder"""
+same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder
+seeds_of_test_workers wrappers_and_export pytorch_lightning_package"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

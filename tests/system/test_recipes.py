@@ -1,7 +1,6 @@
 """The programs of jobs/examples run with the real libraries; recipe_cases.py has the checks."""
 
 import ast
-import os
 import re
 import runpy
 from pathlib import Path
@@ -28,17 +27,6 @@ RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_tr
     "peft_lora",
     "trl_sft",
 ]
-
-
-@pytest.fixture
-def variables(environ, tmp_path):
-    """The variables that add the recipes' libraries, and keep them off the network."""
-    found = [str(path) for path in ROOT.glob(".venv/recipes/lib/python*/site-packages")]
-    if not found:
-        report = pytest.fail if "CI" in os.environ else pytest.skip
-        report("the recipes' libraries are not installed: run `make recipes`")
-    paths = filter(None, [*found, environ.get("PYTHONPATH")])
-    return {"PYTHONPATH": ":".join(paths), "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
 
 
 def used_names(source):
@@ -82,13 +70,13 @@ def test_the_examples_use_only_the_names_of_the_api_page():
 
 
 @pytest.mark.long
-def test_recipes_match_their_references_and_resume(run_launch, variables, tmp_path):
+def test_recipes_match_their_references_and_resume(run_launch, libraries, tmp_path):
     import tiny_gpt2
 
     tiny_gpt2.write_model(tmp_path / "tiny")
     lines = (tiny_gpt2.TEXT[start : start + 10 + start % 9] for start in range(32))
     (tmp_path / "notes.txt").write_text("".join(line.replace("\n", " ") + "\n" for line in lines))
-    ended = run_launch(2, "recipe_cases.py", tmp_path, *RECIPES, variables=variables)
+    ended = run_launch(2, "recipe_cases.py", tmp_path, *RECIPES, variables=libraries)
     assert ended.code == 0, ended
     assert "".join(ended.output).count("recipe passed") == 2 * len(RECIPES), ended
     assert "are ignored since" not in "".join(ended.errors), "torch's warning about rank and size"

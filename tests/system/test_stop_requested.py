@@ -9,6 +9,7 @@ import time
 
 import pytest
 from launched import COMMAND, LIMIT, until
+from plans import ROOT
 from support import readme
 
 from mpitrain.cli.launcher import command
@@ -43,13 +44,21 @@ def saved_steps(folder):
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["SIGINT", pytest.param("SIGTERM", marks=pytest.mark.long)])
 def test_it_saves_though_its_loader_workers_get_the_signal_too(environ, tmp_path, name):
-    workers = "batch_sampler=sampler, num_workers=1, persistent_workers=True"
-    workers += ", multiprocessing_context='fork'"  # the default before Python 3.14
-    code = LOOP.replace("batch_sampler=sampler", workers)
+    code = LOOP.replace("batch_sampler=sampler", "batch_sampler=sampler, persistent_workers=True")
     with training([sys.executable], code, tmp_path, environ) as process:
         os.killpg(process.pid, signal.Signals[name])
         assert process.wait(LIMIT) == 0
     assert 0 < saved_steps(tmp_path)[0] < 200
+
+
+@pytest.mark.long
+def test_it_saves_under_torchrun_which_signals_the_workers_too(environ, tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    code = (ROOT / "tests" / "slurm" / "programs" / "plain_ddp.py").read_text()
+    with training(torchrun, code, tmp_path, environ) as process:
+        process.terminate()
+        process.wait(LIMIT)
+    assert (tmp_path / "saved.pt").exists()
 
 
 @pytest.mark.long

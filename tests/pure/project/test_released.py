@@ -95,7 +95,7 @@ def test_epochs_continues_where_the_loop_of_a_pickled_sampler_stopped(commit, pe
         assert remaining_batches(sampler, 3) == whole[done[name] :], name
 
 
-@pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353", "897b5fa"])
+@pytest.mark.parametrize("commit", ["2da3fb4", "f9b6353", "897b5fa", "ee8f207"])
 def test_a_model_saved_whole_runs_and_can_be_saved_again(commit):
     models = torch.load(RELEASED / f"models-{commit}.pt", weights_only=False)
     assert models.keys() >= {"auto", "wait_free", "priority", "dear"}

@@ -46,6 +46,7 @@ for callback, folder in (Wait, out), (SaveAgain, out / "straight"):
 
     def train_with_callback(trainer, callback=callback, **method):
         trainer.add_callback(callback)
+        trainer.args.dataloader_num_workers = 1
         return train(trainer, **method)
 
     finetune.train = train_with_callback

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import lightning
 import torch
+from torch.utils.data import DataLoader
 
 import mpitrain as mt
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
@@ -32,6 +33,9 @@ class Module(lightning.LightningModule):
             (out / f"training.{len(stops)}").touch()
             time.sleep(PACE)
         return (self.net(batch) - batch).square().mean()
+
+    def validation_step(self, batch, index):
+        self.net(batch)
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), 0.01)
@@ -60,7 +64,11 @@ def train(root, name, callbacks):
         enable_model_summary=False,
     )
     module = Module()
-    trainer.fit(module, torch.utils.data.DataLoader(DATA, 2), ckpt_path=last_checkpoint(trainer))
+    workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+    loader = DataLoader(DATA, 2, **workers)
+    # Its own generator: persistent workers draw a seed only in the first validation of a start.
+    held_out = DataLoader(DATA, 60, persistent_workers=True, generator=torch.Generator(), **workers)
+    trainer.fit(module, loader, held_out, ckpt_path=last_checkpoint(trainer))
     if trainer.is_global_zero:
         (out / name).write_bytes(module.net[1].weight.detach().numpy().tobytes())
 

@@ -20,13 +20,15 @@ if os.path.exists("saved.pt"):
     model.load_state_dict(weights)
     optimizer.load_state_dict(moments)
 
-for step in range(first, len(data)):
+options = {"num_workers": 1, "multiprocessing_context": "fork"}
+loader = mt.protect_workers(torch.utils.data.DataLoader(data[first:, rank], None, **options))
+for step, batch in enumerate(loader, first):
     if step == first + 1 and rank == 0:
         with open("starts", "a") as file:
             print(first, file=file)
     time.sleep(0 if os.path.exists("fast") else 0.6)
     optimizer.zero_grad()
-    (model(data[step, rank]) - 1).square().mean().backward()
+    (model(batch) - 1).square().mean().backward()
     optimizer.step()
     if mt.should_stop():
         if rank == 0:

@@ -15,6 +15,7 @@ import shutil
 import signal
 import sys
 import warnings
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
@@ -41,6 +42,7 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.tuner import Tuner
 from lightning.pytorch.utilities import CombinedLoader
+from scheduler_signal import signal_every_process
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -75,7 +77,7 @@ def sgd(parameters):
 
 
 class Module(lightning.LightningModule):
-    """The last rank signals itself in batch number `signal_at` of the run."""
+    """The last rank and its workers are signalled in batch number `signal_at` of the run."""
 
     def __init__(self, dropout=0.0, signal_at=None, number=signal.SIGUSR1, overflow_at=None):
         super().__init__()
@@ -86,7 +88,7 @@ class Module(lightning.LightningModule):
     def training_step(self, batch, index):
         position = self.current_epoch * STEPS * ACCUMULATE + index
         if position == self.signal_at and RANK == SIZE - 1:
-            os.kill(os.getpid(), self.number)
+            signal_every_process(self.number)
         self.seen.append((self.current_epoch, (batch[:, 0] * 48).round().int().tolist()))
         loss = loss_of(self.net, torch.nn.functional.dropout(batch, self.dropout))
         return loss * math.inf if position == self.overflow_at and RANK == 0 else loss
@@ -141,6 +143,7 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     """Train or resume; return the trainer, whose `code` is the exit code or None."""
     kind = DDPStrategy if method is None else MPITrainStrategy
     weights_only = options.pop("weights_only", name != "swa")
+    held_out = DataLoader(DATA, 2, **options.pop("held_out", {}))
     options = {
         "devices": SIZE,
         "logger": False,
@@ -164,7 +167,7 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     trainer.code = None
     try:
         path = ckpt_path or (None if "resume" in (method or {}) else last_checkpoint(trainer))
-        trainer.fit(module, loader, DataLoader(DATA, 2), ckpt_path=path, weights_only=weights_only)
+        trainer.fit(module, loader, held_out, ckpt_path=path, weights_only=weights_only)
     except SystemExit as stop:
         trainer.code = stop.code
     return trainer
@@ -334,7 +337,10 @@ def resume():
     last = STEPS * ACCUMULATE - 1
     both = {"synchronizer": mt.DiLoCo(every=3), "compressor": "int8"}
     stop_and_resume("resume", TOP_K, lambda: None, 0)
-    stop_and_resume("second epoch", both, lambda: None, last + 1, signal.SIGTERM, Scheduled)
+    workers = partial(DataLoader, DATA, 2, num_workers=1)
+    idle = {"num_workers": 1, "persistent_workers": True, "generator": torch.Generator()}
+    options = {"kind": Scheduled, "validate": True, "held_out": idle}
+    stop_and_resume("second epoch", both, workers, last + 1, signal.SIGTERM, **options)
     for at in (last - 2, last):  # the request shows in the last step of the epoch, or the next
         stop_and_resume(f"epoch {at}", DILOCO, lambda: None, at, validate=True)
     trainer = fit("last step", Module(signal_at=2 * last + 1), TOP_K)
@@ -369,7 +375,6 @@ def sampler_options():
 
 def loaders():
     at = STEPS * ACCUMULATE
-    stop_and_resume("workers", TOP_K, lambda: DataLoader(DATA, 2, num_workers=1), at)
     stop_and_resume("stream", TOP_K, lambda: DataLoader(Stream(), 2), at, signal.SIGINT)
     stop_and_resume("early stream", TOP_K, lambda: DataLoader(Stream(), 2), at, kind=Scheduled)
     stop_and_resume("early state", TOP_K, lambda: StatefulDataLoader(DATA, 2), at, kind=Scheduled)
@@ -892,6 +897,57 @@ def resume_on_other_ranks():
     after = fit("ranks", Module(), DILOCO, callbacks=[Check()]).lightning_module.seen
     first_epoch = [sample for epoch, batch in before + after if epoch == 0 for sample in batch]
     assert before and sorted(first_epoch) == list(range(48))
+
+
+def seeds_of_test_workers():
+    class Tested(Module):
+        def test_step(self, batch):
+            self.seen.append(batch)
+
+    def draw(kind, batch):
+        if kind is MPITrainStrategy:
+            signal.raise_signal(signal.SIGTERM)  # in the worker
+        return random.random()
+
+    def draws(kind):
+        module, options = Tested(), {"logger": False, "enable_progress_bar": False}
+        lightning.seed_everything(0, workers=True)
+        loader = DataLoader(DATA, 4, num_workers=1, collate_fn=partial(draw, kind))
+        strategy = kind(process_group_backend=backend)
+        trainer = lightning.Trainer(accelerator="cpu", devices=SIZE, strategy=strategy, **options)
+        trainer.test(module, loader)
+        return module.seen
+
+    with mock.patch.dict(os.environ):
+        assert draws(MPITrainStrategy) == draws(DDPStrategy) != []
+
+
+def wrappers_and_export():
+    """The second start compiles a layer. Both have a scripted one."""
+
+    def module(wrap=lambda layer: layer):
+        module = Module()
+        module.net[0], module.net[1] = wrap(module.net[0]), torch.jit.script(module.net[1])
+        return module
+
+    fit("wrappers", module(), DILOCO, max_epochs=1)
+    trainer = fit("wrappers", module(partial(torch.compile, backend="eager")), DILOCO)
+    plain = fit("no wrappers", Module(), DILOCO, callbacks=[SaveAt(STEPS)]).lightning_module
+    assert_close(trainer.lightning_module, plain)
+    assert b"mpitrain" not in pickle.dumps(plain)
+
+
+def pytorch_lightning_package():
+    """Run cases of this file with the imports of the other package."""
+    pattern = r"(?m)^(from mpitrain\.|from )lightning(\.pytorch)?"
+    source = re.sub(pattern, r"\1pytorch_lightning", Path(__file__).read_text())
+    source = source.replace("\nimport lightning", "\nimport pytorch_lightning as lightning")
+    other = {"__name__": "other", "out": out / "other", "backend": backend}
+    exec(source, other)
+    for name in "resume", "finished":
+        other[name]()
+    with pytest.raises(ValueError, match="import it from mpitrain.pytorch_lightning"):
+        other["lightning"].Trainer(strategy=MPITrainStrategy())
 
 
 def generated_programs():

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from accelerate_resume import check_exact_resume
 from safetensors.torch import load_file
+from scheduler_signal import signal_every_process
 from transformers import (
     BertConfig,
     EarlyStoppingCallback,
@@ -189,11 +190,12 @@ def count_steps(trainer, warning=None, **options):
 
 def stop(name, step, method, *callbacks, **options):
     """Warn the last rank after `step`; return the step of the checkpoint that the stop left."""
-    warning = At([step], lambda _: RANK == SIZE - 1 and os.kill(os.getpid(), signal.SIGUSR1))
+    number, code = (signal.SIGTERM, 76) if options.pop("cancel", False) else (signal.SIGUSR1, 75)
+    warning = At([step], lambda _: RANK == SIZE - 1 and signal_every_process(number))
     trainer = make(name, warning, *callbacks, **options)
     with pytest.raises(SystemExit) as stopped:
         train(trainer, **method)
-    assert stopped.value.code == 75 and step <= trainer.state.global_step <= step + 2
+    assert stopped.value.code == code and step <= trainer.state.global_step <= step + 2
     if launch.launched():  # as a restart does
         on_rank_0(lambda: Path(launch.launched(), "stop").unlink(missing_ok=True))
     return trainer.state.global_step
@@ -239,6 +241,21 @@ def a_stop_at_the_end_of_an_epoch_keeps_its_evaluation():
             8,
             10,
         ]
+
+
+@case
+def a_stop_saves_although_the_loaders_workers_are_signalled():
+    for persistent in False, True:
+        name, options = f"workers{persistent}", {"eval_strategy": "steps", "eval_steps": 5}
+        options |= {"dataloader_num_workers": 1, "dataloader_persistent_workers": persistent}
+        for step in 1, 6:  # the second start skips batches, with a loader of its own
+            stop(name, step, {}, cancel=True, **options)
+        torch.testing.assert_close(trained(trainer := make(name, **options)), reference(None))
+    trainer.add_callback(signaller := TrainerCallback())
+    signaller.on_prediction_step = lambda *args, **kwargs: signal_every_process(signal.SIGTERM)
+    handler = signal.signal(signal.SIGTERM, lambda *_: None)
+    assert trainer.predict(samples(4 * SIZE)).metrics["test_loss"] > 0
+    signal.signal(signal.SIGTERM, handler)
 
 
 @case

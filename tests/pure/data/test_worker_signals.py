@@ -1,0 +1,60 @@
+"""protect_workers within one process; tests/system has the stops."""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+from torch.utils.data import DataLoader, _utils
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import mpitrain as mt
+from mpitrain.data import worker_signals
+from mpitrain.runtime import loader_workers
+
+FORKED = {"num_workers": 1, "multiprocessing_context": "fork"}
+
+
+def signal_worker(batch):
+    subprocess.run(f"kill -TERM {os.getpid()}", shell=True, check=True)
+    return batch
+
+
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_workers_survive_sigterm_in_every_loop(kind):
+    loader = mt.protect_workers(kind(range(2), collate_fn=signal_worker, **FORKED))
+    assert list(loader) == list(mt.protect_workers(loader)) == [[0], [1]]
+
+
+def test_a_stuck_worker_ends_with_its_loop(monkeypatch):
+    def hang(batch):
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as if in C code
+        stuck.set()
+        time.sleep(100)
+
+    monkeypatch.setattr(_utils, "MP_STATUS_CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(worker_signals, "EXIT_SECONDS", 0.05)
+    stuck, others = multiprocessing.Event(), multiprocessing.active_children()
+    batches = iter(mt.protect_workers(DataLoader(range(2), collate_fn=hang, **FORKED)))
+    (worker,) = set(multiprocessing.active_children()).difference(others)
+    assert stuck.wait(30)
+    del batches
+    worker.join(30)
+    assert worker.exitcode == -signal.SIGKILL
+
+
+def test_it_says_what_it_cannot_protect():
+    with pytest.raises(mt.errors.UsageError, match=r"loader=\[1\]: pass the torch DataLoader"):
+        mt.protect_workers([1])
+    list(loader := DataLoader(range(2), persistent_workers=True, **FORKED))
+    with pytest.warns(UserWarning, match="before its first loop"):
+        mt.protect_workers(loader)
+
+
+def test_the_launcher_names_the_remedy_for_an_unprotected_worker(monkeypatch):
+    monkeypatch.setattr(loader_workers.polling, "active", True)
+    for name in "Terminated", "Killed":
+        error = RuntimeError(f"DataLoader worker (pid 7) is killed by signal: {name}. ")
+        assert ("protect_workers" in str(loader_workers.explain(error))) == (name == "Terminated")

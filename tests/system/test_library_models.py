@@ -1,0 +1,33 @@
+"""Other libraries' models in the own loop and DDP; library_models.py has the checks."""
+
+import re
+
+import pytest
+from launched import PROGRAMS, mpitrain
+from plans import ROOT
+from shared_launch import SharedLaunch, selected
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.long]
+PROGRAM = PROGRAMS / "library_models.py"
+NAMES = re.findall(r"@model\ndef (\w+)", PROGRAM.read_text())
+
+
+@pytest.fixture(scope="module")
+def launch(request, shell, libraries, tmp_path_factory):
+    environ = shell | libraries
+    environ["PYTHONPATH"] += f":{ROOT / 'tests' / 'support'}"
+
+    def start(cases):
+        out = tmp_path_factory.mktemp("models")
+        return mpitrain("launch", "-n", 2, PROGRAM, out, *cases, environ=environ, timeout=550)
+
+    return SharedLaunch(2, selected(request, NAMES), start)
+
+
+@pytest.mark.parametrize("case", NAMES)
+def test_it_trains_resumes_and_exports(launch, case):
+    errors = launch.check(case).stderr
+    assert "save() will refuse" not in errors
+    if case.startswith("fno"):
+        assert errors.count("keeps its own _metadata/non_linearity") == 1
+        assert "leaves complex parameters dense" in errors
