@@ -99,7 +99,6 @@ class Checkpoints:
         self._step = 0        # of the last load, save or snapshot
         self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
-        self._refusals = set()  # of which a load has warned
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
         self._choose_writers()
@@ -255,7 +254,9 @@ class Checkpoints:
             steps.note_loaded(index.step if index else 0)
         if index is not None:
             load_parts(self._comm, index, parts, self._streams)
-        self._warn_of_refusals(parts)
+        for refusal in find_refusals(parts):
+            if self._comm.rank == 0:
+                LOG.warning("save() will refuse these objects: %s", refusal)
         if index is None:
             return 0
         if hasattr(data, "follow_state"):
@@ -304,12 +305,6 @@ class Checkpoints:
         self._snapshots.begin_load()
         index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
         return index, self._snapshots.end_load(index, self.skipped)
-
-    def _warn_of_refusals(self, parts):
-        for refusal in find_refusals(parts):
-            if self._comm.rank == 0 and refusal not in self._refusals:
-                self._refusals.add(refusal)
-                LOG.warning("save() will refuse these objects: %s", refusal)
 
     def _note_load(self, index, details, resumes, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""

@@ -244,7 +244,7 @@ def _apply(comm, reader, parts, own):
             _load_object(comm, reader, item, per_rank.path_of(name), document[name])
     if parts["extra"] is not None:
         with loading("extra"):
-            extra = reader.tree("extra")
+            extra = with_callables(reader.tree("extra"), lambda: parts["extra"], not comm.rank)
             classes.adopt_factories(extra, parts["extra"])
             parts["extra"].update(extra)
     if _resumes(parts):
@@ -306,8 +306,7 @@ def _load_object(comm, reader, item, path, document):
     state, check = read(), contextlib.nullcontext()
     if modules.loads_as_module(item) or modules.differs_by_wrappers(state, item):
         state = modules.renamed(state, item, torch_compat.module_metadata(state))
-    if isinstance(item, Module):
-        state = with_callables(state, item.state_dict, not comm.rank)
+    state = with_callables(state, getattr(item, "state_dict", lambda: item), not comm.rank)
     if isinstance(item, Module) and isinstance(state, dict) and set(map(type, state)) == {str}:
         again = cache(lambda: {names.clean(name): value for name, value in read().items()})
         check = modules.verified(item, state, lambda name, x: x.copy_(again()[name]), not comm.rank)

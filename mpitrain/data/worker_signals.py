@@ -14,19 +14,19 @@ import multiprocessing.util
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from multiprocessing.context import BaseContext
 from multiprocessing.process import BaseProcess
 from typing import Any, TypeVar
 
+import torch
 from torch.utils.data import DataLoader
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import loader_workers
 from mpitrain.runtime.preemption.ending import SIGNALS
-from mpitrain.utils import torch_compat
+from mpitrain.utils import run_clock, torch_compat
 from mpitrain.utils.user_code import warn
 
 Loader = TypeVar("Loader")
@@ -120,14 +120,18 @@ class _ProtectedProcess:
         return getattr(self._process, name)
 
     def start(self) -> None:
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
-        try:
-            self._process.start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        _with_signals_blocked(self._process.start)
 
     def terminate(self) -> None:
         _end_workers([self._process])
+
+
+def _with_signals_blocked(start_process: Callable[[], object]) -> None:
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+    try:
+        start_process()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 @functools.cache
@@ -146,10 +150,10 @@ def _end_workers(workers: list[Any]) -> None:
     for worker in filter(BaseProcess.is_alive, workers):
         with suppress(ProcessLookupError):
             os.kill(worker.pid, EXIT_SIGNAL)
-    deadline = time.monotonic() + EXIT_SECONDS
+    deadline = run_clock.now() + EXIT_SECONDS
     for worker in workers:
         with suppress(RuntimeError):  # torch's report that an earlier one was killed
-            worker.join(max(deadline - time.monotonic(), 0))
+            worker.join(max(deadline - run_clock.now(), 0))
         worker.kill()
 
 
@@ -164,6 +168,8 @@ def _init_worker(own: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
     if own is not None:
         own(worker)
+    if torch.multiprocessing.get_sharing_strategy() == "file_system":
+        _with_signals_blocked(torch.zeros(1, device="cpu").share_memory_)  # starts torch's manager
 
 
 def _exit_with(rank: BaseProcess) -> None:

@@ -14,7 +14,7 @@ from mpitrain.comm.replicas import average_differing, differing
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
 
-from .framework import WeightAveraging, rank_zero_warn
+from .framework import callbacks, rank_zero_warn
 
 
 class AveragingScope:
@@ -88,9 +88,11 @@ class AveragingScope:
         trainer, states = self._trainer, {}
         for callback in trainer.callbacks if self._local else ():
             state = callback.state_dict()
-            if isinstance(callback, WeightAveraging):  # it saves its average as the model
+            if isinstance(callback, callbacks.WeightAveraging):  # it saves its average as the model
                 state = {"state_dict": {}}
-                WeightAveraging.on_save_checkpoint(callback, trainer, trainer.model, state)
+                callbacks.WeightAveraging.on_save_checkpoint(
+                    callback, trainer, trainer.model, state
+                )
             states[callback.state_key] = state
         return self._weights(states)
 

@@ -14,14 +14,7 @@ from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.optim.options import resolve_method
 
-from .framework import (
-    CombinedLoader,
-    DistributedSamplerWrapper,
-    EarlyStopping,
-    LearningRateFinder,
-    ModelCheckpoint,
-    rank_zero_warn,
-)
+from .framework import CombinedLoader, DistributedSamplerWrapper, callbacks, rank_zero_warn
 from .loaders import PositionedLoader
 from .position import is_builtin
 
@@ -30,13 +23,17 @@ SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfi
 ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSampler)  # of the dataset
 
 
-def savers(trainer: Any) -> list[ModelCheckpoint]:
-    return [callback for callback in trainer.callbacks if isinstance(callback, ModelCheckpoint)]
+def savers(trainer: Any) -> list[callbacks.ModelCheckpoint]:
+    return [
+        callback
+        for callback in trainer.callbacks
+        if isinstance(callback, callbacks.ModelCheckpoint)
+    ]
 
 
 def is_tuning(trainer: Any) -> bool:
     """Return whether this `fit` is that of `Tuner.lr_find`."""
-    return any(type(x) is LearningRateFinder and x._early_exit for x in trainer.callbacks)
+    return any(type(x) is callbacks.LearningRateFinder and x._early_exit for x in trainer.callbacks)
 
 
 def describe(trainer: Any) -> Experiment:
@@ -112,7 +109,7 @@ def describe_limits(trainer: Any) -> dict[str, Any]:
     """Return the settings that can end a run. A `Timer` restores its own stop."""
     limits = {name: getattr(trainer, name) for name in LENGTHS}
     for each in trainer.callbacks:
-        if isinstance(each, EarlyStopping):
+        if isinstance(each, callbacks.EarlyStopping):
             thresholds = each.stopping_threshold, each.divergence_threshold
             limits[each.state_key] = repr((each.patience, each.min_delta, *thresholds))
         elif not is_builtin(each):
@@ -136,13 +133,15 @@ def prepare_callbacks(trainer: Any, checkpoint: Mapping[str, Any], defaults: lis
     """
     if checkpoint.get("global_step") and trainer.global_step == 0 and not is_tuning(trainer):
         # The optimizer's state has the rate, and a search would discard the loaded checkpoint.
-        trainer.callbacks = [x for x in trainer.callbacks if type(x) is not LearningRateFinder]
+        trainer.callbacks = [
+            x for x in trainer.callbacks if type(x) is not callbacks.LearningRateFinder
+        ]
     for callback in trainer.callbacks:
         if not (state := checkpoint.get("callbacks", {}).get(callback.state_key)):
             continue
-        if isinstance(callback, EarlyStopping):
+        if isinstance(callback, callbacks.EarlyStopping):
             state["patience"] = callback.patience
-        if not isinstance(callback, ModelCheckpoint):
+        if not isinstance(callback, callbacks.ModelCheckpoint):
             continue
         if not (callback.every_n_epochs or callback.monitor):  # or it saves this step again
             callback._last_global_step_saved = checkpoint["global_step"]

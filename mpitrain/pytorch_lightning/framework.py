@@ -4,12 +4,6 @@
 from lightning_fabric.utilities.cloud_io import get_filesystem
 from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
 from pytorch_lightning import Callback, Trainer, callbacks
-from pytorch_lightning.callbacks import (
-    EarlyStopping,
-    LearningRateFinder,
-    ModelCheckpoint,
-    WeightAveraging,
-)
 from pytorch_lightning.plugins import TorchCheckpointIO
 from pytorch_lightning.plugins.environments import SLURMEnvironment
 from pytorch_lightning.strategies import DDPStrategy

@@ -33,9 +33,11 @@ from mpitrain.transformers import checkpoints
 from mpitrain.transformers.resume import Start, export_state, restore_state, say
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
+from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
 LOADER_METHODS = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
+WEIGHT_METHODS = "_load_from_checkpoint", "_load_best_model"
 
 
 class _NothingToTrain(Exception):
@@ -64,6 +66,8 @@ class Callback(TrainerCallback):
         trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
         for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
+        for name in () if trainer.is_fsdp_enabled else WEIGHT_METHODS:
+            setattr(trainer, name, partial(_load_renamed, trainer, getattr(trainer, name)))
 
     def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
         """Call `trainer.train`, and save the result if the run has ended. Collective."""
@@ -330,6 +334,20 @@ class _FirstCallback(TrainerCallback):
 
 def _protected_loader(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return protect_if_loader(create(*args, **kwargs))
+
+
+def _load_renamed(trainer: Trainer, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Trainer would skip the weights of a block that only one of two runs has compiled."""
+
+    def rename(model: torch.nn.Module, state: dict[str, Any], *_: Any) -> None:
+        own = {unwrapped_name(key): key for key in model.state_dict()}
+        for key in list(state):
+            state[own.get(unwrapped_name(key), key)] = state.pop(key)
+
+    if isinstance(trainer.model, torch.jit.ScriptModule):  # it takes no hooks
+        return load(*args, **kwargs)
+    with trainer.model.register_load_state_dict_pre_hook(rename):
+        return load(*args, **kwargs)
 
 
 def _loads_best(trainer: Trainer) -> bool:

@@ -54,7 +54,7 @@ def train(called, optimizer, ranks):
 
 def has_detector_hooks(model):
     hooks = (hook for module in model.modules() for hook in module._forward_pre_hooks.values())
-    return any(type(hook).__name__ == "_Hook" for hook in hooks)
+    return any("DoubleReduction" in repr(getattr(hook, "_function", "")) for hook in hooks)
 
 
 @pytest.mark.parametrize("order", ["passed", "earlier", "later", "after steps"])

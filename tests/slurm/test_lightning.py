@@ -34,8 +34,7 @@ def test_lightning_with_workers_survives_preemption_and_scancel(slurm, tmp_path)
     slurm.run("scancel", job.number)
     job.until_gone("CANCELLED")
     assert job.outcome()[0] == "stop" and job.text().count(" is saved in ") == 2, job.text()
-    job = slurm.submit(tmp_path, 0, pace=0.5, program=program)
-    job.wait("COMPLETED")
+    slurm.submit(tmp_path, 0, pace=0.5, program=program, run_dir=str(job.out)).wait("COMPLETED")
     assert_resumed_exactly(job, 2)
 
 

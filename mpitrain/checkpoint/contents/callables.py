@@ -7,12 +7,13 @@ each, and a load puts the program's own value in its place. Nothing is imported 
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import numpy
 import torch
 
+from mpitrain.checkpoint.format.classes import children
 from mpitrain.checkpoint.storage.directory import LOG
 
 PLACEHOLDER = "mpitrain: not saved: "  # the name follows; part of the stored format
@@ -31,7 +32,7 @@ def with_callables(saved: Any, current: Callable[[], Any], warns: bool) -> Any:
     def restore(value: Any, place: Place) -> Any:
         if not (isinstance(value, str) and value.startswith(PLACEHOLDER)):
             return value
-        own = functools.reduce(lambda tree, key: _items(tree).get(key), place, own_state())
+        own = functools.reduce(lambda tree, key: children(tree).get(key), place, own_state())
         old, new = (x.removeprefix(PLACEHOLDER) for x in (value, _placeholder(own) or repr(own)))
         change = "" if old == new else f" (it was {old} and is {new:.80})"
         kept.append("/".join(map(str, place)) + change)
@@ -60,15 +61,9 @@ def _placeholder(value: Any) -> str | None:
     return None
 
 
-def _items(tree: Any) -> Mapping[Any, Any]:
-    if isinstance(tree, list | tuple):
-        return dict(enumerate(tree))
-    return tree if isinstance(tree, dict) else {}
-
-
 def _map(tree: Any, convert: Callable[[Any, Place], Any], place: Place = ()) -> Any:
     """Unlike torch's `tree_map`, it keeps subclasses and their attributes, such as `_metadata`."""
-    if not (old := _items(tree)):
+    if not (old := children(tree)):
         return convert(tree, place)
     new = {key: _map(value, convert, (*place, key)) for key, value in old.items()}
     if all(new[key] is value for key, value in old.items()):

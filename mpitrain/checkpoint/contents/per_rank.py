@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 
-from mpitrain.checkpoint.contents.callables import with_callables, without_callables
 from mpitrain.checkpoint.contents.names import loads_as_module, settle
 from mpitrain.checkpoint.contents.optimizers import whole_state_dict
 from mpitrain.checkpoint.format import classes
@@ -78,15 +77,11 @@ def get_state(item: Any) -> Any:
         return item.full_state_dict()
     if is_zero(item):
         return whole_state_dict(item)
-    if isinstance(item, torch.nn.Module):
-        return without_callables(item.state_dict())
     return item.state_dict() if hasattr(item, "state_dict") else dict(item)
 
 
 def set_state(item: Any, state: Any) -> None:
     """Load what `get_state` returned, in place."""
-    if isinstance(item, torch.nn.Module):
-        state = with_callables(state, item.state_dict, warns=False)
     if classes.lacks_factory(state):
         classes.adopt_factories(state, item.state_dict() if hasattr(item, "state_dict") else item)
     if loads_as_module(item):  # a child may add a dict of options that its parent refuses

@@ -90,7 +90,7 @@ def collect(rank, size, parts):
         if objects:
             documents["state"] = stored_once | _encode_states(named, own)
         if parts["extra"] is not None:
-            documents["extra"] = encode(checked_extra(parts["extra"]), "/extra", own)
+            documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
         documents["owners"] = _encode_owners(parts, weights, own)
         documents["provenance"] = provenance(size)
         entries += [entry_of(path, tensor)._replace(held="root") for path, tensor in own.items()]
@@ -209,7 +209,7 @@ def provenance(size):
             "numpy": numpy.__version__}
 
 
-def checked_extra(extra):
+def _checked_extra(extra):
     if not isinstance(extra, dict):
         raise UsageError(f"extra={type(extra).__name__}: give a dict")
     return dict(extra)

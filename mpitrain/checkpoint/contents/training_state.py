@@ -8,7 +8,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint.contents import per_rank, rng
-from mpitrain.checkpoint.contents.callables import without_callables
 from mpitrain.utils.optimizer_list import members_of
 
 
@@ -86,4 +85,4 @@ class TrainingState:
 
 
 def _digest(state: Any) -> bytes:
-    return per_rank.Row(without_callables(state), "state").digest
+    return per_rank.Row(state, "state").digest

@@ -114,7 +114,7 @@ def _look_up(name: str) -> Any:
 def lacks_factory(value: Any) -> bool:
     if isinstance(value, defaultdict) and value.default_factory is missing_factory:
         return True
-    return any(map(lacks_factory, _children(value).values()))
+    return any(map(lacks_factory, children(value).values()))
 
 
 def adopt_factories(loaded: Any, current: Any) -> None:
@@ -122,15 +122,15 @@ def adopt_factories(loaded: Any, current: Any) -> None:
     factory = current.default_factory if isinstance(current, defaultdict) else None
     if factory and isinstance(loaded, defaultdict) and loaded.default_factory is missing_factory:
         loaded.default_factory = factory
-    known = _children(current)
-    for key, item in _children(loaded).items():
+    known = children(current)
+    for key, item in children(loaded).items():
         if key in known:
             adopt_factories(item, known[key])
         elif factory and factory is not missing_factory and lacks_factory(item):
             adopt_factories(item, factory())
 
 
-def _children(value: Any) -> dict[Any, Any]:
+def children(value: Any) -> dict[Any, Any]:
     if isinstance(value, (list, tuple, deque)):
         return dict(enumerate(value))
     return value if isinstance(value, dict) else {}

@@ -8,18 +8,19 @@ when it is saved, with its place in the tree.
 import base64
 import math
 import warnings
-from collections import Counter
+from collections import Counter, OrderedDict
 from enum import Enum
 from functools import partial
 
 import numpy
 import torch
 
-from mpitrain.checkpoint.contents import dtensors
+from mpitrain.checkpoint.contents import callables, dtensors
 from mpitrain.checkpoint.format import classes
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.errors import Damaged, UsageError
+from mpitrain.utils.torch_compat import module_metadata
 
 PLAIN = {float, bytes, list, tuple, dict, Counter, torch.dtype}
 SCALARS = {numpy.dtype(code).type: f"${code}"
@@ -79,6 +80,8 @@ def _encode_object(value, path, tensors):
     if isinstance(value, numpy.ndarray) and not (
             type(value) is not numpy.ndarray and numpy.ma.is_masked(value)):
         return {"$array": tensors.add(value, path)}
+    if type(value) is OrderedDict and module_metadata(value):  # a module's state dict
+        value = callables.without_callables(value)
     described = classes.describe(value)
     if described is None:
         raise UsageError(f"{path} is a {type(value).__name__}, which a checkpoint cannot hold: "

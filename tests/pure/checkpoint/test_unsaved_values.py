@@ -1,6 +1,7 @@
 """A model's functions stay the program's, and a load warns of what a save would refuse."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -78,6 +79,14 @@ def test_a_model_with_its_arguments_resumes_within_an_epoch(checkpoints, parts, 
     torch.testing.assert_close([*loaded.parameters()], [*saved.parameters()], rtol=0, atol=0)
 
 
+def test_a_copy_of_the_state_dict_is_saved_too(checkpoints):
+    saved, loaded = ({"best": WithArguments(2, 2).state_dict()} for _ in range(2))
+    checkpoints.save(1, extra=saved, state={"kept": saved})
+    checkpoints.load(extra=loaded, state={"kept": (empty := {})})
+    assert loaded["best"]["arguments"] == {"activation": torch.tanh}
+    assert torch.equal(empty["best"]["weight"], saved["best"]["weight"])
+
+
 def test_an_export_needs_no_unpickling(checkpoints, tmp_path):
     checkpoints.save(1, model=(model := WithArguments(2, 2)))
     assert not main(["ckpt", "export", str(tmp_path), "--torch", str(tmp_path / "model.pt")])
@@ -103,7 +112,7 @@ REFUSED = {
 @pytest.mark.parametrize("make", REFUSED.values(), ids=REFUSED)
 def test_the_first_load_warns_of_what_a_save_refuses(checkpoints, caplog, make):
     parts = make()
-    assert checkpoints.load(**parts) == checkpoints.load(**parts) == 0
+    assert checkpoints.load(**parts) == 0
     (message,) = caplog.messages
     with pytest.raises(mt.errors.UsageError) as refused:
         checkpoints.save(1, **parts)
@@ -112,7 +121,8 @@ def test_the_first_load_warns_of_what_a_save_refuses(checkpoints, caplog, make):
 
 def test_that_check_starts_no_loader_and_passes_what_has_no_state_yet(checkpoints, caplog):
     model, late, loader = nn.LazyLinear(2), Configured(None), StatefulDataLoader(range(4))
+    holder = SimpleNamespace(state_dict=loader.state_dict, load_state_dict=None)
     del late.options
     before = torch.get_rng_state()
-    checkpoints.load(model, sgd(model), data=loader, state={"late": late})
+    checkpoints.load(model, sgd(model), data=loader, state={"late": late, "holder": holder})
     assert not caplog.messages and torch.equal(torch.get_rng_state(), before)

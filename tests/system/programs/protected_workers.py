@@ -21,11 +21,14 @@ class Draws:
 
         with subprocess.Popen(["sleep", "100"]) as decoder:
             decoder.terminate()  # a worker's subprocesses keep their signals
-        return torch.rand(()).item(), initialized
+        return torch.rand(()), initialized
 
 
 def initialize(worker):
+    import torch
+
     initialized.append(worker)
+    torch.multiprocessing.set_sharing_strategy("file_system")  # which starts one more process
 
 
 def make_loader(method):
@@ -40,7 +43,7 @@ def main(method):
     import mpitrain as mt
 
     plain = make_loader("fork")
-    expected = [*plain, *plain]
+    expected = [[x.item(), workers] for x, workers in (*plain, *plain)]
     del plain
     numbers = [signal.SIGTERM, signal.SIGINT]
     if method == "fork":  # they would end the resource tracker, which removes the semaphores
@@ -63,6 +66,7 @@ def main(method):
     for index, batch in enumerate(loader):
         signal_every_process(numbers[index % len(numbers)])
         found.append(batch)
+    found = [[x.item(), workers] for x, workers in found]
     assert found == expected and found[0][1] == [0] and loader.worker_init_fn is initialize
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -259,6 +259,18 @@ def a_stop_saves_although_the_loaders_workers_are_signalled():
 
 
 @case
+def a_layer_may_be_compiled_in_only_one_of_two_starts():
+    expected = trained(make("uncompiled", **WORSENING))
+    step = stop("compiled", 3, {}, **WORSENING)
+    trainer = make("compiled", **WORSENING)
+    trainer.model.first = torch.compile(trainer.model.first, backend="eager")
+    trainer.add_callback(At([STEPS], lambda _: last.append(flat(trainer.model))))
+    last = []
+    assert count_steps(trainer) == STEPS - step
+    torch.testing.assert_close([*last, flat(trainer.model)], [reference(None), expected])
+
+
+@case
 def a_warning_in_the_last_step_does_not_stop():
     warning = At([STEPS], lambda _: os.kill(os.getpid(), signal.SIGUSR1))
     assert train(make("last", warning)).global_step == STEPS
