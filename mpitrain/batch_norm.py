@@ -53,8 +53,7 @@ class SyncBatchNorm(AnyBatchNorm):
         if isinstance(module, AnyBatchNorm):
             return cls._like(module, ranks)
         for name, child in module.named_children():
-            if (converted := cls._converted(child, ranks)) is not child:  # a traced one refuses
-                setattr(module, name, converted)
+            setattr(module, name, cls._converted(child, ranks))
         return module
 
     @classmethod

@@ -281,21 +281,20 @@ class UnsyncedWarning:
 
     def __init__(self, rounds: Any, owner: str = "opt") -> None:
         """`rounds.level` says whether all ranks have the same model."""
-        self._owner = owner  # the object with the method synchronize()
+        text = (
+            "the program evaluates the model of one rank, which has taken local steps since the "
+            f"last synchronization: do it on all ranks inside `with {owner}.averaged_model():`, "
+            f"or call {owner}.synchronize() on all ranks first"
+        )
+        # The compiler calls it while tracing; with fullgraph=True it would refuse a warning.
+        self._warn = torch.compiler.assume_constant_result(lambda: warn(text))
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
-        if torch.compiler.is_exporting():  # a warning cannot be traced
-            return
         rounds = None if self.rounds is None or module.training else self.rounds()
         if rounds is not None and not rounds.level:
             self.rounds = None
-            warn(
-                "the program evaluates the model of one rank, which has taken local steps since "
-                "the last synchronization: do it on all ranks inside `with "
-                f"{self._owner}.averaged_model():`, or call {self._owner}.synchronize() on all "
-                "ranks first"
-            )
+            self._warn()
 
     def saved(self, *args: object) -> None:
         """Do nothing: reading `state_dict()` is no sign of a save."""

@@ -41,9 +41,9 @@ from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.user_code import warn
 
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
-from mpitrain.utils.user_code import warn
 
 
 class Strategy:

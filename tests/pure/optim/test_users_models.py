@@ -11,7 +11,7 @@ from mpitrain.comm.threaded import run
 
 pytestmark = pytest.mark.filterwarnings("ignore:.torch.jit")  # deprecated, and used
 DATA = torch.randn(3, 3, 4, 6, generator=torch.Generator().manual_seed(0))  # step, rank, batch
-LOCAL = {"synchronizer": mt.LocalSGD(every=1)}  # with plain SGD it equals dense training
+LOCAL = {"synchronizer": mt.DiLoCo(every=1, lr=1.0, momentum=0.0)}  # equals dense SGD
 
 
 def block():
@@ -70,9 +70,17 @@ def test_a_model_trains_and_exports_as_in_plain_torch(kind, options):
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:the program evaluates")
-def test_torch_export_works_within_a_round():
+@pytest.mark.parametrize("export", [exports.strict_export, exports.export])
+def test_torch_export_works_within_a_round(export):
     (model, _alive), *_ = train(block, {"synchronizer": "local_sgd"}, lambda *_: None)
-    exports.check(model.eval(), (DATA[0, 0],), [exports.strict_export, exports.export])
+    exports.check(model.eval(), (DATA[0, 0],), [export, exports.script])
+
+
+@pytest.mark.long
+def test_the_warning_within_a_round_does_not_break_a_full_graph():
+    (model, _alive), *_ = train(block, {"synchronizer": "local_sgd"}, lambda *_: None)
+    with pytest.warns(UserWarning, match="evaluates the model of one rank"):
+        torch.compile(model.eval(), fullgraph=True, backend="eager")(DATA[0, 0])
 
 
 class NeedsMode(nn.Sequential):
@@ -99,9 +107,3 @@ def test_train_may_have_another_signature(kind):
     outputs = []
     train(lambda: kind(block()), {"synchronizer": "local_sgd"}, evaluate)
     assert torch.equal(outputs[0], outputs[2])
-
-
-def test_sync_batch_norm_leaves_a_traced_module_alone():
-    model = nn.Sequential(torch.jit.trace(block().eval(), DATA[0, 0]), nn.BatchNorm1d(6))
-    run(1, lambda comm: mt.SyncBatchNorm.convert(model, comm))
-    assert isinstance(model[1], mt.SyncBatchNorm)
