@@ -45,7 +45,7 @@ class LeftBehind:
 
 class _Handle:
     def __init__(self, module, register, hook):
-        self._module, self._handle = module, None
+        self._module, self._handle = ref(module), None  # a finalizer may hold the handle
         if isinstance(module, torch.jit.ScriptModule):
             return
         self._handle = register(hook)
@@ -54,12 +54,12 @@ class _Handle:
                 module.__dict__[name] = partial(method, ref(module))
 
     def remove(self):
-        if self._handle is None:
+        if self._handle is None or (module := self._module()) is None:
             return
         self._handle.remove()
-        if not any(_ours(self._module)):
+        if not any(_ours(module)):
             for name in _METHODS:
-                self._module.__dict__.pop(name, None)
+                module.__dict__.pop(name, None)
 
 
 class _Hook:
