@@ -59,7 +59,6 @@ def should_stop(comm: Any = None) -> bool:
     call behind. While calls are more than 10 s apart, they are not late. In an interactive session
     of one process, only one call returns True.
 
-    Under torchrun and `mpitrain launch`, which repeat SIGTERM, a second one is ignored.
     Pass each DataLoader with workers to `protect_workers`, unless `Sampler.batches` runs it.
 
     Args:

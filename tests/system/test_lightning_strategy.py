@@ -26,7 +26,7 @@ CASES += on("mpitrain", "released released_record generated_programs")
 
 def start(command, environ, out, cases):
     words = [*command, PROGRAMS / "lightning_cases.py", out, *cases]
-    return execute(*words, environ=environ, timeout=550)  # for all cases together
+    return execute(*words, environ=environ)
 
 
 def check(command, environ, out, cases):

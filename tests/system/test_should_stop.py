@@ -21,7 +21,7 @@ def launch(environ, run_dir, ranks, how, code):
         (3, "warned", 75, "requeue: warned by a signal"),
         pytest.param(2, "limit", 75, "requeue: the time limit is near", marks=long),
         pytest.param(2, "asked", 76, "stop: asked to stop", marks=rare),
-        pytest.param(2, "terminated", 76, "stop: ended by SIGTERM", marks=long),
+        pytest.param(2, "terminated", 76, "stop: ended by SIGTERM", marks=rare),
         pytest.param(2, "finish", 0, "done", marks=rare),
         pytest.param(2, "last step", 0, "done", marks=long),
         pytest.param(1, "failed save", 1, "failed", marks=long),

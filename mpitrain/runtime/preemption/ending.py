@@ -80,7 +80,7 @@ def save_interval(save_seconds, nodes):
 def _may_repeat(number):
     """Return whether one request may arrive twice, as from a scheduler and through mpiexec."""
     if not launch.batch_job()[0]:
-        return number == signal.SIGTERM and (launch.by_torchrun() or launch.launched())
+        return number == signal.SIGTERM and launch.by_torchrun()
     # A second Ctrl-C must end the run. Our launcher sees to that itself.
     return number != signal.SIGINT or launch.launched() or launch.unattended_scheduler() == "lsf"
 

@@ -81,10 +81,7 @@ def test_it_stops_a_margin_before_the_time_limit_but_not_in_the_first_call(limit
     "number, code",
     [(signal.SIGINT, 76), (signal.SIGTERM, 76), (signal.SIGUSR1, 75), (signal.SIGUSR2, 75)],
 )
-def test_a_signal_reaches_every_monitor_and_leaves_the_old_handler(number, code, monkeypatch):
-    if number == signal.SIGTERM:  # under the launcher, mpiexec repeats it
-        monkeypatch.delenv("MPITRAIN_LAUNCH")
-        monkeypatch.delenv("MPITRAIN_RUN_DIR")
+def test_a_signal_reaches_every_monitor_and_leaves_the_old_handler(number, code):
     before = signal.getsignal(number)
     monitors = [StopMonitor(Alone()), StopMonitor(Alone())]
     os.kill(os.getpid(), number)

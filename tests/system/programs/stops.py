@@ -24,8 +24,6 @@ for step in range(5 if how == "finish" else 10000):
             subprocess.run([sys.executable, "-m", "mpitrain", "jobs", "stop", run_dir], check=True)
         elif how != "finish":
             os.kill(os.getpid(), signal.SIGTERM if how == "terminated" else signal.SIGUSR1)
-        if how == "terminated":  # mpiexec forwards the one that it gets
-            os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(0.01)
     if should_stop():
         assert comm.all_gather_object(step) == [step] * comm.size
