@@ -319,8 +319,9 @@ PUBLIC(mt_pack_votes,
         const int64_t *seeds, int64_t flip),
        (messages, rows, stride, count, values, seeds, flip))
 
-INLINE void mt_pack_scaled_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
-                               const float *values, float *left)
+/* The scale is `gain` times the mean magnitude of the groups that are not zero. */
+INLINE void mt_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                             const float *values, float *left, float gain)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
     uint32_t negative[GROUP], positive[GROUP];
@@ -333,7 +334,7 @@ INLINE void mt_pack_scaled_any(uint8_t *messages, int64_t rows, int64_t stride, 
             const int used = GROUP * (nonzero ? __builtin_popcount(nonzero) : 1);
             uint8_t *restrict bytes = messages + GROUP * block;
             for (int i = 0; i < BLOCK; i++) t[i] = float_of(magnitude(x[i]));
-            const uint32_t scale = bits_of(halved(t) / (float)used) >> 16;
+            const uint32_t scale = bits_of(halved(t) / (float)used * gain) >> 16;
             for (int i = 0; i < GROUP; i++) bytes[i] = (uint8_t)negative[i];
             ((uint16_t *)(messages + GROUP * blocks))[block] = (uint16_t)scale;
             messages[(GROUP + 2) * blocks + block] = nonzero;
@@ -344,10 +345,10 @@ INLINE void mt_pack_scaled_any(uint8_t *messages, int64_t rows, int64_t stride, 
             for (int64_t i = 0; i < length; i++) into[i] = x[i] - t[i];
         }
 }
-PUBLIC(mt_pack_scaled,
+PUBLIC(mt_pack_bits,
        (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
-        float *left),
-       (messages, rows, stride, count, values, left))
+        float *left, float gain),
+       (messages, rows, stride, count, values, left, gain))
 
 INLINE void mt_sum_bits_any(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                             float *total, int64_t scaled)

@@ -28,6 +28,7 @@ from mpitrain.compressors.selection import (
     resolve_option,
 )
 from mpitrain.compressors.shared_indices import RandomK, ScaleCom
+from mpitrain.compressors.sign_bits import Int1
 from mpitrain.compressors.signs import EFSign, OneBit, Sign
 from mpitrain.compressors.threshold import Threshold
 from mpitrain.compressors.top_k import TopK
@@ -45,6 +46,7 @@ __all__ = [
     "ExchangeSteps",
     "FastSGD",
     "GTopK",
+    "Int1",
     "Int4",
     "Int8",
     "Natural",
@@ -71,6 +73,7 @@ TABLE: Mapping[str, Any] = {
     "fp16": FP16,
     "int8": Int8,
     "int4": Int4,
+    "int1": Int1,
     "qsgd": QSGD,
     "terngrad": TernGrad,
     "natural": Natural,

@@ -63,7 +63,7 @@ def two_step_as(
     ctx: RankContext,
 ) -> ExchangeSteps:
     """Run `two_step` as on a copy of `values` in `dtype`. The codecs must take both dtypes."""
-    bounds = _cached_bounds(values.numel(), ctx.size, codec.unit)
+    bounds = cached_bounds(values.numel(), ctx.size, codec.unit)
     answer = mean_compressor(codec)
     nbytes = ctx.size * (codec.length(bounds[1]) + answer.length(bounds[1]))
     if nbytes > 2 * dtype.itemsize * values.numel() and not ctx.reproducible:
@@ -228,7 +228,7 @@ def _find_gaps(segments: Segments, values: Tensor) -> Gaps:
 
 
 @lru_cache(maxsize=1024)
-def _cached_bounds(count: int, size: int, unit: int) -> tuple[int, ...]:
+def cached_bounds(count: int, size: int, unit: int) -> tuple[int, ...]:
     return tuple(chunk_bounds(count, size, unit))
 
 

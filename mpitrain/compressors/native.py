@@ -20,7 +20,7 @@ _FUNCTIONS = {
     "mt_pack_power": [*_ROWS, c_void_p],
     "mt_pack_signs": [*_ROWS, c_void_p],
     "mt_pack_votes": [*_ROWS, c_void_p, c_int64],
-    "mt_pack_scaled": [*_ROWS, c_void_p],
+    "mt_pack_bits": [*_ROWS, c_void_p, c_float],
     "mt_pack_blocks": [*_ROWS, c_void_p, c_void_p, *[c_int64] * 3],
     **{
         f"mt_{action}_{name}": [*_ROWS, c_int64] if name in ("blocks", "bits") else _ROWS
@@ -56,7 +56,7 @@ def call_rows(kernel: Callable[..., None], messages: Tensor, values: Tensor, *op
     kernel(*rows, values.shape[-1], values.data_ptr(), *options)
 
 
-def try_rows(name: str, messages: Tensor, values: Tensor, *options: int | None) -> bool:
+def try_rows(name: str, messages: Tensor, values: Tensor, *options: float | None) -> bool:
     """Call kernel `name` on the rows of `messages`. Return False if `values` is unsupported."""
     if kernels := library_for(values):
         call_rows(getattr(kernels, name), messages, values, *options)

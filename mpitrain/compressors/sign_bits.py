@@ -1,9 +1,9 @@
-"""The codecs of `MajorityVote` and `OneBitAdam`: one bit per value, to and from each chunk's owner.
+"""Codecs that send one bit per value, both to and from each chunk's owner.
 
 A message has, for each block of 256 values:
 
     32 bytes   the signs; bit k of byte i is set if value 32 k + i is negative
-     2 bytes   `ScaledSigns` only: their magnitude, in bfloat16
+     2 bytes   except in `Votes`: their magnitude, in bfloat16
      1 byte    bit k is set unless values 32 k to 32 k + 31 are all zero
 
 Each of the three fields is stored for all blocks before the next begins. The last one keeps unused
@@ -16,8 +16,11 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
-from mpitrain.compressors.exchange import all_gather, chunk_bounds, reduce_scatter, two_step
+from mpitrain.compressors.cast import BF16
+from mpitrain.compressors.exchange import all_gather, cached_bounds, reduce_scatter, two_step
+from mpitrain.compressors.fused import Kernels
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
 from mpitrain.compressors.rows import RowCodec
@@ -26,7 +29,7 @@ GROUPS, GROUP = 8, BLOCK // 8  # a block has 8 groups of 32 values
 
 
 class SignBits(RowCodec):
-    """The message format that both codecs share."""
+    """The message format that these codecs share."""
 
     unit: ClassVar[int] = BLOCK
     scaled: ClassVar[bool]
@@ -102,36 +105,61 @@ class ScaledSigns(SignBits):
     """
 
     limit: float = torch.inf
+    gain: ClassVar[float] = 1.0  # factor of the mean magnitude
     feedback: ClassVar[bool] = True
     # A rank's error is smaller than its input, and the average's is within `limit`. The latter is
     # stored times the number of ranks, which the check for a growing residual would misread.
     bounded_residual: ClassVar[bool] = True
     scaled = True
 
+    @talk_keywords
     def talk(
-        self, codec: Any, values: Tensor, residual: Any, segments: Segments, ctx: RankContext
+        self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
-        bounds = chunk_bounds(values.numel(), ctx.size, BLOCK)
+        bounds = cached_bounds(values.numel(), ctx.size, BLOCK)
         own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
         yield from reduce_scatter(self, values, residual, segments, ctx, bounds)
-        values[own].add_(residual[own], alpha=1 / ctx.size).clamp_(-self.limit, self.limit)
-        residual[own].zero_()
+        if residual is not None:  # a timing probe has none
+            values[own].add_(residual[own], alpha=1 / ctx.size).clamp_(-self.limit, self.limit)
+            residual[own].zero_()
         yield from all_gather(self, values, residual, segments, ctx, bounds)
 
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
-        if native.try_rows("mt_pack_scaled", messages, values, native.address(residual)):
+        if native.try_rows("mt_pack_bits", messages, values, native.address(residual), self.gain):
             return
         blocks, count = to_blocks(values), values.shape[1]
         groups = blocks.view(len(values), -1, GROUPS, GROUP)
         used = (groups != 0).any(3, keepdim=True)
         bits, scales, nonzero = self._split(messages, count)
         means = pairwise_sum(blocks.abs()) / (GROUP * used.sum(2).view(-1).clamp(min=1))
+        means *= self.gain
         truncated = (means.view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
         scales.copy_(truncated.view(scales.shape))
         bits.copy_(_pack(groups < 0))
         nonzero.copy_(_pack(used)[..., 0])
         if residual is not None:
             torch.sub(values, self._decode(messages, count), out=residual)
+
+
+@dataclass(frozen=True)
+class Int1(ScaledSigns):
+    """Send one bit per value and per average, with error feedback for both: 1/29 of the bytes.
+
+    It is made for parameter deltas; see `OneBitDiLoCo`. The signs of a block of 256 share one
+    scale. Zeros stay exact only in aligned groups of 32. Small tensors are sent as bfloat16.
+
+    Source: Tang et al., DoubleSqueeze (ICML 2019), with a larger scale.
+    """
+
+    limit: float = field(default=torch.inf, init=False, repr=False)
+    # This keeps the norm of normally distributed values. The mean magnitude has the least error,
+    # but leaves a third of each value for later rounds, and momentum amplifies such a lag.
+    gain: ClassVar[float] = 1.25
+    node_split: ClassVar[str] = "elements"
+    small = BF16()
+
+    def _kernels(self) -> Kernels | None:
+        return Kernels(torch.uint8, bits=1) if type(self) is Int1 else None
 
 
 def _pack(flags: Tensor) -> Tensor:

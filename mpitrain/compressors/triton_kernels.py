@@ -3,6 +3,7 @@
 They follow the contract of native/codes.h. `count` values are split into chunks of `chunk`, of
 which the last may be shorter. Each chunk has a row of `messages`, `stride` elements after the one
 before. A program handles one block of a chunk. With 16 bits, `messages` has the dtype of the cast.
+With 1 bit, it has the format of `sign_bits`.
 """
 
 import inspect
@@ -11,12 +12,15 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from mpitrain.compressors import fused, quantizers
+from mpitrain.compressors import fused, quantizers, sign_bits
 
 BLOCK = tl.constexpr(fused.BLOCK)
 LENGTH = tl.constexpr(quantizers.Rule.LENGTH.value)
 AVERAGE = tl.constexpr(quantizers.Rule.AVERAGE.value)
 ONE = tl.constexpr(quantizers.Rule.ONE.value)
+GROUPS = tl.constexpr(sign_bits.GROUPS)
+GROUP = tl.constexpr(sign_bits.GROUP)
+GAIN = tl.constexpr(sign_bits.Int1.gain)
 
 
 def _kernel(function: Any) -> Any:
@@ -51,6 +55,8 @@ def encode(
         rounded = _narrow(x, messages.dtype.element_ty)
         tl.store(message + block * BLOCK + lanes, rounded, mask)
         decoded = _widen(rounded)
+    elif BITS == 1:
+        decoded = _encode_signs(x, message, block, blocks)
     else:
         scale = _scale(x, LEVELS, RULE)
         if RULE >= AVERAGE:
@@ -117,6 +123,11 @@ def _decode_block(
     lanes = tl.arange(0, BLOCK)
     if BITS == 16:
         x = _widen(tl.load(message + block * BLOCK + lanes, mask))
+    elif BITS == 1:
+        signs = tl.load(message + block * GROUP + lanes % GROUP).to(tl.int32)
+        scale = tl.load((message + GROUP * blocks).to(tl.pointer_type(tl.uint16)) + block)
+        nonzero = tl.load(message + (GROUP + 2) * blocks + block).to(tl.int32)
+        x = _scaled_signs(signs >> (lanes // GROUP), scale.to(tl.int32), nonzero)
     else:
         WIDTH: tl.constexpr = BLOCK * BITS // 8
         packed = tl.load(message + 4 * blocks + block * WIDTH + lanes % WIDTH)
@@ -126,6 +137,29 @@ def _decode_block(
             integers = digits - (8 if BITS == 4 else 1)
         x = integers.to(tl.float32) * tl.load(message.to(tl.pointer_type(tl.float32)) + block)
     return x
+
+
+@triton.jit
+def _encode_signs(x: tl.tensor, message: tl.tensor, block: tl.tensor, blocks: tl.tensor) -> Any:
+    """Store one block of `Int1`, and return its decoded values."""
+    groups = tl.arange(0, GROUPS)
+    negative = (x < 0).to(tl.int32)
+    signs = tl.sum(tl.reshape(negative, (GROUPS, GROUP)) << groups[:, None], 0)
+    used = tl.max(tl.reshape((x != 0).to(tl.int32), (GROUPS, GROUP)), 1)
+    nonzero = tl.sum(used << groups)
+    mean = _divide(_pairwise_sum(tl.abs(x)), tl.maximum(tl.sum(used), 1) * GROUP)
+    scale = (mean * GAIN).to(tl.int32, bitcast=True) >> 16
+    tl.store(message + block * GROUP + tl.arange(0, GROUP), signs.to(tl.uint8))
+    tl.store((message + GROUP * blocks).to(tl.pointer_type(tl.uint16)) + block, scale.to(tl.uint16))
+    tl.store(message + (GROUP + 2) * blocks + block, nonzero.to(tl.uint8))
+    return _scaled_signs(negative, scale, nonzero)
+
+
+@triton.jit
+def _scaled_signs(negative: tl.tensor, scale: tl.tensor, nonzero: tl.tensor) -> tl.tensor:
+    """All are int32: the lowest bit of `negative` counts, and `scale` has a bfloat16's bits."""
+    used = (nonzero >> (tl.arange(0, BLOCK) // GROUP)) & 1
+    return (((scale << 16) ^ (negative << 31)) * used).to(tl.float32, bitcast=True)
 
 
 @triton.jit

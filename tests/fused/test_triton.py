@@ -35,7 +35,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, in the interpreter
-NAMES = "bf16", "fp16", "int8", "int4", "qsgd", "terngrad", "sign", "ef_sign"
+NAMES = "bf16", "fp16", "int8", "int4", "int1", "qsgd", "terngrad", "sign", "ef_sign"
 CODECS = [*(TABLE[name]() for name in NAMES), Int4("stochastic", seed=-3), QSGD(1, seed=1 << 40)]
 each_dtype = pytest.mark.parametrize("dtype", fused.DTYPES, ids=str)
 
@@ -116,7 +116,7 @@ def test_an_exchange_has_the_bits_of_the_c_kernels(name, dtype, size, count):
     residual, its_residual = torch.ones(2, size, count) if codec.feedback else (None, None)
     nbytes = meaned(codec, expected, its_residual, segments, turn=4)
 
-    exchange = partial(two_step_as, torch.float32, codec)
+    exchange = partial(codec.talk if name == "int1" else partial(two_step_as, torch.float32), codec)
     in_float32 = SimpleNamespace(talk=lambda _, *arguments: exchange(*arguments))
     with only_triton(codec, getattr(codec, "answer", codec)):
         assert meaned(in_float32, values, residual, segments, turn=4) == nbytes

@@ -304,8 +304,11 @@ def test_zeros_stay_zeros(name, count):
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("name", TABLE)
 def test_one_element_travels(name, size):
-    values = torch.full((size, 1), 0.5)
-    meaned(TABLE[name](), values, torch.zeros(size, 1) if TABLE[name]().feedback else None)
+    values, left = torch.full((size, 1), 0.5), torch.zeros(size, 1)
+    meaned(TABLE[name](), values, left if TABLE[name]().feedback else None)
+    if name == "int1":  # its scale is that of a group of 32, so most arrives later
+        assert values.min() > 0
+        values += left.mean()
     assert values[:, 0].tolist() == [1.0 if name == "sign" else pytest.approx(0.5, rel=0.01)] * size
 
 
