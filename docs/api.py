@@ -37,10 +37,10 @@ SECTIONS = {  # names below `mpitrain`
     "Checkpoints and preemption": "Checkpoints SharedRun should_stop protect_workers Ending "
     "note_step",
     "Logging": "record Progress trace.span",
-    "Compressors": "BF16 FP16 Int8 Int4 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "
+    "Compressors": "BF16 FP16 Int8 Int4 Int1 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "
     "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",
-    "Synchronizers": "LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip Stale SSP Backup ASP "
-    "MajorityVote OneBitAdam LASG",
+    "Synchronizers": "OneBitDiLoCo LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip Stale SSP "
+    "Backup ASP MajorityVote OneBitAdam LASG",
     "Errors": "errors",
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed

@@ -33,6 +33,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         EFSign,
         FastSGD,
         GTopK,
+        Int1,
         Int4,
         Int8,
         Natural,
@@ -72,6 +73,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         LocalSGD,
         MajorityVote,
         OneBitAdam,
+        OneBitDiLoCo,
         SparseLoCo,
         Stale,
     )
@@ -84,7 +86,7 @@ _HOMES = {
     "comm.replicas": "average_parameters broadcast_optimizer_state broadcast_parameters",
     "comm.stopping": "should_stop",
     "comm.world": "init is_initialized shutdown",
-    "compressors": "BF16 DGC FP16 QSGD EFSign FastSGD GTopK Int4 Int8 Natural "
+    "compressors": "BF16 DGC FP16 QSGD EFSign FastSGD GTopK Int1 Int4 Int8 Natural "
                    "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
     "data": "Sampler",
     "data.checks": "check_data",
@@ -102,7 +104,7 @@ _HOMES = {
     "runtime.steps": "note_step",
     "shared_run.run": "SharedRun",
     "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale "
-                     "MajorityVote OneBitAdam",
+                     "MajorityVote OneBitAdam OneBitDiLoCo",
 }
 
 __all__ = [
@@ -114,7 +116,8 @@ __all__ = [
     "broadcast_optimizer_state", "broadcast_parameters", "check_data", "init", "is_initialized",
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS", "SharedRun",
-    "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers",
+    "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers", "Int1",
+    "OneBitDiLoCo",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

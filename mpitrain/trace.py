@@ -113,6 +113,11 @@ def span(name, **about):
     return _Span(name, about) if on else _nothing
 
 
+def in_background():
+    """Say whether this is one of mpitrain's own threads, whose waits do not delay the program."""
+    return threading.current_thread().name.startswith("mpitrain")
+
+
 def spanned(name):
     """Return a decorator that records each call of a function as a span."""
     def decorate(function):

@@ -1,4 +1,4 @@
-"""Train with local SGD in a Lightning Fabric loop.
+"""Train with one-bit DiLoCo in a Lightning Fabric loop.
 
     mpitrain launch -n 2 jobs/examples/fabric_loop.py
 
@@ -16,7 +16,7 @@ nodes = comm.size // comm.local_size
 fabric = Fabric(accelerator="cpu", strategy="ddp", devices=comm.local_size, num_nodes=nodes)
 fabric.launch()
 model, optimizer = fabric.setup(net, make_optimizer())
-method = mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=4))
+method = mt.register_synchronizer(model, optimizer, "one_bit_diloco")
 for x, y in batches("runs/fabric", optimizer, method):
     optimizer.zero_grad()
     fabric.backward(loss_of(model(x), y))

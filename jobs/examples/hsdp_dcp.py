@@ -1,4 +1,4 @@
-"""Train sharded replicas (HSDP) with DiLoCo, and save them with torch.distributed.checkpoint.
+"""Train sharded replicas (HSDP) with one-bit DiLoCo, and save with torch.distributed.checkpoint.
 
     mpitrain launch -n 4 jobs/examples/hsdp_dcp.py
 
@@ -21,7 +21,7 @@ from task import dataset, loss_of, make_optimizer, net
 dist.init_process_group("mpitrain")
 shard(net)
 optimizer = make_optimizer()
-method = mt.register_synchronizer(net, optimizer, mt.DiLoCo(every=4), compressor="top_k")
+method = mt.register_synchronizer(net, optimizer, "one_bit_diloco")
 
 
 class TrainingState:

@@ -1,4 +1,4 @@
-# For lightning_cli.py: sets the strategy (docs/lightning.md) and DiLoCo (docs/local-sgd.md).
+# For lightning_cli.py: sets the strategy (docs/lightning.md) and the method (docs/local-sgd.md).
 seed_everything: 0
 trainer:
   accelerator: cpu
@@ -9,5 +9,5 @@ trainer:
     init_args:
       resume: true
       synchronizer:
-        class_path: mpitrain.DiLoCo
-        init_args: {every: 4}
+        class_path: mpitrain.OneBitDiLoCo
+        init_args: {overlap: true}

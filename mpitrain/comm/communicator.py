@@ -87,6 +87,11 @@ class Communicator:
         return device.take(self._seat)
 
     @property
+    def _thread_safe(self):
+        """Whether another thread may use channels of its own."""
+        return self._engine.seat.background
+
+    @property
     def device_backend(self):
         """The library that carries GPU tensors: "mpi" or "nccl"."""
         return "nccl" if self._engine.nccl else "mpi"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import cache, partial
 from itertools import pairwise
 from types import SimpleNamespace
@@ -190,7 +191,7 @@ class Work:
         """Wait within the group's own timeout. With NCCL only the current stream waits."""
         if not self.ended:
             start = time.perf_counter()
-            with trace.span("wait"):
+            with nullcontext() if trace.in_background() else trace.span("wait"):
                 self.complete()
             self._channel.waited += time.perf_counter() - start
 

@@ -11,7 +11,9 @@ The host runs ahead of a GPU, and sees no phase complete there during backward. 
 An exchange among subgroups of the ranks yields each `CommPhase` with a channel of its own.
 """
 
+import threading
 import time
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,8 +22,11 @@ from typing import Any, NamedTuple
 
 import torch
 
+from mpitrain import trace
 from mpitrain.compressors.protocol import Request
 from mpitrain.compressors.stats import Meter, Route
+from mpitrain.runtime.exit_hooks import on_shutdown
+from mpitrain.utils import gpu_threads
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
 
@@ -123,6 +128,7 @@ class Pipeline:
     With `lockstep`, later phases start only in a wait or in `next_phase`. Exchanges that may be in
     flight at program exit need this: a phase that only some ranks have started would never end.
     With `single_queue`, channels share their order, so not even an `IDLE` phase may end early.
+    With `background`, the channels and compressors may be used from another thread.
     """
 
     def __init__(
@@ -131,15 +137,53 @@ class Pipeline:
         meter: Meter,
         lockstep: bool = False,
         single_queue: bool = False,
+        background: bool = False,
     ) -> None:
         self._channels = channels
         self._meter = meter
         self._lockstep = lockstep
         self._single_queue = single_queue
         self._in_flight: list[ExchangeWork] = []
+        self._background = background
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None  # of that thread
+        if background:
+            on_shutdown(weakref.WeakMethod(self.wait_for_thread))
+
+    def continue_in_background(self) -> None:
+        """With `background`, complete the exchanges in a thread. Other methods then wait for it.
+
+        All ranks must call it. Nothing else would launch a later phase during a local step.
+        """
+        self._join()
+        inference = torch.is_inference_mode_enabled()
+
+        def run() -> None:
+            try:
+                with torch.inference_mode(inference), torch.no_grad():
+                    self.wait_all()
+            except Exception as error:
+                self._error = error
+
+        if self._background and self._in_flight:
+            target = gpu_threads.inherit(run)
+            self._thread = threading.Thread(target=target, name="mpitrain exchange")
+            self._thread.start()
+
+    def wait_for_thread(self) -> None:
+        if self._thread is not None and self._thread is not threading.current_thread():
+            with trace.span("wait"):
+                self._thread.join()
+            self._thread = None
+
+    def _join(self) -> None:
+        self.wait_for_thread()
+        if self._error is not None:
+            raise self._error
 
     def begin(self, steps: Steps, what: str, metered: bool = True) -> ExchangeWork:
         """Start an exchange. All ranks must start the same exchanges in the same order."""
+        self._join()
         if not self._lockstep:
             self.advance()
         exchange = ExchangeWork(self, steps, what, metered)
@@ -149,6 +193,7 @@ class Pipeline:
 
     def advance(self) -> None:
         """Make all progress that is possible without waiting."""
+        self._join()
         progressed = not self._single_queue
         while progressed:
             progressed, limit = False, inf  # no exchange overtakes an earlier one
@@ -161,12 +206,14 @@ class Pipeline:
 
     def next_phase(self, skip_newest: bool = False) -> None:
         """Wait for each exchange's current phase and start its next. All ranks must call it."""
+        self._join()
         exchanges = self._in_flight[: -1 if skip_newest else None]
         for exchange in sorted(exchanges, key=lambda each: each.within_node):  # feed the link first
             exchange.work.wait(block=True)
             self._launch_next(exchange)
 
     def finish(self, exchange: ExchangeWork, timeout: float | None, block: bool) -> None:
+        self._join()
         while not exchange.ended:
             self.advance()
             if not exchange.ended:  # the exchange in the earliest phase holds up the others

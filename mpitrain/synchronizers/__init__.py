@@ -17,6 +17,7 @@ from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.local_sgd import LocalSGD
 from mpitrain.synchronizers.majority_vote import MajorityVote
 from mpitrain.synchronizers.one_bit_adam import OneBitAdam
+from mpitrain.synchronizers.one_bit_diloco import OneBitDiLoCo
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
@@ -25,11 +26,12 @@ from mpitrain.synchronizers.stale import Stale
 # "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp
 TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
          "easgd": EASGD, "gossip": Gossip, "stale": Stale, "ssp": SSP, "backup": Backup, "asp": ASP,
-         "lasg": LASG, "sparse_loco": SparseLoCo,
+         "lasg": LASG, "sparse_loco": SparseLoCo, "one_bit_diloco": OneBitDiLoCo,
          "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam}
 
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
-           "LocalSGD", "MajorityVote", "OneBitAdam", "SparseLoCo", "Stale", "made", "traits_of"]
+           "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo", "Stale", "made",
+           "traits_of"]
 
 
 def made(option):

@@ -8,7 +8,7 @@ The methods differ in their `OuterUpdate`.
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import ceil, isfinite, sqrt
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ from mpitrain.synchronizers.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.replica import (
     Flats,
     Replica,
+    aliases,
     broadcast_anchors,
     clone,
     launch,
@@ -97,6 +98,8 @@ class OuterUpdate:
 
     synchronizes = True  # all ranks have the same parameters after `apply`
     needs_own_delta = False  # otherwise `apply` gets an empty dict
+    finishes_with_mean = False  # a round that ends early takes the exact mean, without `finish`
+    repartitions = False  # after each synchronization, as a resumed run does
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         """Expect fragments with these parameter indices, which may have no memory yet. Local."""
@@ -200,16 +203,40 @@ class Averaging(LocalMethod):
     def snapshot(self) -> None:
         tools, params = self._tools, self._tools.params
         orders = [fragment.replica.indices for fragment in self._fragments]
-        orders = orders or partition(params, trainable(params), self._parts)
+        if not orders or self._outer.repartitions:
+            orders = partition(params, self._trainable(), self._parts)
         self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
             pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
             self._fragments = [
                 Fragment(each, tools.new_transport(), outer) for each, outer in pairs
             ]
+        if self._outer.repartitions:
+            self._repartition(orders)
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
         self._anchors_equal, self._loaded_anchors = False, {}
+
+    def _trainable(self, known: Iterable[int] = ()) -> list[int]:
+        params = self._tools.params
+        # A fragment would take the outer step of another with the same memory for a local update.
+        return trainable(params, [*known, *(aliases(params) if self._parts > 1 else ())])
+
+    def _repartition(self, orders: Sequence[Sequence[int]]) -> None:
+        """Give each fragment the parameters in `orders`, and only their residuals."""
+        names = [str(index) for index in range(len(self._tools.params))]
+        state: dict[str, torch.Tensor] = {}
+        for fragment in self._fragments:
+            state |= fragment.transport.residuals.state_dict(names)
+        for fragment, order in zip(self._fragments, orders, strict=True):
+            residuals = fragment.transport.residuals
+            if fragment.replica.indices != order:
+                fragment.replica.release()
+                fragment.replica = self._new_replica(order)
+                residuals.release()
+                residuals.load_state_dict(names, state)
+            residuals.in_place = True  # an exchange of deltas is never rolled back
+            residuals.begin(fragment.replica.arena, adds=False)
 
     def events(self) -> Iterator[int]:
         self._age += 1
@@ -241,6 +268,7 @@ class Averaging(LocalMethod):
         fragment.send(self._factor(summary or Summary()), final=False)
         if self._delay:
             fragment.countdown = self._delay
+            fragment.transport.continue_in_background()
         else:
             self._apply(fragment)
             self.exchange_seconds = time.perf_counter() - start
@@ -248,6 +276,17 @@ class Averaging(LocalMethod):
             self._end_round(summary or Summary())
 
     def finish(self, summary: Summary) -> None:
+        if self._outer.finishes_with_mean:
+            for fragment in self._in_flight():  # the replicas still contain these deltas
+                fragment.receive()
+            self._tools.meter.send(self._tools.average_model(self._tools.params), 2)
+        else:
+            self._send_all(summary)
+        self._short_rounds += self._age > 0 or self._outer.finishes_with_mean
+        self.in_sync, self._age = True, 0
+        self._check_short_rounds()
+
+    def _send_all(self, summary: Summary) -> None:
         for fragment in self._in_flight():
             self._apply(fragment)
         self._prepare_anchors()
@@ -256,19 +295,19 @@ class Averaging(LocalMethod):
         for fragment in self._fragments:
             fragment.receive()
             fragment.outer.finish(fragment.replica)
-        self._short_rounds += self._age > 0
-        self.in_sync, self._age = True, 0
-        self._check_short_rounds()
 
     def _check_short_rounds(self) -> None:
         short, total = self._short_rounds, self._short_rounds + self._full_rounds
         if self._warned or self._tools.comm.rank or short < max(SHORT_ROUNDS, SHORT_SHARE * total):
             return
         self._warned, every = True, self._period.every
+        when = f"every {total // short * every} steps, or another multiple of every={every}"
+        if self._outer.finishes_with_mean and self._delay:  # a fragment is always in flight
+            when = "less often"
         warn(
             f"saves, snapshots or synchronize() have cut {short} of {total} rounds of local steps "
-            f"short, which changes what is trained: save every {total // short * every} steps, or "
-            f"another multiple of every={every}, and evaluate inside averaged_model()"
+            f"short, which changes what is trained: save {when}, and evaluate inside "
+            "averaged_model()"
         )
 
     def gather_state(self) -> None:
@@ -303,7 +342,7 @@ class Averaging(LocalMethod):
         if not self._anchors_equal:  # a forward pass may have changed weights on each rank
             tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
             self._anchors_equal = True
-        new = trainable(tools.params, (i for replica in replicas for i in replica.indices))
+        new = self._trainable(i for replica in replicas for i in replica.indices)
         regroups = bool(new) and not self._in_flight()
         self._outer.before_exchange(regroups)
         if regroups:

@@ -41,6 +41,10 @@ class CoCoD:
                 advice = f"give at most {self.every}, the steps until the next all-reduce"
                 raise checks.option_error(self, "delay", advice)
 
+    @property
+    def background_exchange(self) -> bool:
+        return (self.delay or self.every) == 1
+
     def rounds(self, tools: Tools) -> Rounds:
         if tools.comm.size == 1:
             return EveryStep()

@@ -159,6 +159,10 @@ class CompressedTransport:
         """Launch the next phase of the multi-phase exchanges in flight. Collective."""
         self._pipeline.next_phase()
 
+    def continue_in_background(self) -> None:
+        """See `Pipeline.continue_in_background`. Collective."""
+        self._pipeline.continue_in_background()
+
     def clear_rounding_errors(self) -> None:
         """Forget the rounding errors of gathered parameters, which a checkpoint does not hold."""
         self._chunks.errors.clear()

@@ -75,8 +75,8 @@ class DiLoCo:
             example = (interval + 1) * self.fragments
             advice = f"give a multiple of fragments={self.fragments}, such as {example}"
             raise checks.option_error(self, "every", advice)
-        if self.delay and self.delay >= interval:
-            advice = f"give less than {interval}, the steps until the next fragment is sent"
+        if self.delay > (longest := min(interval, self.every - 1)):
+            advice = f"give at most {longest}, so that a fragment arrives before the next is sent"
             raise checks.option_error(self, "delay", advice)
         if self.mixing and not self.delay:
             advice = "it applies to the steps made during the delay; give delay, too, such as 1"
@@ -85,6 +85,10 @@ class DiLoCo:
     @property
     def state_kinds(self) -> tuple[str, ...]:
         return ("moves", KIND) if self.momentum else ("moves",)
+
+    @property
+    def background_exchange(self) -> bool:
+        return self.delay == 1
 
     def rounds(self, tools: Tools) -> Rounds:
         outer = OuterSGD(self, tools)

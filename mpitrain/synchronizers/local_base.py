@@ -19,6 +19,7 @@ import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.grad_scaler import LossScale
+from mpitrain.synchronizers.inner_settings import InnerSettings
 from mpitrain.synchronizers.master_weights import on_master_weights
 from mpitrain.synchronizers.optimizer_state import UserOptions
 from mpitrain.synchronizers.rank_status import (
@@ -111,6 +112,7 @@ class LocalRounds(Rounds):
     ) -> None:
         self.local = start == 0
         self.user_options = UserOptions(tools.optimizer)
+        self.settings: InnerSettings | None = None  # replace the optimizer's own in each update
         self._tools, self._method, self._start = tools, method, start
         self._loss = loss or (lambda: 0.0)
         self._loss_scale = LossScale(tools.scheduler_sync)
@@ -133,7 +135,20 @@ class LocalRounds(Rounds):
         self.begin()
         with self.user_options.around_step():
             finite = self._loss_scale.unscale(self._tools.params, attributes)
-            return self._method.update(step, closure) if finite else None
+            if not finite:
+                return None
+            try:
+                return self._method.update(step, self.convert_settings(closure))
+            finally:
+                self.restore_settings()
+
+    def convert_settings(self, closure: Closure) -> Closure:
+        """Apply `settings` for one update, and return the closure to step with. Local."""
+        return self.settings.begin(closure) if self.settings else closure
+
+    def restore_settings(self, after_update: bool = True) -> None:
+        if self.settings:
+            self.settings.restore(after_update)
 
     def step(self) -> bool:
         self._steps += 1
@@ -153,6 +168,9 @@ class LocalRounds(Rounds):
         return self._method.round_ended
 
     def finish(self) -> None:
+        self.restore_settings(
+            after_update=False
+        )  # under DDP, no hook runs after a step that raised
         # A state from within a round may just have been loaded, or only other ranks have stepped.
         if not self._method.in_sync or self.uneven:
             self.begin()

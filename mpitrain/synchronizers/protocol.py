@@ -63,6 +63,8 @@ class SynchronizerTraits(Traits):
     between = Trait[str | JobGroup]("ranks")
     # Under FSDP2, the ranks of each shard may run it without regard to the other shards.
     supports_shards = Trait(True, derive=lambda own: own.same_order and own.between == "ranks")
+    # All phases of an exchange are to run during one step; see `Pipeline.continue_in_background`.
+    background_exchange = Trait(False)
     start = Trait(0)  # initial steps that average gradients
     # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
     state_kinds = Trait[Sequence[str]](("moves",), released="keeps")

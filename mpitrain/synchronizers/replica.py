@@ -268,6 +268,13 @@ def trainable(params: Sequence[torch.Tensor], known: Iterable[int] = ()) -> list
     ]
 
 
+def aliases(params: Sequence[torch.Tensor]) -> set[int]:
+    """Return the indices of the trainable parameters that have the memory of an earlier one."""
+    indices = [i for i in trainable(params) if params[i].numel()]
+    first = {(params[i].data_ptr(), params[i].numel()): i for i in reversed(indices)}
+    return set(indices) - set(first.values())
+
+
 def partition(params: Sequence[torch.Tensor], order: Sequence[int], count: int) -> list[list[int]]:
     """Split `order` into `count` lists of about equal bytes, each in the given order.
 

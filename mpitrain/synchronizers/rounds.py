@@ -45,6 +45,8 @@ class Tools(NamedTuple):
     keep: Callable[[str, NamedState], None]  # adds per-parameter state to checkpoints, by name
     lane: Callable[[str], Channel]  # creates a channel; collective
     companions: SchedulerSync  # the schedulers and the GradScaler
+    # Writes what `averaged_model()` shows to `params`, and returns the bytes averaged; collective.
+    average_model: Callable[[Sequence[torch.Tensor]], int] = lambda params: 0
 
     @property
     def codecs(self) -> dict[int, Compressor]:

@@ -17,6 +17,7 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
+from patience import until
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
@@ -369,6 +370,60 @@ def test_a_synchronizer_does_what_it_does_in_distributed_optimizer(group, method
     with mt.DistributedOptimizer(inner, net, compressor=compressor, synchronizer=method) as wrapper:
         train(net, wrapper, range(7))
     torch.testing.assert_close(values(model), values(net), **CLOSE)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_one_bit_diloco_converts_the_settings_only_for_the_update(group, overlap):
+    model, optimizer = make(group)
+    state = mt.register_synchronizer(model, optimizer, mt.OneBitDiLoCo(2, overlap))
+
+    def closure():
+        assert optimizer.param_groups[0]["lr"] == 0.3
+        optimizer.zero_grad()
+        loss_of(model, dist.get_rank(), 6).backward()
+
+    train(model, optimizer, range(6))
+    optimizer.step(closure=closure)
+    with state.averaged_model():
+        shown = values(model)
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    state.full_state_dict()
+    assert torch.equal(values(model), shown) and optimizer.param_groups[0]["lr"] == 0.3
+
+    net, by_hand = network(), mt.OneBitDiLoCo(2, overlap, adjust_optimizer=False)
+    inner = torch.optim.SGD(net.parameters(), lr=0.135, momentum=0.1)
+    with mt.DistributedOptimizer(inner, net, synchronizer=by_hand) as wrapper:
+        train(net, wrapper, range(7))
+    torch.testing.assert_close(shown, values(net), **CLOSE)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [mt.DiLoCo(2, fragments=2, delay=1), mt.CoCoD(1), mt.OneBitDiLoCo(2, overlap=True)],
+    ids=lambda method: type(method).__name__,
+)
+def test_a_delay_of_one_step_runs_both_phases_while_the_program_computes(group, method):
+    means = []
+
+    @dataclass(frozen=True)
+    class Observed(mt.Int8):
+        thread_safe = True
+
+        def talk(self, codec, values, *others):
+            yield from mt.Int8.talk(codec, values, *others)
+            means.append(values)
+
+    model, optimizer = make(group)
+    state = mt.register_synchronizer(model, optimizer, method, compressor=Observed())
+    for step in range(3):
+        train(model, optimizer, [step])
+        dist.all_reduce(ranks := torch.ones(1), group=group)  # must not be matched with a phase
+        assert ranks == dist.get_world_size()
+        until(lambda: means)
+        means.clear()
+    state.close()
+    assert_equal_on_all_ranks(model)
 
 
 def test_between_nodes_averages_gradients_within_each_node(gloo, monkeypatch):

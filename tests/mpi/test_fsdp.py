@@ -439,6 +439,8 @@ METHODS = [
     (None, mt.DiLoCo(every=2, shard_state=True)),
     (None, mt.LocalSGD(every=2, moments=1)),
     (None, mt.SparseLoCo(every=2)),
+    (None, mt.OneBitDiLoCo(every=2)),
+    (None, mt.OneBitDiLoCo(every=2, overlap=True)),
     (None, mt.CoCoD(every=2)),
     (None, mt.EASGD(every=2)),
     ("int8", "gossip"),

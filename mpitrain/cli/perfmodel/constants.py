@@ -52,6 +52,7 @@ COMPRESSORS = {
     "fp16": Method(1.15, "finer than 8 bits, see int8", 2.4),
     "int8": Method(1.15, "published: BERT 82.9 %, dense 83.2 % (ColossalAI)", 2.5),
     "int4": Method(1.3, "published: no loss (LoCo)", 2.1),
+    "int1": Method(inf, "for parameter deltas, see one_bit_diloco", 2.1),
     "qsgd": Method(inf, "published: full accuracy (QSGD)", 1.9),
     "terngrad": Method(inf, UNKNOWN, 2.3),
     "natural": Method(inf, UNKNOWN, 1.6),
@@ -69,6 +70,7 @@ COMPRESSORS = {
 SYNCHRONIZERS = {
     "local_sgd": Method(2.0, "published: may be less accurate (SlowMo)", 0.7),
     "diloco": Method(3.0, "published: on par in long runs (DiLoCo)", 0.6),
+    "one_bit_diloco": Method(1.5, "takes the settings of dense training", 0.42),
     "sparse_loco": Method(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),
     "cocod": Method(2.5, UNKNOWN, 0.85),
     "easgd": Method(inf, UNKNOWN, 1.2),

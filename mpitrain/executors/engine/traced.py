@@ -5,8 +5,6 @@ of the program had nothing else to do. `place` is the operation's number in its 
 all ranks, so that the spans of one operation can be found on all of them.
 """
 
-import threading
-
 from mpitrain import trace
 
 
@@ -22,6 +20,6 @@ def ended(operation, now):
 
 def waited(work, begun, now):
     """Record that this thread has waited for `work`, unless it is a background thread of ours."""
-    if threading.current_thread().name.startswith("mpitrain"):
+    if trace.in_background():
         return
     trace.add("wait", begun, now, what=work.what, lane=work.lane.name, place=work.place)

@@ -93,8 +93,8 @@ def register_synchronizer(
             any model.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
             such as of Muon and AdamW, a step is complete when each of them has stepped.
-        synchronizer: "local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip" or "bsp", or
-            an object such as `LocalSGD(every=16)`.
+        synchronizer: "one_bit_diloco", "local_sgd", "diloco", "sparse_loco", "cocod", "easgd",
+            "gossip" or "bsp", or an object such as `LocalSGD(every=16)`.
         compressor: Compresses what is sent; see `register_compression`.
         scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
             one all-reduce of 4 bytes per step.
@@ -109,7 +109,7 @@ def register_synchronizer(
 
     Example:
         ```python
-        state = mt.register_synchronizer(ddp_model, optimizer, mt.DiLoCo(every=100))
+        state = mt.register_synchronizer(ddp_model, optimizer, "one_bit_diloco")
         ```
     """
     method = {"compressor": compressor, "synchronizer": synchronizer}

@@ -235,6 +235,8 @@ class RegisteredMethod:
         closure = self._strategy.before_step(
             given, lambda: self._awaits_step and len(args) == 1, first=not self._stepped
         )
+        if isinstance(self._strategy.rounds, LocalRounds):
+            closure = self._strategy.rounds.convert_settings(closure)
         if given is not None:
             kwargs["closure"] = closure
         if not (self._stepping or self._stepped or self._strategy.rounds.local):
@@ -258,6 +260,8 @@ class RegisteredMethod:
                 param.requires_grad = False
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if isinstance(self._strategy.rounds, LocalRounds):
+            self._strategy.rounds.restore_settings()
         # The hooks run twice if a subclass's step() calls its parent's. After an overflow, a
         # GradScaler may skip only some of the optimizers.
         stepping, self._stepping = self._stepping, False
@@ -454,8 +458,8 @@ def _unwrapped(optimizer: Any) -> Optimizer:
 def _replaces_step(method: object) -> UsageError:
     return UsageError(
         f"synchronizer={method!r} replaces optimizer.step(): remove DDP or FSDP2 and use "
-        "mt.DistributedOptimizer, or choose 'local_sgd', 'diloco', 'sparse_loco', 'cocod', "
-        "'easgd' or 'gossip'"
+        "mt.DistributedOptimizer, or choose 'one_bit_diloco', 'local_sgd', 'diloco', "
+        "'sparse_loco', 'cocod', 'easgd' or 'gossip'"
     )
 
 

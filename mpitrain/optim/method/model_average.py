@@ -105,7 +105,15 @@ class ModelAverage:
         with self.on_replica():
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
-                average_tensors(list(self._apart().values()), self._comm)
+                self.average({})
+
+    def average(self, stand_ins: Named) -> int:
+        """Average the weights that differ, and return their bytes. Collective.
+
+        `stand_ins`, such as master weights, are averaged in place of their parameters.
+        """
+        tensors = [stand_ins.get(name, param) for name, param in self._apart().items()]
+        return average_tensors(tensors, self._comm)
 
     @contextmanager
     def on_replica(self) -> Iterator[None]:

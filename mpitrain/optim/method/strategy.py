@@ -73,6 +73,7 @@ class Strategy:
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
         self._options, self._sync, self._dtensors = options, sync, dtensors
         self._set_hooks, self._cleanup = set_hooks, cleanup
+        self._before_retire = ExitStack()  # closed before any channel is released
         self._traits = traits = traits_of(synchronizer)
         self._sends_gradients, self._own_codec = traits.sends_gradients, traits.codec
         self.stateful = bool(compressor or synchronizer)
@@ -162,7 +163,7 @@ class Strategy:
             starts, device = (dense.start, self.transport.start), self._params[0].device
             self._tuner = CompressionBenchmark(*starts, self._max, device, repr(codec))
             if self._options["compressor"] is None:  # the synchronizer's own
-                self._tuner.remedy = "use synchronizer='local_sgd', which does not compress"
+                self._tuner.remedy = "on such a link, leave out the synchronizer that uses it"
 
     def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
         comm, params, options, buffers = self._comm, self._params, self._options, self.buffers
@@ -176,17 +177,9 @@ class Strategy:
             assigned = compressors.assign_compressors(compressor, whole, self._names)
             empty = {i for i in range(len(self._dtensors)) if not params[i].numel()}
             self.codecs = {i: codec for i, codec in assigned.items() if i not in empty}
-        codecs = list(self.codecs.values())
-        splittable = [codec for codec in codecs if node_split(codec)]
-        self._hierarchy: Hierarchy | None = None
-        if splittable and _compresses_between_nodes(comm, options):
-            self._hierarchy = open_hierarchy(comm, _node_comm(comm), splittable, self._open_channel)
-            codecs = [codec for codec in codecs if not node_split(codec)]
-        phases = max_phases([self._own_codec] if self._own_codec else codecs, comm.size)
-        channels = [self._open_channel(f"messages {phase + 1}") for phase in range(phases)]
         self._dense = dense  # over all ranks
         lockstep = synchronizer is not None
-        self._pipeline = Pipeline(channels, self._meter, lockstep, self._single_queue)
+        self._open_pipeline(lockstep)
         if comm.size > 1 and not self.between_nodes:
             self.transport = self._new_transport(self._loss_scale, self._hierarchy)
             self.state.register("gradients", self.transport.residuals)
@@ -206,11 +199,37 @@ class Strategy:
                 keep=self.state.register,
                 lane=self._open_channel,
                 companions=self._sync,
+                average_model=self._average_model,
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)
             else:
                 self.rounds = make_rounds(synchronizer, tools)
+
+    def _average_model(self, params: Sequence[torch.Tensor]) -> int:
+        return self.model_average.average(dict(zip(self._names, params, strict=True)))
+
+    def _open_pipeline(self, lockstep: bool) -> None:
+        comm, codecs = self._comm, list(self.codecs.values())
+        background = (
+            bool(codecs)
+            and self._traits.background_exchange
+            and not self.over_nccl  # it enqueues all phases at once
+            and getattr(comm, "_thread_safe", False)
+            and all(compressors.traits_of(codec).thread_safe for codec in codecs)
+        )
+        if background and self._single_queue:  # the thread needs an order of its own
+            comm = comm.split(0)
+        splittable = [codec for codec in codecs if node_split(codec)]
+        self._hierarchy: Hierarchy | None = None
+        if splittable and _compresses_between_nodes(comm, self._options):
+            self._hierarchy = open_hierarchy(comm, _node_comm(comm), splittable, self._open_channel)
+            codecs = [codec for codec in codecs if not node_split(codec)]
+        phases = max_phases([self._own_codec] if self._own_codec else codecs, comm.size)
+        channels = [self._open_channel(f"messages {phase + 1}", comm) for phase in range(phases)]
+        self._pipeline = Pipeline(channels, self._meter, lockstep, self._single_queue, background)
+        if background:
+            self._before_retire.callback(self._pipeline.wait_for_thread)
 
     def _poll_in_backward(self) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.
@@ -235,7 +254,7 @@ class Strategy:
         channel = comm.lane(name, **options)
         channel.lane.mpi_only = self._mpi_only
         self._comm.control.apart(channel.lane)
-        self._cleanup.callback(comm.retire, channel, lambda: None)
+        self._cleanup.callback(comm.retire, channel, self._before_retire.close)
         return channel
 
     def _new_transport(

@@ -49,6 +49,8 @@ METHODS = {
         "compressor": mt.TopK(0.05),
     },
     "sparse_loco": {"synchronizer": mt.SparseLoCo(every=4, share=0.2)},
+    "one_bit_diloco": {"synchronizer": mt.OneBitDiLoCo()},
+    "one_bit_diloco overlap": {"synchronizer": mt.OneBitDiLoCo(overlap=True)},
     "gossip fast_sgd": {"synchronizer": mt.Gossip(), "compressor": mt.FastSGD(0.3)},
     "cocod": {"synchronizer": mt.CoCoD(every=3), "compressor": "int8"},
     "easgd": {"synchronizer": mt.EASGD(every=3)},

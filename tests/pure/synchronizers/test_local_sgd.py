@@ -379,6 +379,7 @@ SYNCHRONIZERS = [
     mt.SSP(),
     mt.LASG(),
     mt.SparseLoCo(every=4, share=0.5),
+    mt.OneBitDiLoCo(overlap=True),
 ]
 
 

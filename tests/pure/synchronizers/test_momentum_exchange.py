@@ -48,7 +48,9 @@ def follow(grads, optimizer, synchronizer, first=0.0):
 # -- the codecs ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("codec", [Votes(5), Votes(5, flip=True), ScaledSigns()], ids=repr)
+@pytest.mark.parametrize(
+    "codec", [Votes(5), Votes(5, flip=True), ScaledSigns(), mt.Int1()], ids=repr
+)
 @pytest.mark.parametrize("count", [1, 256, 777])
 def test_the_kernels_give_the_same_bits_as_torch(codec, count, monkeypatch):
     rows = noise(3, count).float()

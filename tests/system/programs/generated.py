@@ -38,6 +38,8 @@ METHODS = [
     {"synchronizer": mt.DiLoCo(every=4, shard_state=True)},
     {"synchronizer": mt.DiLoCo(every=6, fragments=2, delay=2), "compressor": "int8"},
     {"synchronizer": mt.SparseLoCo(every=4)},
+    {"synchronizer": mt.OneBitDiLoCo()},
+    {"synchronizer": mt.OneBitDiLoCo(overlap=True)},
     {"synchronizer": mt.CoCoD(every=3)},
     {"synchronizer": mt.EASGD(every=3)},
     {"synchronizer": mt.Gossip()},

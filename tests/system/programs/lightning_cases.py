@@ -337,6 +337,8 @@ def resume():
     last = STEPS * ACCUMULATE - 1
     both = {"synchronizer": mt.DiLoCo(every=3), "compressor": "int8"}
     stop_and_resume("resume", TOP_K, lambda: None, 0)
+    one_bit = {"synchronizer": mt.OneBitDiLoCo(every=2, overlap=True)}
+    stop_and_resume("one bit", one_bit, lambda: None, last + 1, kind=Scheduled, validate=True)
     workers = partial(DataLoader, DATA, 2, num_workers=1)
     idle = {"num_workers": 1, "persistent_workers": True, "generator": torch.Generator()}
     options = {"kind": Scheduled, "validate": True, "held_out": idle}

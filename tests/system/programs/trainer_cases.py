@@ -39,6 +39,7 @@ FOLDER = Path(sys.argv[1])
 BATCH, ACCUMULATE, EPOCH, STEPS = 2, 2, 4, 10  # an epoch has 4 steps
 LR, MOMENTUM, CLIP, SHARE, EVERY = 0.1, 0.5, 0.8, 0.1, 3
 TOP_K, DILOCO = {"compressor": mt.TopK(SHARE)}, {"synchronizer": mt.DiLoCo(every=EVERY)}
+ONE_BIT = {"synchronizer": mt.OneBitDiLoCo(every=EVERY)}
 WORSENING = {  # the first evaluation stays the best
     "eval_strategy": "steps",
     "eval_steps": 2,
@@ -223,7 +224,7 @@ def methods_match_the_reference_with_accumulation_and_clipping():
 
 @case
 def a_stopped_run_resumes_to_the_same_bits():
-    for number, method in enumerate([{}, TOP_K, DILOCO, TOP_K | DILOCO]):
+    for number, method in enumerate([{}, TOP_K, DILOCO, TOP_K | DILOCO, ONE_BIT]):
         name = f"stopped{number}"
         steps = [stop(name, step, method) for step in (1, 6)]
         resumed = trained(make(name), **method)
