@@ -103,7 +103,8 @@ def signature(node: Definition) -> str:
         return f"({ast.unparse(arguments)})"
     if is_dataclass(node):
         fields = [ast.unparse(x) for x in node.body if isinstance(x, ast.AnnAssign)]
-        text = ", ".join(re.sub(":.*? = ", "=", x) for x in fields if "ClassVar" not in x)
+        fields = [x for x in fields if "ClassVar" not in x and "init=False" not in x]
+        text = ", ".join(re.sub(":.*? = ", "=", x) for x in fields)
         return re.sub(r"field\(default=([^,]*),.*?\)", r"\1", f"({text})")
     methods = (x for x in node.body if isinstance(x, ast.FunctionDef))
     return next((signature(x) for x in methods if x.name == "__init__"), "")

@@ -13,7 +13,6 @@ An exchange among subgroups of the ranks yields each `CommPhase` with a channel 
 
 import threading
 import time
-import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -25,7 +24,6 @@ import torch
 from mpitrain import trace
 from mpitrain.compressors.protocol import Request
 from mpitrain.compressors.stats import Meter, Route
-from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.utils import gpu_threads
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
@@ -147,8 +145,6 @@ class Pipeline:
         self._background = background
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None  # of that thread
-        if background:
-            on_shutdown(weakref.WeakMethod(self.wait_for_thread))
 
     def continue_in_background(self) -> None:
         """With `background`, complete the exchanges in a thread. Other methods then wait for it.

@@ -32,7 +32,7 @@ class OneBitDiLoCo:
     Args:
         every: Steps per round. It sends 3.4 % / `every` of the bytes; longer rounds learn less.
         overlap: Send one of `every` fragments during each step, and apply it a step late. Use it
-            if more than a tenth of the time is spent waiting. It needs a fourth copy.
+            if a third of the time is spent waiting. It needs a fourth copy.
         between: "nodes" averages gradients within each node in every step; see `LocalSGD`.
         adjust_optimizer: False leaves the optimizer's settings to you, as is needed for others
             than torch's SGD, Adam, AdamW and Muon.

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
 
@@ -31,6 +31,7 @@ from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
+from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.compressed import CompressedTransport
@@ -230,6 +231,7 @@ class Strategy:
         self._pipeline = Pipeline(channels, self._meter, lockstep, self._single_queue, background)
         if background:
             self._before_retire.callback(self._pipeline.wait_for_thread)
+            on_shutdown(WeakMethod(self._pipeline.wait_for_thread))
 
     def _poll_in_backward(self) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.

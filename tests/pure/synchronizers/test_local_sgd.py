@@ -624,7 +624,8 @@ def test_equal_replicas_are_not_broadcast_after_synchronize():
     "make, said",
     [
         (lambda: mt.DiLoCo(every=100, fragments=37), "such as 111"),
-        (lambda: mt.DiLoCo(every=10, fragments=5, delay=2), "give less than 2,"),
+        (lambda: mt.DiLoCo(every=10, fragments=5, delay=3), "give at most 2,"),
+        (lambda: mt.DiLoCo(every=4, delay=4), "give at most 3,"),
         (lambda: mt.DiLoCo(momentum=1.0), "from 0 to below 1"),
         (lambda: mt.DiLoCo(mixing=0.5), "give delay"),
         (lambda: mt.CoCoD(every=4, delay=5), "give at most 4,"),
