@@ -9,29 +9,35 @@ from matplotlib.figure import Figure
 
 HERE = Path(__file__).resolve().parent
 MARKERS = "osD^vP<X>"
-RECOMMENDED = {"int8", "int4", "one_bit_adam", "local_sgd", "fast_sgd"}  # in the guide
+RECOMMENDED = {"int8", "one_bit_diloco"}  # in the guide
+FEWER_RANKS = {"One rank alone": (3.34, ":"), "Dense on two ranks": (3.12, "-.")}  # loss, style
 # A label stands to the right of its point. These would collide there, and have offsets in points.
 OFFSETS = {
     "asp": (-6, 0),
-    "bf16": (3, 7),
+    "bf16": (3, -6),
     "dense": (-1, -9),
+    "diloco(lr=1,momentum=0.3)": (-4, -9),
     "easgd": (-6, 0),
-    "fp16": (-6, -3),
-    "gossip('matcha')": (-4, -6),
-    "int4": (-6, 3),
-    "int8": (4, 5),
-    "lasg+top_k": (4, 8),
-    "lion": (6, -4),
-    "local_sgd": (-2, 9),
-    "local_sgd(every=100)": (6, 4),
-    "one_bit_adam": (-6, -1),
-    "scale_com": (-6, 0),
+    "fast_sgd": (-8, 3),
+    "fp16": (6, 0),
+    "gossip('matcha')": (-6, 0),
+    "int4": (-6, 0),
+    "int8": (8, 3),
+    "lasg+top_k": (4, 10),
+    "lasg": (6, 6),
+    "lion+majority_vote": (-6, 0),
+    "local_sgd": (6, 4),
+    "local_sgd(every=100)": (-4, 8),
+    "natural": (2, -9),
+    "one_bit_adam": (1, 13),
+    "one_bit_diloco": (6, -11),
+    "qsgd": (8, -4),
+    "scale_com": (1, -9),
     "sign": (-6, 0),
-    "signum": (-4, 5),
+    "signum": (6, -3),
     "signum+majority_vote": (-6, 0),
-    "ssp": (-6, 0),
-    "stale": (6, 4),
-    "terngrad": (-6, -1),
+    "ssp": (6, 3),
+    "terngrad": (-6, -4),
     "threshold": (-6, 0),
 }
 
@@ -51,7 +57,7 @@ def draw() -> Figure:
         labels[point].append(shorten(row["method"]))
 
     figure = Figure(figsize=(10, 8.5), facecolor="white", layout="constrained")
-    axes = figure.add_subplot(xscale="log", xlim=(0.16, 200), ylim=(2.93, 4.22))
+    axes = figure.add_subplot(xscale="log", xlim=(0.16, 260), ylim=(2.8, 4.3))
     for (family, points), marker in zip(families.items(), MARKERS, strict=True):
         axes.scatter(*zip(*points, strict=True), marker=marker, label=family, zorder=2)
     for point, names in labels.items():
@@ -64,7 +70,8 @@ def draw() -> Figure:
     x, y = zip(*(point for point in labels if RECOMMENDED & set(labels[point])), strict=True)
     axes.scatter(x, y, s=260, color="gold", label="Try these first", zorder=1.5)
     dense = next(float(row["loss"]) for row in rows if row["method"] == "dense")
-    axes.axhspan(dense - 0.1, dense + 0.1, color="0.93", label="Within the noise of dense")
+    for label, (loss, style) in (FEWER_RANKS | {"Dense on four ranks": (dense, "--")}).items():
+        axes.axhline(loss, color="0.6", linestyle=style, linewidth=1, label=label, zorder=1)
     axes.xaxis.set_major_formatter("{x:g} %")
     axes.set_xlabel("Bytes sent, relative to dense training")
     axes.set_ylabel("Held-out loss, bits per byte")

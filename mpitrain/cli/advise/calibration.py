@@ -35,7 +35,7 @@ WARMUP, ROUNDS = 2, 5
 HERE = "here"
 REFERENCE = "bf16"  # a speed given to --encode is this compressor's
 # Other synchronizers scale with the copy speed.
-PERIODIC = ("local_sgd", "diloco", "sparse_loco", "cocod", "easgd", "gossip")
+PERIODIC = ("local_sgd", "diloco", "one_bit_diloco", "sparse_loco", "cocod", "easgd", "gossip")
 
 
 class Speeds(NamedTuple):
@@ -148,6 +148,8 @@ class DryRun:
         return self._time(1, compressor=compressor)[0]
 
     def synchronization(self, synchronizer: Any) -> float:
+        if hasattr(synchronizer, "adjust_optimizer"):
+            synchronizer = replace(synchronizer, adjust_optimizer=False)
         return self._time(PERIOD, synchronizer=replace(synchronizer, every=PERIOD))[1]
 
     def _time(self, steps: int, **options: Any) -> list[float]:

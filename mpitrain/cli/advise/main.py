@@ -18,8 +18,9 @@ from mpitrain.utils.traffic import megabytes
 
 METHODS = (
     "bf16,int8,int4,power_sgd,top_k,gtop_k,local_sgd,local_sgd+int8,diloco,diloco+int8,"
-    "cocod,gossip,stale"
+    "cocod,gossip,stale,one_bit_diloco,one_bit_diloco(overlap=True)"
 )
+NODE_METHODS = ",one_bit_diloco(between='nodes'),one_bit_diloco(between='nodes',overlap=True)"
 STRAGGLER_METHODS = ",backup,asp"
 ALL = "all"
 DESCRIPTION = "Predict which schedule, compressor or synchronizer makes a training step faster."
@@ -86,7 +87,8 @@ def resolve(args: Namespace) -> Namespace:
     args.traced = trace_profile.traced_ddp(args.profile)
     args.ddp = args.ddp or bool(args.traced)
     args.ddp_bucket_bytes = args.ddp * (args.traced.get("bucket_bytes") or ranking.DDP_BUCKET_BYTES)
-    methods = args.methods or METHODS + STRAGGLER_METHODS * (args.slow > 1)
+    usual = METHODS + NODE_METHODS * (args.per_node > 1) + STRAGGLER_METHODS * (args.slow > 1)
+    methods = args.methods or usual
     args.options, known = {}, [*constants.METHODS, "threshold", "lasg"]
     for method in constants.METHODS if methods == ALL else method_spec.split(methods):
         args.options[method] = method_spec.options(method)
@@ -121,7 +123,13 @@ def heading(args: Namespace) -> list[str]:
 
 
 def _milliseconds(rows: list[Prediction]) -> list[str]:
-    return [f"{1e3 * row.seconds:.0f}{'*' if row is best(rows) else ' '}" for row in rows]
+    chosen = _recommended(rows)
+    return [f"{1e3 * row.seconds:.0f}{'*' if row.arguments == chosen else ' '}" for row in rows]
+
+
+def _recommended(rows: list[Prediction]) -> str | None:
+    """Return the arguments of the best row, or None if a single node learns faster."""
+    return best(rows).arguments if best(rows).gain > 1 else None
 
 
 def scaling_table(results: dict[int, list[Prediction]]) -> list[str]:
@@ -132,22 +140,25 @@ def scaling_table(results: dict[int, list[Prediction]]) -> list[str]:
 
 def detail_table(size: int, rows: list[Prediction], shared_links: bool = False) -> list[str]:
     volumes = ["MB sent", "MB off a node"] if shared_links else ["MB sent"]
-    table = [[f"on {size} ranks", "ms ", "waiting", *volumes, "effect on training"]]
+    table = [[f"on {size} ranks", "ms ", "waiting", *volumes, "worth", "effect on training"]]
     for row, ms in zip(rows, _milliseconds(rows), strict=True):
         waiting = f"{100 * row.waiting:.0f} %"
         sent = map(megabytes, (row.sent, row.off_node)[: len(volumes)])
-        table.append([row.arguments, ms, waiting, *sent, row.training])
-    return [format_table(table, f"<>>{'>' * len(volumes)}<"), ""]
+        table.append([row.arguments, ms, waiting, *sent, f"{row.worth:.1f}", row.training])
+    return [format_table(table, f"<>>>{'>' * len(volumes)}<"), ""]
 
 
 def advice(results: dict[int, list[Prediction]]) -> list[str]:
     """Return a recommendation for each range of ranks that has the same best method."""
     lines = []
-    for arguments, group in groupby(results, lambda size: best(results[size]).arguments):
+    for arguments, group in groupby(results, lambda size: _recommended(results[size])):
         span = list(group)
         low, high, rows = span[0], span[-1], results[span[-1]]
         where, at = (f"{low}", "") if low == high else (f"{low} to {high}", f" on {high}")
         ddp = rows[0].arguments == ranking.DDP_BASELINE
+        if arguments is None:
+            lines.append(f"On {where} ranks, no method to recommend beats a single node: use one.")
+            continue
         if arguments == ranking.DDP_BASELINE:
             lines.append(f"On {where} ranks, keep plain DDP: no method gains enough over it.")
             continue

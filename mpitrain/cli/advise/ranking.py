@@ -5,12 +5,13 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from mpitrain.cli.advise import worth
 from mpitrain.cli.advise.calibration import Speeds
 from mpitrain.cli.bench.models import AHEAD
 from mpitrain.cli.common.method_spec import Options, lookup
 from mpitrain.cli.perfmodel import constants
 from mpitrain.cli.perfmodel.message_cost import encoders
-from mpitrain.cli.perfmodel.network import Cluster
+from mpitrain.cli.perfmodel.network import Cluster, make_cluster
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
@@ -31,6 +32,8 @@ class Prediction(NamedTuple):
     min_speedup: float
     training: str
     off_node: float = 0.0  # bytes per node and step
+    worth: float = 1.0  # dense ranks that learn as much per step
+    gain: float = 1.0  # worth per second, relative to dense training on a single node
 
 
 def predict_rows(
@@ -47,27 +50,36 @@ def predict_rows(
     """
     ends = ddp_buckets(profile, ddp_bucket_bytes) if ddp_bucket_bytes else None
     ahead = AHEAD if cluster.cores < inf else 0.0  # GPUs keep computing while the CPU encodes
+    node = make_cluster(cluster.machine, cluster.per_node, cluster.per_node, cluster.host)
+    node_seconds = profile.forward + profile.backward
+    if node.size > 1:
+        node_seconds = dense_step(profile, "wait_free", node, ahead, ends).seconds
     rows = []
 
     def add(
-        name: str, figures: constants.Method, predict: Callable[..., Step], sync: object
+        name: str,
+        figures: constants.Method,
+        predict: Callable[..., Step],
+        sync: object,
+        ranks: float,
     ) -> None:
         predict = partial(predict, cluster=cluster, ahead=ahead, ends=ends)
         seconds, sent, off_node = with_straggler(predict, profile, sync, cluster.size, slow)
         waiting = max(0.0, 1 - (profile.forward + profile.backward) / seconds)
-        row = Prediction(
-            name, seconds, waiting, sent, figures.min_speedup, figures.training, off_node
-        )
-        rows.append(row)
+        min_speedup = max(figures.min_speedup, cluster.size / ranks)
+        row = Prediction(name, seconds, waiting, sent, min_speedup, figures.training, off_node)
+        gain = ranks / node.size * node_seconds / seconds
+        rows.append(row._replace(worth=ranks, gain=gain if cluster.size > node.size else inf))
 
     for name, figures in constants.SCHEDULES.items():
         if ends is None or name == "wait_free":
             label = DDP_BASELINE if ends else f'schedule="{name}"'
-            add(label, figures, partial(dense_step, schedule=name), None)
+            add(label, figures, partial(dense_step, schedule=name), None, cluster.size)
     for name, options in methods.items():
         speed = speeds.rate(name, *encoders(options, cluster))
         predict = partial(method_step, options=options, speed=speed)
-        add(as_arguments(name), constants.combined(name), predict, options.get("synchronizer"))
+        sync, ranks = options.get("synchronizer"), worth.estimate(name, cluster)
+        add(as_arguments(name), constants.combined(name), predict, sync, ranks)
     return rows
 
 
@@ -85,8 +97,12 @@ def ddp_buckets(profile: Profile, bucket_bytes: int) -> list[int]:
 
 
 def best(rows: Sequence[Prediction]) -> Prediction:
-    """Return the fastest row after weighting by `min_speedup`. The baseline wins a tie."""
-    return min(rows, key=lambda row: row.seconds * row.min_speedup * (1 + 1e-9 * (row != rows[0])))
+    """Return the fastest row after weighting by `min_speedup`. The baseline wins a tie.
+
+    Rows that lose to a single node are left out, unless all do.
+    """
+    useful = [row for row in rows if row.gain > 1 and row.min_speedup < inf] or rows
+    return min(useful, key=lambda x: x.seconds * x.min_speedup * (1 + 1e-9 * (x != rows[0])))
 
 
 def as_arguments(method: str) -> str:

@@ -15,6 +15,7 @@ from mpitrain import config
 from mpitrain.cli.common import method_spec, optimizers
 from mpitrain.cli.common.args import add_options
 from mpitrain.cli.common.format import format_size
+from mpitrain.cli.common.method_spec import DENSE
 from mpitrain.cli.common.plotting import pyplot
 from mpitrain.cli.compare import plots, step_time, tables, time_to_loss
 from mpitrain.cli.compare.methods import check_method, default_methods, parse_method, with_optimizer
@@ -23,11 +24,12 @@ from mpitrain.cli.compare.pool import RunCache, RunSpec, TrainingPool
 from mpitrain.cli.compare.rate_search import Rate, best_rates
 from mpitrain.cli.compare.tasks import TASKS, make_task
 from mpitrain.cli.compare.train import Run, train_ranks
+from mpitrain.cli.compare.worth import dense_sizes, worth_of
 from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import network
 from mpitrain.errors import UsageError
 
-DESCRIPTION = "Train a small model with each method; compare loss, accuracy, bytes sent and time."
+DESCRIPTION = "Train a small model with each method; compare loss, worth, bytes sent and time."
 HELP = {
     "--task": "text: next-byte prediction on Python's language reference (default); digits: "
     "scikit-learn's handwritten digits, faster",
@@ -55,7 +57,7 @@ HELP = {
     "--runs FILE": "cache the runs in this file, and train only those that are missing",
     "--plot FILE": "plot the loss against steps, bytes and, if known, time",
 }
-ROW = "{:<28} {:>7} {:>16} {:>13} {:>11} {:>12} {:>9}"  # fixed widths: rows print as runs finish
+ROW = "{:<28} {:>7} {:>16} {:>13} {:>11} {:>12} {:>9} {:>6}"  # rows print as runs finish
 EDGE = "*"  # marks a tuned rate that is the highest or lowest tried
 Rates = dict[tuple[int, str], Rate]  # by number of ranks and method
 
@@ -115,11 +117,20 @@ def parse(argv: Sequence[str]) -> Namespace:
             "--as-good reports a time, so it needs --links, such as '10 Gbit/s, 50 us'"
         )
     args.warnings = {name: check_method(name, method) for name, method in args.methods.items()}
-    args.rates = {
-        (size, name): Rate(each.fixed_rate or args.rate or each.usual_rate or TASKS[args.task].rate)
-        for size, (name, each) in product(args.sizes, args.methods.items())
-    }
+    set_rates(args)
     return args
+
+
+def set_rates(args: Namespace) -> None:
+    """Set the rate of each run, including the dense ones that the worth is measured against."""
+    args.methods.setdefault(DENSE, parse_method(with_optimizer(DENSE, args.optimizer)))
+    check_method(DENSE, args.methods[DENSE])
+    args.rates = {}
+    for size in args.sizes:
+        for key in *product(dense_sizes(size), [DENSE]), *product([size], args.options):
+            method = args.methods[key[1]]
+            rate = method.fixed_rate or args.rate or method.usual_rate or TASKS[args.task].rate
+            args.rates[key] = Rate(rate)
 
 
 def compare(pool: TrainingPool, args: Namespace) -> None:
@@ -128,8 +139,8 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
         args.step = step_time.get_profile(args.profile, task)
     if args.tune:
         args.rates |= tune_rates(pool, args)
-    cases = product(args.sizes, args.options, [args.steps], range(args.seeds))
-    pool.submit([run_spec(args, *case) for case in cases])
+    cases = product(args.rates, range(args.seeds))
+    pool.submit([run_spec(args, size, name, args.steps, seed) for (size, name), seed in cases])
     results = {size: compare_at(size, pool, args) for size in args.sizes}
     runs = {size: result.runs for size, result in results.items()}
     seconds = {size: result.seconds for size, result in results.items()}
@@ -140,7 +151,8 @@ def compare(pool: TrainingPool, args: Namespace) -> None:
         print(f"\n# {args.steps} steps; {args.step.name} computes {compute:.1f} ms in each")
         print(tables.time_tables(runs, seconds, args.steps))
     if args.plot and len(args.options) > plots.COLORS:
-        plots.draw_heat_map(runs, seconds, task, args)
+        rows = {size: result.runs | result.references for size, result in results.items()}
+        plots.draw_heat_map(rows, seconds, task, args)
     elif args.plot:
         plots.draw_curves(runs, results[args.sizes[-1]], task, args)
 
@@ -178,8 +190,8 @@ def train(spec: RunSpec) -> Run:
 def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     """Train each method on `size` ranks, and print its row."""
 
-    def get_runs(name: str, steps: int) -> list[Run]:
-        specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
+    def get_runs(name: str, steps: int, ranks: int = size) -> list[Run]:
+        specs = [run_spec(args, ranks, name, steps, seed) for seed in range(args.seeds)]
         if steps != args.steps:
             pool.submit(specs)
         return [pool.result(spec) for spec in specs]
@@ -188,14 +200,19 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     methods, seeds = args.options, f"{args.seeds} seed{'s' * (args.seeds > 1)}"
     setup = f"{size} ranks in one process, {args.steps} steps of {args.batch} samples each, {seeds}"
     pool.print(f"# {setup}; {TASKS[args.task].unit} on held-out samples, min .. max")
-    columns = "loss", "", "vs. first", "accuracy", "bytes/step", "of dense"
+    columns = "loss", "", "vs. first", "accuracy", "bytes/step", "of dense", "worth"
     pool.print(ROW.format("method".ljust(width), *columns) + "  rate" * args.tune)
+    dense = {ranks: get_runs(DENSE, args.steps, ranks) for ranks in dense_sizes(size)}
+    references = {DENSE: dense[size], plots.ALONE: dense[1]}
+    dense_losses = {ranks: mean(run.final_loss for run in dense[ranks]) for ranks in dense}
     runs, first = {}, next(iter(methods))
     for name in methods:
         runs[name] = get_runs(name, args.steps)
         rate = f"  {rates[size, name].value:g}" + EDGE * rates[size, name].at_edge
-        row = format_row(name.ljust(width), runs[name], runs[first], args.steps)
+        row = format_row(name.ljust(width), runs[name], runs[first], args.steps, dense_losses)
         pool.print(row + rate * args.tune)
+    scale = ", ".join(f"{loss:.3f} on {ranks}" for ranks, loss in dense_losses.items())
+    pool.print(f"# worth: the ranks that dense training needs for the same loss; it has {scale}")
     if any(rates[size, name].at_edge for name in methods):
         pool.print(
             f"# {EDGE} the highest or lowest rate tried; to search further, give it as --rate"
@@ -215,17 +232,21 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     if args.links:
         seconds |= step_time.predict(args.links, args.step, methods, size, args.per_node, args.slow)
     if not (args.timed or args.as_good):
-        return Results(runs, seconds, runs)
+        return Results(runs, seconds, runs, references)
     until = partial(time_to_loss.train_until, mean(run.final_loss for run in runs[first]))
     reached = {name: until(args.steps, runs[name], partial(get_runs, name)) for name in methods}
     print(time_to_loss.table(reached, seconds))
-    return Results(runs, seconds, {name: result.runs for name, result in reached.items()})
+    timed = {name: result.runs for name, result in reached.items()}
+    return Results(runs, seconds, timed, references)
 
 
-def format_row(name: str, runs: list[Run], baseline: list[Run], steps: int) -> str:
+def format_row(
+    name: str, runs: list[Run], baseline: list[Run], steps: int, dense_losses: dict[int, float]
+) -> str:
     losses = [run.final_loss for run in runs]
     gap = mean(run.final_loss - other.final_loss for run, other in zip(runs, baseline, strict=True))
     loss = f"{mean(losses):.3f}", f"{min(losses):.3f} .. {max(losses):.3f}", f"{gap:+.3f}"
     sent, dense = runs[0].sent[-1], runs[0].dense
     traffic = format_size(int(sent / steps)), f"{100 * sent / dense:.1f} %" if dense else "-"
-    return ROW.format(name, *loss, tables.percent([run.accuracy for run in runs]), *traffic)
+    accuracy = tables.percent([run.accuracy for run in runs])
+    return ROW.format(name, *loss, accuracy, *traffic, worth_of(mean(losses), dense_losses))

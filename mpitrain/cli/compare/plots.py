@@ -22,6 +22,7 @@ SKIPPED = 0.2  # share of the steps that the y range ignores, since early losses
 LABEL_GAP = 0.034  # in panel heights
 COLORS = 10  # with more methods than this, a heat map is drawn
 WORST_ACCURACY_DROP, WORST_RATIO = 0.05, 10  # these get the darkest red
+ALONE = "one rank alone"
 Series = Mapping[str, Sequence[float]]  # by method
 
 
@@ -31,6 +32,7 @@ class Results(NamedTuple):
     runs: dict[str, list[Run]]  # by method
     seconds: dict[str, list[float]]  # each method's step time, by link
     timed: dict[str, list[Run]]  # plotted against time: the longer runs of --as-good, if any
+    references: dict[str, list[Run]]  # dense training and ALONE
 
 
 class Panel(NamedTuple):
@@ -44,11 +46,15 @@ def draw_curves(runs: RunsBySize, last: Results, task: Task, args: Namespace) ->
     """Plot the loss against steps, bytes and time for the most ranks, and by number of ranks."""
     count = 2 + len(last.seconds) + (len(runs) > 1)
     figure, (by_step, by_bytes, *others) = _subplots(count, 1 + 4.4 * count, 5.5)
-    losses = {name: smoothed_loss(seeds) for name, seeds in last.runs.items()}
+    shown = last.runs | last.references
+    losses = {name: smoothed_loss(seeds) for name, seeds in shown.items()}
     steps = {name: range(1, len(values) + 1) for name, values in losses.items()}
     draw_lines(by_step, losses, steps, "steps", "Loss by steps")
-    sent = {name: [total / 1e6 for total in seeds[0].sent] for name, seeds in last.runs.items()}
+    sent = {name: [total / 1e6 for total in seeds[0].sent] for name, seeds in shown.items()}
     draw_lines(by_bytes, losses, sent, "MB sent per rank", "Loss by bytes", log_x=True)
+    for name, style in zip(last.references, ("--", ":"), strict=True):
+        by_bytes.axhline(losses[name][-1], color="0.4", ls=style, label=f"{name}, at the end")
+    by_bytes.legend(loc="upper right", fontsize="small")
     losses = {name: smoothed_loss(seeds) for name, seeds in last.timed.items()}
     for axes, (link, seconds) in zip(others, last.seconds.items(), strict=False):
         pairs = zip(losses, seconds, strict=True)
@@ -142,7 +148,8 @@ def draw_heat_map(runs: RunsBySize, seconds: SecondsBySize, task: Task, args: Na
     sent = {name: [runs[size][name][0].sent[-1] / 1e6 for size in runs] for name in names}
     panels = [Panel("accuracy, %", accuracy, "{:.1f}", True), Panel("MB sent per rank", sent)]
     for link in next(iter(seconds.values())):
-        times = {m: [args.steps * seconds[n][link][i] for n in runs] for i, m in enumerate(names)}
+        known = [dict(zip(args.options, seconds[size][link], strict=True)) for size in runs]
+        times = {name: [args.steps * each.get(name, nan) for each in known] for name in names}
         panels.append(Panel(f"seconds, {link}", times))
     first, costs = names[0], panels[-1].cells
     names.sort(key=lambda name: costs[name][-1] if isfinite(costs[name][-1]) else inf)

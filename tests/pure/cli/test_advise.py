@@ -127,6 +127,7 @@ def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
         "scale_com",
         "fast_sgd",
         "sparse_loco(every=2)",
+        "one_bit_diloco",
         "power_sgd(warmup=0)",
         "local_sgd(every=2)",
         "local_sgd(every=2)+int8",
@@ -260,6 +261,21 @@ def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
     times = [late / usual for late, usual in zip(found, alike, strict=True)]
     assert times[0] == pytest.approx(3, rel=0.05) and times[4] == pytest.approx(3, rel=0.05)
     assert times[5:] == pytest.approx([4 / (3 + 1 / 3), 4 / (3 + 1 / 3), 4 / 3], rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    "method, per_node, advice",
+    [
+        ("diloco", 1, "beats a single node: use one"),
+        ("one_bit_diloco", 1, 'synchronizer="one_bit_diloco")'),
+        ("local_sgd(every=16)+int4", 8, "beats a single node: use one"),
+        ("one_bit_diloco(between='nodes')", 8, "mt.OneBitDiLoCo(between='nodes'))"),
+    ],
+)
+def test_a_method_that_loses_to_one_node_is_not_recommended(method, per_node, advice, capsys):
+    words = ["advise", "--ddp", "--links=0.3 Gbit/s, 50 us", f"--methods={method}"]
+    assert main([*words, f"--ranks={4 * per_node}", f"--per-node={per_node}"]) == 0
+    assert advice in capsys.readouterr().out.splitlines()[-1]
 
 
 def test_every_method_is_known():

@@ -115,7 +115,22 @@ def test_one_command_tries_several_numbers_of_ranks(tmp_path, capsys):
         lines = said[said.index("\n" + title) :].splitlines()[1:4]
         assert [line.split()[0] for line in lines[1:]] == ["dense", "int8"]
         assert lines[0].removeprefix(title).split() == ["1", "2", "4"]
-    assert (tmp_path / "a.svg").stat().st_size
+    for line in "dense", "one rank alone":
+        assert f"{line}, at the end" in (tmp_path / "a.svg").read_text()
+
+
+def test_the_worth_is_measured_against_dense_runs_that_are_tuned_too(monkeypatch, capsys):
+    worth = {"int8": 5.0, "local_sgd": 1.5, "top_k": 0.5}
+
+    def train(spec):
+        ranks = worth.get(spec["method"], spec["ranks"])
+        return Run([1.0], [8.0], 3 - log(ranks) + abs(log(spec["rate"] / 0.03)), 8.0)
+
+    monkeypatch.setattr(command, "train", train)
+    words = ["compare", "--task=digits", "--steps=1", "--tune", "--ranks=6"]
+    assert main([*words, "--methods", ",".join(worth)]) == 0
+    rows = [line.split()[-2] for line in capsys.readouterr().out.splitlines()[1:5]]
+    assert rows == ["worth", "5.0", "1.5", "<1"]
 
 
 @pytest.mark.parametrize(
@@ -145,7 +160,7 @@ def test_several_processes_train_what_one_does(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(pool.launch, "cores", lambda: 2)
     assert main([*words, str(tmp_path / "two")]) == 0
     one, two = (sorted((tmp_path / name).read_text().splitlines()) for name in ("one", "two"))
-    assert one == two and len(one) == 2
+    assert one == two and len(one) == 3  # with one rank alone
 
 
 def test_an_interrupt_keeps_what_was_trained(monkeypatch, tmp_path, capsys):
@@ -264,6 +279,7 @@ def test_many_methods_are_drawn_as_a_table(tmp_path):
         == 0
     )
     assert "Blue: better than dense" in (tmp_path / "a.svg").read_text()
+    assert "one rank alone" in (tmp_path / "a.svg").read_text()
 
 
 def test_names_beside_lines_do_not_overlap():

@@ -155,8 +155,9 @@ def test_the_commands_say_what_was_measured_and_name_the_ddp_call(run, capsys):
     assert "reduced 2 times per step" in said and 'trace.span("data")' in said
     advise = ["advise", "--profile", str(run), "--ranks", "2", "--links"]
     for links, method, advice in [
-        ("10 Mbit/s, 1 us", "int8", 'mt.register_compression(ddp_model, compressor="int8")'),
-        ("10 Mbit/s, 1 us", "local_sgd", "mt.register_synchronizer(ddp_model, optimizer, synch"),
+        ("10 Mbit/s, 1 us", "int8", "beats a single node"),
+        ("50 Mbit/s, 1 us", "int8", 'mt.register_compression(ddp_model, compressor="int8")'),
+        ("50 Mbit/s, 1 us", "local_sgd", "mt.register_synchronizer(ddp_model, optimizer, synch"),
         ("100 Gbit/s, 1 us", "int8", "keep plain DDP"),
     ]:
         assert main([*advise, links, "--methods", method]) == 0
