@@ -13,20 +13,25 @@ from statistics import median
 import numpy
 from matplotlib.figure import Figure
 
-STEPS = 320  # the target is plain DDP's loss after so many
+STEPS = 240  # the target is plain DDP's loss after so many
 SEEDS = 1, 2, 3  # the pilot's is 0
 LINKS = 10, 1  # Gbit/s of the real setting
 RUNS = Path(__file__).with_suffix(".csv")
-STYLES = {  # by how a contender's name begins
-    "limit": ("Limit: DDP if communication were free", "#000000"),
-    "none": ("Each rank alone", "#000000"),
-    "optimizer": ("mpitrain", "#0072b2"),
+STYLES = {  # by `family`
+    "limit": ("Limit: free communication", "#000000"),
+    "none": ("One rank alone", "#000000"),
+    "optimizer": ("mpitrain, one-bit DiLoCo", "#0072b2"),
+    "overlap": ("The same with overlap", "#56b4e9"),
     "gloo:local_sgd": ("DDP, post-local SGD", "#d55e00"),
     "gloo:power_sgd": ("DDP, PowerSGD", "#009e73"),
     "gloo:fp16": ("DDP, fp16", "#cc79a7"),
     "gloo:dense": ("DDP", "#888888"),
 }
 Curve = list[dict[str, float]]
+
+
+def family(contender: str) -> str:
+    return "overlap" if "overlap" in contender else next(filter(contender.startswith, STYLES))
 
 
 def reach(curve: Curve, target: float, unit: str = "seconds") -> float:
@@ -69,20 +74,18 @@ def table(path: Path = RUNS) -> str:
 
 
 def draw() -> Figure:
-    """Return a panel for each link, with a thin line for each seed and a thick one for the mean."""
+    """Return a panel for each link, with a line for each seed that ends at DDP's loss."""
     figure = Figure(figsize=(9, 3.6), layout="constrained")
     panels = figure.subplots(1, len(LINKS), sharey=True)
     for axes, link in zip(panels, LINKS, strict=True):
         runs = read(RUNS, link)
         for prefix, (label, color) in STYLES.items():
-            curves = next(runs[name] for name in runs if name.startswith(prefix))
-            seconds, losses = (
-                numpy.array([[point[key] for point in curve] for curve in curves])
-                for key in ("seconds", "loss")
-            )
+            curves = next(runs[name] for name in runs if family(name) == prefix)
             line = {"limit": "--", "none": ":"}.get(prefix, "-")
-            axes.semilogx(seconds.T, losses.T, line, color=color, linewidth=0.5, alpha=0.4)
-            axes.semilogx(seconds.mean(0), losses.mean(0), line, color=color, label=label)
+            for curve in curves:
+                points = ([point[key] for point in curve] for key in ("seconds", "loss"))
+                (drawn,) = axes.semilogx(*points, line, color=color, linewidth=1)
+            drawn.set_label(label)
         axes.set_title(f"Link scaled to GPT-2 on an A800 at {link} Gbit/s", fontsize=10)
         axes.set_xlabel("Seconds (logarithmic)")
         axes.xaxis.set_major_formatter("{x:g}")

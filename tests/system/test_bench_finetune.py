@@ -12,8 +12,10 @@ from mpitrain.cli.bench.finetune_loop import split_tokens
 pytestmark = pytest.mark.frameworks
 TEXT = " ".join(f"the square of {n} is {n * n}." for n in range(300))
 SETTINGS = {"steps": 8, "batch": 2, "context": 32, "held_out": 4, "seed": 1, "lr": 0.01}
+BETA, PAD = 0.8, 0.03
 EXACT = ["gloo:dense", "hook:dense", "optimizer:dense"]
 LOSSY = ["gloo:fp16", "gloo:power_sgd(rank=4)", "hook:int8", "hook:local_sgd(every=4)+int8"]
+LOSSY.insert(0, "optimizer:one_bit_diloco(every=2,overlap=True)")
 LOCAL = ["gloo:local_sgd(every=2,start=1)", "optimizer:local_sgd(every=2,start=1)", "none"]
 
 
@@ -34,7 +36,7 @@ def tiny_model(folder):
 def reference_losses(model, tokens, ranks):
     """Return the held-out loss after each step of one process with the batches of all ranks."""
     batches, held_out = split_tokens(tokens, Namespace(**SETTINGS), ranks)
-    optimizer = torch.optim.AdamW(model.parameters(), SETTINGS["lr"], weight_decay=0)
+    optimizer = torch.optim.AdamW(model.parameters(), SETTINGS["lr"], (BETA, 0.999), weight_decay=0)
     losses = {}
     for step, batch in enumerate(batches.flatten(1, 2), 1):
         optimizer.zero_grad()
@@ -53,6 +55,7 @@ def test_contenders_train_alike_and_stop_at_the_target(environ, tmp_path):
     options = SETTINGS | {"model": tmp_path / "model", "data": tmp_path / "text"}
     options |= {"target": (losses[2] + losses[4]) / 2, "eval_from": 2, "eval_every": 2}
     options |= {"contenders": ",".join(EXACT + LOSSY + LOCAL), "json": tmp_path / "results.json"}
+    options |= {"beta": BETA, "pad": PAD}
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
 
     ended = mpitrain("bench", "finetune", "-n", 3, "--interleave", *flags, environ=environ, code=0)
@@ -69,6 +72,8 @@ def test_contenders_train_alike_and_stop_at_the_target(environ, tmp_path):
         measured = {entry["step"]: entry["loss"] for entry in row["evaluations"]}
         assert name not in EXACT or measured == expected
         assert name not in LOSSY or measured[4] != rows["gloo:dense"]["evaluations"][1]["loss"]
+        assert min(row["step_seconds"]) >= PAD
+    assert rows[LOSSY[0]]["sent"] < 0.1 * rows["optimizer:dense"]["sent"]  # no exact average
     assert rows[LOSSY[-1]]["evaluations"][0]["step"] == 4  # not within its round
     dense = 4 * 2 * (2 / 3) * 4 * sum(param.numel() for param in model.parameters())
     assert rows["optimizer:dense"]["sent"] == pytest.approx(dense, rel=0.02)

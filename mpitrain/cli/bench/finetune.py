@@ -47,6 +47,8 @@ def check(argv: list[str]) -> Namespace:
     add("--batch", 2, "sequences per rank and step")
     add("--context", 128, "tokens per sequence")
     add("--lr", 5e-5, "AdamW's learning rate, constant")
+    add("--beta", 0.9, "AdamW's first beta")
+    add("--pad", 0.0, "sleep until forward and backward have taken so many seconds")
     add("--held-out", 12, "sequences to evaluate, which are not trained on")
     add("--eval-from", 11, "first step after which to evaluate")
     add("--eval-every", 1, "steps between evaluations")
@@ -65,9 +67,11 @@ def check(argv: list[str]) -> Namespace:
 
 def _check_values(options: Namespace) -> None:
     least = {"steps": 1, "batch": 1, "context": 2, "held_out": 1, "eval_from": 1, "eval_every": 1}
-    for name, bound in (least | {"lr": 0, "target": 0, "seed": 0}).items():
+    for name, bound in (least | {"lr": 0, "beta": 0, "pad": 0, "target": 0, "seed": 0}).items():
         if not bound <= (value := getattr(options, name)) < math.inf:
             raise UsageError(f"--{name.replace('_', '-')}={value}: give at least {bound}")
+    if options.beta >= 1:
+        raise UsageError(f"--beta={options.beta}: give less than 1")
     if options.data and not Path(options.data).is_file():
         raise UsageError(f"--data={options.data!r}: no such file")
     if options.json and (Path(options.json).is_dir() or not Path(options.json).parent.is_dir()):

@@ -3,6 +3,7 @@
 They start from the same weights, and get the same batches, dropout masks, optimizer and clipping.
 The clock runs from the first forward. It stops for an evaluation once all ranks have synchronized.
 That would cut a round of local steps short, so those methods are evaluated only where one ends.
+`OneBitDiLoCo(overlap=True)` is always within a round, so each rank evaluates its own replica.
 """
 
 import copy
@@ -32,6 +33,8 @@ from mpitrain.compressors import PowerSGD
 from mpitrain.errors import UsageError
 from mpitrain.utils import training_text
 from mpitrain.utils.protocols import Comm
+
+EVAL_TOKENS = 512  # in one forward of an evaluation
 
 
 class LoopResult(NamedTuple):
@@ -76,7 +79,9 @@ class FineTune:
         options, model = self._options, copy.deepcopy(self._model)
         kind, _, method = contender.partition(":")
         chosen = method_spec.options(method or method_spec.DENSE)
-        period = getattr(chosen.get("synchronizer"), "every", 1)
+        rounds = chosen.get("synchronizer")
+        streams = isinstance(rounds, mpitrain.OneBitDiLoCo) and rounds.overlap
+        period = 1 if streams else getattr(rounds, "every", 1)
         forward, optimizer, state = self._distribute(model, kind, chosen)
         torch.manual_seed(options.seed * self._comm.size + self._comm.rank)
         evaluations: list[dict[str, float]] = []
@@ -89,10 +94,11 @@ class FineTune:
             start = time.perf_counter()
             _loss(forward, batch).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            time.sleep(max(0.0, start + options.pad - time.perf_counter()))
             optimizer.step()
             optimizer.zero_grad()
             if evaluate:
-                if state is not None:
+                if state is not None and not streams:
                     state.synchronize()
                 self._comm.barrier()
             step_seconds.append(time.perf_counter() - start)
@@ -118,9 +124,8 @@ class FineTune:
         self, model: torch.nn.Module, kind: str, chosen: method_spec.Options
     ) -> tuple[Any, Any, Any]:
         """Return the module to call, the optimizer, and the object to synchronize, if any."""
-        optimizer = torch.optim.AdamW(
-            model.parameters(), self._options.lr, weight_decay=0.0, fused=True
-        )
+        lr, betas = self._options.lr, (self._options.beta, 0.999)
+        optimizer = torch.optim.AdamW(model.parameters(), lr, betas, weight_decay=0.0, fused=True)
         if kind == "none":
             return model, optimizer, None
         if kind == "optimizer":  # on DDP's schedule; "auto" would spend these few steps tuning
@@ -147,7 +152,8 @@ class FineTune:
     @torch.no_grad()
     def _evaluate(self, model: torch.nn.Module) -> float:
         model.eval()
-        total = sum(float(_loss(model, sequence[None])) for sequence in self._held_out)
+        batches = self._held_out.split(max(1, EVAL_TOKENS // self._options.context))
+        total = sum(len(batch) * float(_loss(model, batch)) for batch in batches if len(batch))
         model.train()
         return sum(self._comm.all_gather_object(total)) / self._options.held_out
 

@@ -21,6 +21,7 @@ from mpitrain.errors import UsageError
         ("--contenders=gloo:power_sgd(warmup=9)", "give only a rank"),
         ("--contenders=gloo:local_sgd(grow=2)", "give only every and start"),
         ("--eval-every=0", "--eval-every=0: give at least 1"),
+        ("--beta=1", "--beta=1.0: give less than 1"),
         ("--lr=nan", "--lr=nan"),
         ("--data=missing.txt", "no such file"),
         ("--json=missing/results.json", "a folder that exists"),
