@@ -7,7 +7,8 @@ core. docs/figures/worth.csv has our runs. Ranks are threads; dense training is 
 
 The rate warms up for 5 % of the steps, and decays to zero in the last 30 %. Each task lists the
 best (rate, momentum) of a search with other seeds, for dense training by ranks and for `LocalSGD`.
-The other methods take the dense values unchanged.
+The other methods take the dense values unchanged. The two large tasks have a single seed: dense
+training got the best of two or three rates on it, and `LocalSGD` the same rate.
 """
 
 import copy
@@ -36,7 +37,7 @@ class Task:
     """`data` is a tuple of tensors, whose first `held_out` rows are not trained on."""
 
     steps, seeds, max_norm = 600, (1, 2, 3), 1.0
-    methods = [(4, method) for method in (ONE_BIT, OVERLAP, LOCAL, "int8")]
+    methods = [(4, method) for method in (ONE_BIT, OVERLAP, LOCAL)]
     mixes_samples = False  # as BatchNorm does
 
     def optimizer(self, params, rate, momentum):
@@ -139,6 +140,7 @@ class Images(Task):
     batch, held_out, max_norm, mixes_samples = 8, 4096, math.inf, True
     dense = {1: (0.35, 0.5), 2: (0.65, 0.5), 4: (0.4, 0.8)}
     local = 0.2, 0.9
+    methods = [*Task.methods, (4, "int8")]
 
     def __init__(self, count=30_000):
         textures = random_fields(32 * 3, (16, 16), 0.6).unflatten(0, (32, 3))

@@ -291,7 +291,6 @@ os._exit(0)  # gloo's threads sometimes abort while Python ends
 @pytest.mark.long
 def test_the_ddp_page_stops_and_resumes_under_torchrun_without_mpi(environ, tmp_path):
     register, loop = snippets("ddp.md")
-    register = register.replace("every=100", "every=4")
     check = DDP_CHECK.replace("REGISTER", register)
     (tmp_path / "ddp.py").write_text(
         f"{DDP_SETUP}model, optimizer = begin()\n{register}{loop}{check}"
