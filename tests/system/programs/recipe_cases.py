@@ -244,7 +244,9 @@ def custom_compressor(source):
 
 
 def fabric_loop(source):
-    assert_close(weights(check_restarts(source)), plain_torch(every=4))
+    check_compressed(check_restarts(source)["method"])
+    averaging = source.replace('"one_bit_diloco"', "mt.LocalSGD(every=4)")
+    assert_close(weights(start(averaging, "dense")), plain_torch(every=4))
 
 
 def fsdp2(source):
@@ -267,12 +269,18 @@ def hsdp_dcp(source):
 def muon_diloco(source):
     task = PROGRAMS["task"]
     check_signal(source.replace("from task import batches, loss_of, net", task), loop_saving_at)
-    trained, sampler = weights(start(source, "whole")), mt.Sampler(512, 16)
+    uncompressed = source.replace('"one_bit_diloco"', '"one_bit_diloco", compressor={"*": None}')
+    trained, sampler = weights(start(uncompressed, "whole")), mt.Sampler(512, 16)
     order = [list(map(int, batch)) for _ in range(2) for batch in sampler]
     tasks, center = [new_task() for _ in range(comm.size)], flat(new_task().net.parameters())
     for task in tasks:
         exec(re.search(r"(?s)optimizers = .*?\n]", source)[0], vars(task))
-    outer = torch.optim.SGD([center], lr=0.7, momentum=0.9, nesterov=True)
+        muon, adamw = (optimizer.param_groups[0] for optimizer in task.optimizers)
+        muon["momentum"], adamw["betas"] = 0.8, (0.1, 0.999)
+        for group in muon, adamw:
+            group["lr"] *= comm.size**0.5 / 4
+            group["weight_decay"] /= comm.size**0.5
+    outer = torch.optim.SGD([center], lr=1, momentum=0.75, nesterov=True)
     for step, batches in enumerate(zip(*comm.all_gather_object(order), strict=True), 1):
         for task, batch in zip(tasks, batches, strict=True):
             x, y = task.dataset[batch]
@@ -313,7 +321,7 @@ def lightning_trainer(source):
 def lightning_cli(source):
     whole = check_signal(source, module_saving_at, start_configured)
     synchronizer = whole["trainer"].strategy.synchronizer
-    assert isinstance(synchronizer, mt.DiLoCo) and synchronizer.every == 4
+    assert synchronizer == mt.OneBitDiLoCo(overlap=True)
 
 
 def lightning_hydra(source):
