@@ -74,11 +74,10 @@ class InnerSettings:
 
     def _announce(self, member: Any) -> None:
         factors = {"lr": 1.0, "weight_decay": 1.0}
+        values = convert(member, member.param_groups[0] | factors, self._replicas)
         changes = [
             f"{value:.3g} times its {key}" if key in factors else f"{key}={value}"
-            for key, value in convert(
-                member, member.param_groups[0] | factors, self._replicas
-            ).items()
+            for key, value in values.items()
         ]
         logger.warning(
             f"mpitrain: OneBitDiLoCo steps {type(member).__name__} with {', '.join(changes)}; "

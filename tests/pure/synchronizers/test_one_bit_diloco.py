@@ -269,6 +269,6 @@ def test_an_invalid_option_is_named(option):
 @pytest.mark.long
 def test_it_learns_more_than_local_sgd_with_as_many_bytes():
     ours, our_bytes = worth.train("Images", 4, worth.ONE_BIT, *worth.Images.dense[4], 1, steps=280)
-    theirs, their_bytes = worth.train("Images", 4, worth.LOCAL, *worth.Images.local, 1, steps=280)
+    theirs, their_bytes = worth.train("Images", 4, worth.LOCAL, 0.1, 0.9, 1, steps=280)
     assert our_bytes < 1.1 * their_bytes
-    assert ours < theirs - 0.1
+    assert ours < theirs - 0.2  # it leads by 0.38, and without its outer momentum by under 0.1
