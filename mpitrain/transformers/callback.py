@@ -30,7 +30,7 @@ from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import steps
 from mpitrain.transformers import checkpoints
-from mpitrain.transformers.resume import Start, export_state, restore_state, say
+from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
 from mpitrain.utils.torch_compat import unwrapped_name
@@ -68,6 +68,20 @@ class Callback(TrainerCallback):
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
         for name in () if trainer.is_fsdp_enabled else WEIGHT_METHODS:
             setattr(trainer, name, partial(_load_renamed, trainer, getattr(trainer, name)))
+        trainer._init_training_state = partial(self._find_position, trainer._init_training_state)
+
+    def _find_position(self, load_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Return the epoch and the batches to skip. Trainer assumes a stream's first pass."""
+        position = load_state(*args, **kwargs)
+        trainer, saved = self._trainer, self._start.saved
+        skips = trainer.state.num_train_epochs == sys.maxsize and not trainer.args.ignore_data_skip
+        if skips and saved and saved.epoch and saved.stream_steps:
+            return stream_position(saved, trainer.args.gradient_accumulation_steps)
+        return position
+
+    def note_epoch_end(self, ended: bool) -> None:
+        if self._start.record:
+            self._start.record["epoch_ended"] = ended
 
     def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
         """Call `trainer.train`, and save the result if the run has ended. Collective."""
@@ -134,6 +148,7 @@ class Callback(TrainerCallback):
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         steps.note_step(state.global_step)
+        self.note_epoch_end(control.should_epoch_stop)
         self._stopping = not control.should_training_stop and self._monitor.should_stop()
         # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
         ends_epoch = float(state.epoch).is_integer()
@@ -322,7 +337,12 @@ class _FirstCallback(TrainerCallback):
     def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
         self._last.end_evaluation()
 
-    on_epoch_begin = on_epoch_end = on_step_begin
+    on_epoch_begin = on_step_begin
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._last.end_evaluation()
+        if not control.should_training_stop:  # a stop within an epoch causes this event too
+            self._last.note_epoch_end(True)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         # A callback may stop and then call `evaluate` itself. No metric has caused that stop.

@@ -9,6 +9,7 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
     length      `max_steps` and `num_train_epochs`
     callbacks   those that may have stopped the run early
     ended       whether the run has ended here
+    epoch_ended whether the next step begins an epoch; older releases lack it
 
 With FSDP2 the method's state is sharded. All ranks write it to the checkpoint's folder `mpitrain`,
 in the format of `Checkpoints`, while Trainer saves the optimizer.
@@ -23,6 +24,7 @@ import json
 import os
 import re
 import shutil
+import sys
 import zipfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -59,13 +61,15 @@ class Saved(NamedTuple):
     epoch: float
     best: str  # the name of the best checkpoint's folder, or ''
     record: dict[str, Any]  # empty if plain Trainer or an older release wrote it
+    stream_steps: int  # its `max_steps` if its data had no length, else 0
 
 
 def read(folder: Path) -> Saved:
     state = json.loads((folder / TRAINER_STATE).read_bytes())
     record = (state.get("stateful_callbacks") or {}).get(KEY, {})
     epoch, best = state["epoch"] or 0, Path(state["best_model_checkpoint"] or "").name
-    return Saved(record.get("start", 0), state["global_step"], folder, epoch, best, record)
+    steps = state["max_steps"] if state.get("num_train_epochs") == sys.maxsize else 0
+    return Saved(record.get("start", 0), state["global_step"], folder, epoch, best, record, steps)
 
 
 def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:

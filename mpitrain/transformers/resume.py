@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -221,6 +222,16 @@ def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
 def _stateful_callbacks(trainer: Trainer) -> list[Any]:
     callbacks = trainer.callback_handler.callbacks
     return [callback for callback in callbacks if isinstance(callback, ExportableState)]
+
+
+def stream_position(saved: Saved, accumulation: int) -> tuple[int, int]:
+    """Return the pass in which a stream without a length continues, and the batches to skip."""
+    current = math.ceil(saved.epoch) - 1
+    if saved.record.get("epoch_ended"):
+        return current + 1, 0
+    # Trainer's epoch is the pass plus its steps over max_steps. A last, short step is a fraction.
+    steps = math.ceil(round((saved.epoch - current) * saved.stream_steps, 3))
+    return current, steps * accumulation
 
 
 def restore_state(trainer: Trainer, start: Start) -> None:

@@ -244,6 +244,49 @@ def a_stop_at_the_end_of_an_epoch_keeps_its_evaluation():
         ]
 
 
+class Stream(torch.utils.data.IterableDataset):
+    """Its passes have 4, 5, 6, ... batches, each in another order."""
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter((samples(SIZE) * 2)[self.epoch :][: (4 + self.epoch) * BATCH * SIZE])
+
+
+def streaming(name, *callbacks, **options):
+    trainer = make(name, *callbacks, **options)
+    trainer.train_dataset = Stream()
+    return trainer
+
+
+@case
+def a_stream_resumes_at_the_right_batch_of_any_pass():
+    def evaluations(trainer):
+        return [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
+
+    (plain := streaming("stream", eval_strategy="epoch")).train()
+    for steps in 1, 2, 3, 5, 6, STEPS:
+        weights = trained(streaming("stream", max_steps=steps, save_strategy="epoch"))
+    assert torch.equal(weights, flat(plain.model))
+    for strategy in "steps", "epoch":  # saves before and after the end of the first pass
+        options = {"save_strategy": strategy, "save_steps": 2, "eval_strategy": "epoch"}
+        with pytest.raises(ZeroDivisionError):
+            train(streaming(f"stream {strategy}", At([3], lambda _: 1 / 0), **options))
+        assert torch.equal(trained(resumed := streaming(f"stream {strategy}", **options)), weights)
+        assert evaluations(resumed) == evaluations(plain)
+
+
+@case
+def a_stream_of_release_ee8f207_resumes_in_its_second_pass():
+    """That release has written step 3 on 2 ranks; its generator states are left out."""
+    released = Path(__file__).parents[2] / "pure" / "released" / "trainer-stream-ee8f207"
+    on_rank_0(lambda: shutil.copytree(released, FOLDER / "old stream"))
+    assert count_steps(trainer := streaming("old stream")) == STEPS - 3
+    if SIZE == 2:
+        torch.testing.assert_close(flat(trainer.model), trained(streaming("new stream")))
+
+
 @case
 def a_stop_saves_although_the_loaders_workers_are_signalled():
     for persistent in False, True:
