@@ -3,7 +3,11 @@
 Without this a rank that fails leaves the others waiting in the next collective call.
 """
 
+from contextvars import ContextVar
+
 from mpitrain import errors
+
+works_alone = ContextVar("works_alone", default=False)  # whether the running function has one rank
 
 
 def on_all(comm, function, kind):
@@ -36,6 +40,7 @@ def described(error):
 
 
 def _run(comm, function, kind):
+    token = works_alone.set(comm.size == 1)
     try:
         with comm.announce("a checkpoint"):
             return function(), None, None
@@ -43,6 +48,8 @@ def _run(comm, function, kind):
         kind = type(error) if isinstance(error, errors.Error) else kind
         where = f"rank {comm.rank} of {comm.size}: " if comm.size > 1 else ""
         return None, (kind, where + described(error)), error
+    finally:
+        works_alone.reset(token)
 
 
 def _raise(failure, cause):

@@ -166,11 +166,16 @@ def gloo_groups() -> dict[Any, Any]:
     if not torch.distributed.is_available():
         return {}
     configs = torch.distributed.distributed_c10d._world.pg_backend_config.items()
-    return {group: _store_of(group) for group, config in configs if "cpu:gloo" in config}
+    return {group: store_of(group) for group, config in configs if "cpu:gloo" in config}
 
 
-def _store_of(group: Any) -> Any:
+def store_of(group: Any) -> Any:
     return _unlisted_stores.get(group) or torch.distributed.distributed_c10d._world.pg_map[group][1]
+
+
+def consolidated_shards(zero: Any) -> list[Any]:
+    """Return each rank's optimizer state, if ZeRO was last consolidated on this rank."""
+    return [shard["state"] for shard in zero._all_state_dicts]
 
 
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
@@ -195,7 +200,7 @@ def nccl_group(store: Any, rank: int, size: int, seconds: float) -> Any:
 def gloo_group(like: Any, connect_seconds: float) -> Any:
     """Return an unregistered gloo group with the ranks and timeout of an NCCL group. Collective."""
     dist = torch.distributed
-    store = dist.PrefixStore("mpitrain gloo", _store_of(like))
+    store = dist.PrefixStore("mpitrain gloo", store_of(like))
     timeout = like._get_backend(torch.device("cuda")).options._timeout
     # In torch 2.8, collectives keep the timeout of the constructor.
     connect = timeout if torch.__version__ < "2.9" else timedelta(seconds=connect_seconds)

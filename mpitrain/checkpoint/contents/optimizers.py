@@ -3,11 +3,9 @@
 from collections.abc import Iterable
 from typing import Any
 
-import torch.distributed as dist
-
+from mpitrain.checkpoint.contents.zero import zero_state_dict
 from mpitrain.errors import UsageError
 from mpitrain.utils.optimizer_list import OptimizerList, is_zero, parameters_of
-from mpitrain.utils.torch_compat import to_cpu
 
 StateDict = dict[str, Any]
 
@@ -15,7 +13,7 @@ StateDict = dict[str, Any]
 def whole_state_dict(optimizer: Any) -> StateDict:
     """Return torch's state dict with the state of all parameters. Collective if it is sharded."""
     if is_zero(optimizer):
-        return _gather_zero(optimizer)
+        return zero_state_dict(optimizer)
     state: Any = getattr(optimizer, "full_state_dict", getattr(optimizer, "state_dict", dict))()
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         raise UsageError(
@@ -23,16 +21,6 @@ def whole_state_dict(optimizer: Any) -> StateDict:
             "or a list of them"
         )
     return state
-
-
-def _gather_zero(optimizer: Any) -> StateDict:
-    """`consolidate_state_dict` would send all shards again for each rank that needs them."""
-    numbers = {param: number for number, param in enumerate(parameters_of(optimizer))}
-    own = {numbers[param]: slots for param, slots in optimizer.optim.state.items()}
-    shards: list[Any] = [None] * optimizer.world_size
-    dist.all_gather_object(shards, to_cpu(own), optimizer.process_group)
-    groups = [{**x, "params": [numbers[p] for p in x["params"]]} for x in optimizer.param_groups]
-    return {"state": {k: x for shard in shards for k, x in shard.items()}, "param_groups": groups}
 
 
 class SavedOptimizers(OptimizerList):

@@ -1,0 +1,62 @@
+"""Under torchrun, one or all ranks save a ZeroRedundancyOptimizer alone. The oracle is Adam."""
+
+import warnings
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim import Adam
+
+import mpitrain as mt
+from mpitrain.checkpoint.contents import zero
+
+
+def build(sharded):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    kind = (lambda params: ZeroRedundancyOptimizer(params, Adam)) if sharded else Adam
+    return model, [kind(layer.parameters()) for layer in model]
+
+
+def train(model, optimizers):
+    model.zero_grad()
+    model(torch.ones(4)).sum().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+
+
+def check(name, savers, to=None, stale=False, in_state=False):
+    """Return the warnings of the save."""
+
+    def parts(model, optimizers):
+        named = {"state": dict(zip("ab", optimizers, strict=True))}
+        return {"model": model, **(named if in_state else {"optimizer": optimizers})}
+
+    zero.WAIT_SECONDS = 60 if len(savers) > 1 else 0.05
+    run, plain, loaded = build(True), build(False), build(in_state)
+    for step in range(1 + stale):
+        train(*run)
+        train(*plain)
+        for optimizer in run[1] if to is not None and not step else ():
+            optimizer.consolidate_state_dict(to)
+    with warnings.catch_warnings(record=True) as told:
+        if rank in savers:
+            mt.Checkpoints(f"{name}{rank}").save(1, **parts(*run))
+    dist.barrier()
+    if not stale or len(savers) > 1:
+        mt.Checkpoints(f"{name}{savers[0]}").load(**parts(*loaded))
+        train(*loaded)
+        train(*plain)
+        torch.testing.assert_close(loaded[0].state_dict(), plain[0].state_dict(), rtol=0, atol=0)
+    return "".join(str(each.message) for each in told)
+
+
+dist.init_process_group("gloo", timeout=timedelta(seconds=60))
+rank = dist.get_rank()
+assert not check("first", [0], to=0)
+assert check("all", [0, 1]).count("hangs unless all ranks") == 1
+assert not check("all-stale", [0, 1], to=0, stale=True)
+assert not check("second", [1], to=1, in_state=True)
+assert check("stale", [0], to=0, stale=True).count("older than the weights") == (rank == 0)
+dist.destroy_process_group()
