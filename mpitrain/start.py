@@ -72,6 +72,7 @@ def main(argv):
         records.hold(run_dir, me.rank)
         records.started(run_dir, me.rank)
         atexit.register(lambda: records.ended(run_dir, me.rank, _was_alone()))
+    atexit.register(exit_hooks.run_last_hooks)
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
     loader_workers.prepare(launch.launch_name())

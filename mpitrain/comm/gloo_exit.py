@@ -13,7 +13,7 @@ from typing import Any
 
 from mpitrain.runtime import cause, launch, mpi_lifecycle, records
 
-SECONDS = 3.0  # for collectives that are still in flight, and other exit handlers
+SECONDS = 3.0  # for collectives that are still in flight
 KEY, TAG = "mpitrain ended", 30002
 # With their stores. A DDP model keeps even a destroyed group open.
 groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -29,7 +29,6 @@ def note_groups() -> None:
 
 def disconnect_later() -> None:
     """Disconnect after SECONDS, unless all ranks have ended by then. Call it at exit."""
-    note_groups()
     if groups:
         timer = ExitStack()
         mpi_lifecycle.thread_stoppers.append(timer.close)

@@ -156,12 +156,14 @@ def _register_exit():
     """Let `_at_exit` run once, before the exit handlers that are registered so far."""
     atexit.unregister(_at_exit)
     atexit.register(_at_exit)
+    atexit.register(exit_hooks.LastHandler())
     os.register_at_fork(after_in_child=_after_fork)
 
 
 def _after_fork():
     """Leave a forked child the rank and size to read, but no way to act as the rank."""
     atexit.unregister(_at_exit)
+    exit_hooks.last_hooks.clear()
     traces.forget()
     if _world is not None:
         _world._engine.disown()
@@ -391,7 +393,7 @@ def _ranks_per_core(comm, nodes):
     return len(masks) / max(1, len(set().union(*masks)))
 
 
-def _at_exit():
+def _at_exit(is_last=False):
     """End MPI if all is well. After a failure MPI_Finalize, and `shutdown`, would wait for others.
 
     Then the process leaves as it is, and mpiexec ends the other ranks.
@@ -404,8 +406,15 @@ def _at_exit():
             for lane in _world._engine.lanes:
                 lane.give_up()
     if well:
-        gloo_exit.disconnect_later()
+        gloo_exit.note_groups()
         try:
+            if gloo_exit.groups and not is_last:  # the remaining exit handlers may use them
+                if _world is not None:
+                    exit_hooks.run_shutdown_hooks()
+                atexit.unregister(traces.stop)  # `shutdown` still adds to the trace
+                exit_hooks.last_hooks.extend([lambda: _at_exit(is_last=True), traces.stop])
+                return
+            gloo_exit.disconnect_later()
             shutdown()
         except Error as error:
             exit_hooks.fail(error, launch.identity().rank)

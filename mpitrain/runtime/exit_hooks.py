@@ -17,7 +17,25 @@ MAIN_GUARD_HINT = (
 _failure_handler: Callable[[Exception], NoReturn] | None = None
 _unfinalized_handler: Callable[[BaseException | None], None] | None = None
 _shutdown_hooks: list[weakref.WeakMethod[Callable[[], None]]] = []
+exit_fails = threading.Event()  # set by `fail_at_exit`
 _thread = threading.local()  # a threaded rank keeps its own hooks here
+last_hooks: list[Callable[[], None]] = []
+
+
+def run_last_hooks() -> None:
+    """Run what an exit handler has postponed until after the program's own handlers."""
+    while last_hooks:
+        last_hooks.pop(0)()
+
+
+class LastHandler:
+    """Runs the last hooks without `start`: atexit frees its handlers once all of them have run."""
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        run_last_hooks()
 
 
 def on_shutdown(method: weakref.WeakMethod[Callable[[], None]]) -> None:
@@ -68,6 +86,7 @@ def fail_at_exit() -> None:
 
     Python ignores an exception there, so the C library calls `_exit(1)` once Python has ended.
     """
+    exit_fails.set()
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc._exit, ctypes.c_void_p(1), None)
 

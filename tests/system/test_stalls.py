@@ -134,3 +134,11 @@ def test_the_launcher_names_a_rank_with_a_batch_fewer_under_ddp(run_launch, word
 def test_a_rank_may_work_on_after_the_others_have_left_gloo():
     code, output = mpiexec(2, "gloo", "late", start=[PROGRAM.with_name("ddp_uneven.py")])
     assert code == 0 and not re.search("Error|had ended", output), output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", [[], ["-m", "mpitrain.start"]])
+def test_an_early_exit_handler_may_use_gloo(tmp_path, start):
+    code, output = mpiexec(2, tmp_path, start=[*start, PROGRAM.with_name("gloo_handler.py")])
+    assert code == 0 and output.count("met") == 2 and "Error" not in output, output
+    assert "clock at the end" in (tmp_path / "rank-1.json").read_text()
