@@ -57,7 +57,9 @@ class ProcessGroupComm:
         self.size = dist.get_world_size(group)
         self.timeout = config.environment().timeout
         # Containers on different nodes may have the same host name.
-        hosts = self.all_gather_object((socket.gethostname(), launch.torchrun_node()))
+        own = socket.gethostname(), launch.torchrun_node()
+        hosts, ids = zip(*self.all_gather_object((own, secrets.token_hex(8))), strict=True)
+        self.unique_id = ids[0]
         numbers = {host: number for number, host in enumerate(dict.fromkeys(hosts))}
         self.nodes = tuple(numbers[host] for host in hosts)
         self.node, self.node_count = self.nodes[self.rank], len(numbers)

@@ -491,6 +491,12 @@ def torchrun_size(variables=os.environ):
     return _count(variables.get("WORLD_SIZE")) or 1
 
 
+def torchrun_attempt(variables=os.environ):
+    """Return an id that the ranks of one attempt on this node share, or '' if there is none."""
+    logs, found, rest = variables.get("TORCHELASTIC_ERROR_FILE", "").rpartition("/attempt_")
+    return found and f"{os.path.basename(logs)}.{rest.partition('/')[0]}.{os.getppid()}"
+
+
 def torchrun_node(variables=os.environ):
     """Return torchrun's number of this node, as text, or None without torchrun."""
     return variables.get("GROUP_RANK")
@@ -537,6 +543,18 @@ def attempt(variables=os.environ):
     if number is None or not launched(variables):
         return None
     return attempts.Attempt(launched(variables), launch_name(variables), number)
+
+
+def restart_counts(variables=os.environ):
+    """Return the automatic restarts so far, by the id of each job that this process is part of."""
+    names = {
+        "SLURM_JOB_ID": "SLURM_RESTART_COUNT",
+        "TORCHELASTIC_RUN_ID": "TORCHELASTIC_RESTART_COUNT",
+    }
+    if attempt(variables):
+        names["MPITRAIN_JOB_ID"] = "MPITRAIN_RESTART_COUNT"
+    return {variables[job]: _count(variables.get(count)) or 0
+            for job, count in names.items() if job in variables}
 
 
 def pop_standby_modules(environ=os.environ):

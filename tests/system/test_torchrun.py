@@ -7,15 +7,16 @@ from pathlib import Path
 import pytest
 from launched import LIMIT
 
+from mpitrain.runtime.preemption import outcome
+from mpitrain.utils import native
+
 pytestmark = pytest.mark.long
 PROGRAMS = Path(__file__).parent / "programs"
-TORCHRUN = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2".split()
+TORCHRUN = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
 
 
-def torchrun(program, folder, environ):
-    words = [sys.executable, *TORCHRUN, program]
-    subprocess.run(words, cwd=folder, env=environ, timeout=LIMIT, check=True)
-
-
-def test_one_rank_or_each_saves_zero_alone(environ, tmp_path):
-    torchrun(PROGRAMS / "zero_alone.py", tmp_path, environ)
+def test_zero_is_saved_alone_and_the_run_is_done(environ, tmp_path):
+    words = [sys.executable, *TORCHRUN.split(), PROGRAMS / "zero_alone.py"]
+    environ |= {"MPITRAIN_RUN_DIR": str(tmp_path)}
+    subprocess.run(words, cwd=tmp_path, env=environ, timeout=LIMIT, check=True)
+    assert outcome.read(tmp_path) == (("done", "") if native.BUILT.exists() else None)

@@ -119,8 +119,7 @@ class Ending:
         self._handlers = []  # that `catch` has installed
         self._is_implicit = False
         if self._run_dir and not launch.launched():
-            is_single = launch.identity().size == launch.torchrun_size() == 1
-            exit_record.begin(self._run_dir, comm.rank, is_single or hasattr(comm, "mpi"))
+            exit_record.begin(self._run_dir, comm)
         comm.control.ending = self
         if signals:
             self.catch(SIGNALS)

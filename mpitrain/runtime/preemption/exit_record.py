@@ -1,32 +1,52 @@
 """Records the outcome at the exit of a program that has a run directory, but no launcher."""
 
 import atexit
+import glob
 import os
 import sys
 import uuid
 from ctypes import c_char_p, c_int
-from functools import partial
+from typing import Any
 
+from mpitrain.runtime import exit_hooks, launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, Outcome
 from mpitrain.utils.native import load_library
 
+MARK = ".exit-"  # begins the files by which ranks count their exits; see native/exit_status.c
 stops: dict[str, Outcome | None] = {}  # by run directory: the stop that the program was told of
 
 
-def begin(run_dir: str, rank: int, exits_last: bool) -> None:
-    """Forget the outcome of an earlier start. Further calls do nothing. Local.
+def begin(run_dir: str, comm: Any) -> None:
+    """Forget the outcome of an earlier start. Further calls do nothing. Local."""
+    if run_dir in stops:
+        return
+    stops[run_dir] = None
+    start, rank, size = _find_ranks(comm)
+    marks = os.path.join(run_dir, f"{MARK}{start}-") if start else ""
+    atexit.register(_record, run_dir, marks, rank, size, os.getpid())
+    if comm.rank == 0:
+        outcome.remove(run_dir, outcome.OUTCOME)
+        for name in glob.glob(f"{MARK}*", root_dir=run_dir):
+            if not name.startswith(f"{MARK}{start}-"):
+                outcome.remove(run_dir, name)
 
-    exits_last: No rank's program outlasts this process, as MPI_Finalize ensures.
+
+def _find_ranks(comm: Any) -> tuple[str, int, int]:
+    """Return an id of this start, this rank, and how many ranks must exit with 0 for `done`.
+
+    Without an id, this rank does not record its success.
     """
-    if run_dir not in stops:
-        stops[run_dir] = None
-        atexit.register(partial(_record, run_dir, rank, exits_last, os.getpid()))
-        if rank == 0:
-            outcome.remove(run_dir, outcome.OUTCOME)
+    size = max(launch.identity().size, launch.torchrun_size())
+    if hasattr(comm, "unique_id") and comm.size >= size:
+        return comm.unique_id, comm.rank, comm.size
+    if size > 1 and launch.by_torchrun():
+        return launch.torchrun_attempt(), int(launch.torch_variables().get("RANK", 0)), size
+    exits_last = size == 1 or hasattr(comm, "mpi")  # MPI_Finalize waits for all programs
+    return "last" if exits_last and comm.rank == 0 else "", comm.rank, 1
 
 
-def _record(run_dir: str, rank: int, exits_last: bool, pid: int) -> None:
+def _record(run_dir: str, marks: str, rank: int, size: int, pid: int) -> None:
     if pid != os.getpid():
         return
     if (error := getattr(sys, "last_value", None)) is not None:
@@ -35,10 +55,10 @@ def _record(run_dir: str, rank: int, exits_last: bool, pid: int) -> None:
     if (stop := stops[run_dir]) and outcome.read(run_dir) is None:
         outcome.record(run_dir, stop)
     # Only C code gets the exit code. Without it, success is unknown and is not recorded.
-    library, _ = load_library([("mt_write_at_exit", c_int, [c_char_p] * 4)])
+    library, _ = load_library([("mt_record_at_exit", c_int, [c_char_p] * 5 + [c_int] * 2)])
     if library is not None:
         path = os.path.join(run_dir, outcome.OUTCOME)
-        success = outcome.following(run_dir, Outcome(DONE)).text if exits_last and not rank else ""
+        success = Outcome(DONE).text if marks and not exit_hooks.exit_fails.is_set() else ""
         failure = outcome.following(run_dir, Outcome(FAILED, f"rank {rank} exited with an error"))
-        arguments = path, f"{path}.{uuid.uuid4().hex}", success, failure.text
-        library.mt_write_at_exit(*map(os.fsencode, arguments))
+        arguments = path, f"{path}.{uuid.uuid4().hex}", success, failure.text, marks
+        library.mt_record_at_exit(*map(os.fsencode, arguments), rank, size)

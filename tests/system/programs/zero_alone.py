@@ -59,4 +59,5 @@ assert check("all", [0, 1]).count("hangs unless all ranks") == 1
 assert not check("all-stale", [0, 1], to=0, stale=True)
 assert not check("second", [1], to=1, in_state=True)
 assert check("stale", [0], to=0, stale=True).count("older than the weights") == (rank == 0)
+assert not mt.should_stop()
 dist.destroy_process_group()
