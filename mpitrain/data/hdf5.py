@@ -56,8 +56,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             read from there. A file that cannot be copied is read in place, with a warning.
         decode: True unpacks numbers by each file's netCDF (CF) attributes, such as `scale_factor`
             and `_FillValue`, with NaN for missing values. False gives the stored values. So does
-            the default, but it warns if the file's own library would give others. Integers
-            that are not packed stay integers while none is missing.
+            the default, but it warns if the file's own library would give others.
+        keep_integers: With `decode=True`, whether unpacked integers with a fill value or valid
+            range stay integers while none is missing, or are floats. Default: True, with a warning.
+        pad: Whether a netCDF variable that ends before its unlimited dimension is extended with
+            its fill value. Default: True, with a warning.
         sample_per_file: Whether each file is one sample, made of the whole arrays. About 512
             files are checked at once, and the others when they are read.
         window: Offsets such as `(0, 6)`. A sample then holds the rows `t + offset` of each key,
@@ -81,6 +84,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     # The defaults are for older pickles.
     _wants_raw = _sample_per_file = False
+    _wants_pad = True
     _row_offsets: tuple[int, ...] = ()  # of a window, from its first row
     _decoded_dtypes: Mapping[str, numpy.dtype[Any]] = {}  # by key
 
@@ -93,6 +97,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         comm: Any = None,
         stage: Path | None = None,
         decode: bool | None = None,
+        keep_integers: bool | None = None,
+        pad: bool | None = None,
         sample_per_file: bool = False,
         window: Iterable[int] | None = None,
         across_files: bool = True,
@@ -105,8 +111,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             raise UsageError(f"keys={keys!r:.80}: give the name of an array, or a list of names")
         if transform is not None and not callable(transform):
             raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
-        if not isinstance(decode, bool | None):
-            raise UsageError(f"decode={decode!r:.80}: give True or False")
+        for option, value in ("decode", decode), ("keep_integers", keep_integers), ("pad", pad):
+            if not isinstance(value, bool | None):
+                raise UsageError(f"{option}={value!r:.80}: give True or False")
+        self._wants_pad = pad is not False
         self._wants_raw, self._sample_per_file = decode is False, bool(sample_per_file)
         self._row_offsets, span = ((), 1) if window is None else _parse_window(window)
         self.keys, self.transform = tuple(names), transform
@@ -114,11 +122,12 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         directory = None if stage is None else staging.check_directory(stage)
         comm = None if comm is None else ranks.find(comm)
         joined = across_files and len(set(self._row_offsets)) > 1
-        options = self._sample_per_file, directory is not None, bool(decode), joined
+        staged = directory is not None
+        options = self._sample_per_file, staged, bool(decode), joined, self._wants_pad
         self.paths, checked = _scan(_as_list(paths), list(names), comm, options)
         self._layouts = [layout for layout, _ in checked]  # None for a file that is not checked yet
         files = {path: each for path, each in zip(self.paths, self._layouts, strict=True) if each}
-        self._comparison = Comparison(self.keys, decode)
+        self._comparison = Comparison(self.keys, decode, keep_integers, pad)
         self._comparison.add(files)
         self._decoded_dtypes = dict(self._comparison.dtypes)
         rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
@@ -283,7 +292,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
-        options = self.keys, CACHE_NBYTES // len(self.paths), self._sample_per_file
+        options = self.keys, CACHE_NBYTES // len(self.paths), self._sample_per_file, self._wants_pad
         if (copy := self._copies[number]) and copy.is_complete():
             with contextlib.suppress(UsageError):  # another job may remove it at any time
                 if (file := open_file(str(copy.path), *options)).layout.self_contained:
@@ -383,13 +392,13 @@ def _pattern(name: str) -> str:
 
 
 def _scan(
-    names: list[str], keys: list[str], comm: Group | None, options: tuple[bool, bool, bool, bool]
+    names: list[str], keys: list[str], comm: Group | None, options: tuple[bool, ...]
 ) -> tuple[list[str], list[tuple[FileLayout | None, staging.Source | None]]]:
     """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
-    whole, staged, decode, joined = options
+    whole, staged, decode, joined, pad = options
 
     def inspect(path: str, probe_nbytes: int) -> FileLayout:
-        file = open_file(path, keys, 0, whole)
+        file = open_file(path, keys, 0, whole, pad)
         layout = probe(file, probe_nbytes) if decode else file.layout
         ends = (each for data in file.datasets for each in hdf5_times.read_ends(data, whole))
         return layout._replace(ends=next(ends, None)) if joined else layout

@@ -27,10 +27,16 @@ MAX_NOTES = 20  # in one warning
 
 
 class Comparison:
-    """What the files seen so far hold. `decode` is the dataset's argument."""
+    """What the files seen so far hold. The arguments are the dataset's."""
 
-    def __init__(self, keys: Sequence[str], decode: bool | None) -> None:
+    _keep_integers: bool | None = True  # the defaults are for older pickles
+    _pad: bool | None = True
+
+    def __init__(
+        self, keys: Sequence[str], decode: bool | None, keep_integers: bool | None, pad: bool | None
+    ) -> None:
         self._keys, self._decode = keys, decode
+        self._keep_integers, self._pad = keep_integers, pad
         self.dtypes: dict[str, numpy.dtype[Any]] = {}  # of the keys to decode
         self._first: dict[tuple[str, str], tuple[object, str]] = {}  # by key and property
         self._notes: dict[object, str] = {}  # by topic, so that each is told once
@@ -48,12 +54,33 @@ class Comparison:
                 self._notes.setdefault(index, f"{text}, or pass decode=False to accept this")
             if layout.length and not layout.cacheable:
                 self._notes.setdefault(TOO_LARGE, f"reading one sample of {path!r} {TOO_LARGE}")
+        for path, layout in files.items():  # once the dtypes are known
+            self._note_defaults(path, layout)
         if notes := list(self._notes.values())[told:]:
             warn("\n".join(notes[:MAX_NOTES]))
         gaps = [text for layout in files.values() for text in layout.gaps]
         if gaps and not self._told_of_gaps:
             self._told_of_gaps = True
             warn(gaps[0] + f" (the first of {len(gaps)} files with a warning)" * (len(gaps) > 1))
+
+    def _note_defaults(self, path: str, layout: FileLayout) -> None:
+        """Note where an argument that the program has left out decides the samples."""
+        for index, key in enumerate(self._keys if layout.length else ()):
+            stored, shape = layout.stored_shapes[index], layout.shapes[index]
+            if self._pad is None and stored != shape:
+                self._notes.setdefault(
+                    (key, "pad"),
+                    f"{key!r} in {path!r} is padded with its fill value from shape {stored} to "
+                    f"{shape}; pass pad=False for only what was written, or pad=True",
+                )
+            encoding, dtype = layout.encodings[index], self.dtypes.get(key)
+            is_kept = dtype is not None and dtype.kind != "f" and self._keep_integers is None
+            if is_kept and encoding and encoding.integer_dtype is not None:
+                self._notes.setdefault(
+                    (key, "integers"),
+                    f"{key!r} stays {dtype} while no value is missing, so arithmetic on it can "
+                    "overflow; pass keep_integers=False for floats, or keep_integers=True",
+                )
 
     def _differs(self, key: str, path: str, name: str, value: object, text: str) -> str:
         """Describe how the property `name` differs from its first value; '' if it does not."""
@@ -90,7 +117,7 @@ class Comparison:
             if found := self._differs(key, path, name, meaning, repr(text)):
                 self._notes.setdefault((key, name), f"{name} of {key!r} is {found}; {UNKNOWN}")
         if self._decode:
-            dtype = encoding.find_dtype([])
+            dtype = encoding.dtype if self._keep_integers is False else encoding.find_dtype([])
             self.dtypes[key] = numpy.promote_types(self.dtypes.get(key, dtype), dtype)
         else:
             text = encoding.describe()

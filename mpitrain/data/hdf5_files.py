@@ -58,6 +58,7 @@ class FileLayout(NamedTuple):
     shapes: tuple[tuple[int, ...], ...] = ()  # for each key, of the whole array
     meanings: tuple[dict[str, object], ...] = ()  # for each key: see `_find_meanings`
     ends: Ends | None = None  # of the coordinate; only read if windows join files
+    stored_shapes: tuple[tuple[int, ...], ...] = ()  # `shapes` without netCDF's padding
 
     def describe_values(self) -> list[object]:
         """Return what gives the values their meaning; from an older pickle, only its beginning."""
@@ -78,7 +79,9 @@ class OpenFile(NamedTuple):
         return self._replace(layout=self.layout._replace(shapes=shapes, types=types))
 
 
-def open_file(path: str, keys: Sequence[str], cache_nbytes: int, whole: bool) -> OpenFile:
+def open_file(
+    path: str, keys: Sequence[str], cache_nbytes: int, whole: bool, pad: bool = True
+) -> OpenFile:
     """Open the datasets `keys` of a file; raise UsageError unless they hold samples.
 
     Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it. With
@@ -86,7 +89,7 @@ def open_file(path: str, keys: Sequence[str], cache_nbytes: int, whole: bool) ->
     """
     file = _open(path)
     try:
-        layout, caches = _inspect(file, keys, cache_nbytes, whole)
+        layout, caches = _inspect(file, keys, cache_nbytes, whole, pad)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
         return OpenFile(datasets, layout, sum(nbytes for _, nbytes in caches))
     except BaseException as error:
@@ -186,7 +189,7 @@ def _open_failure(path: str, error: OSError) -> str:
 
 
 def _inspect(
-    file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool
+    file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool, pad: bool
 ) -> tuple[FileLayout, list[tuple[int, int]]]:
     """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
     gaps = list(storage.check_closed(file))
@@ -194,7 +197,8 @@ def _inspect(
     attributed = [(dataset, read_attributes(dataset)) for dataset in datasets]
     conventions = tuple(text for pair in attributed for text in check_convention(*pair))
     dimensions: dict[object, int] = {}
-    shapes = tuple((1,) * whole + netcdf.find_shape(dataset, dimensions) for dataset in datasets)
+    arrays = [netcdf.find_shape(data, dimensions) if pad else data.shape for data in datasets]
+    shapes = tuple((1,) * whole + shape for shape in arrays)
     lengths = {key: shape[0] for key, shape in zip(keys, shapes, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
@@ -215,6 +219,7 @@ def _inspect(
         conventions=conventions,
         columns=tuple(find_columns(*pair) for pair in attributed),
         shapes=shapes,
+        stored_shapes=tuple((1,) * whole + dataset.shape for dataset in datasets),
         meanings=tuple(dict(_find_meanings(dataset.id.get_type())) for dataset in datasets),
     )
     if any(dataset.is_virtual for dataset in datasets):

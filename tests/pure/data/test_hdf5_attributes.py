@@ -210,7 +210,7 @@ def test_a_dataset_pickled_without_shapes_keeps_the_stored_shape(tmp_path):
         axes = file.createDimension("t", 1), file.createDimension("n", None)
         file.createVariable("x", "f4", axes)[0, :1] = 7
         file.createVariable("longer", "f4", axes)[0, :2] = 0
-    dataset = mt.HDF5Dataset(tmp_path / "a", "x")
+    dataset = mt.HDF5Dataset(tmp_path / "a", "x", pad=True)
     dataset._layouts = [dataset._layouts[0]._replace(types=("float32 (1,)",), shapes=())]
     assert dataset[0].tolist() == [7]
 
@@ -247,8 +247,9 @@ def test_variables_are_as_long_as_their_unlimited_dimensions(tmp_path):
             # Element by element: netCDF misplaces the values of a slice with two short axes.
             values = [file[key][at].astype("f8") for at in numpy.ndindex(file[key].shape)]
             expected = numpy.ma.stack(values).filled(numpy.nan).reshape(file[key].shape)
-        numpy.testing.assert_array_equal(read(path, key, decode=True), expected)
-    found = [(text, len(ragged)) for text, ragged in mt.HDF5Dataset(path, ["text", "ragged"])]
+        numpy.testing.assert_array_equal(read(path, key, decode=True, pad=True), expected)
+    dataset = mt.HDF5Dataset(path, ["text", "ragged"], pad=True)
+    found = [(text, len(ragged)) for text, ragged in dataset]
     assert found == [("a", 0), ("", 0), ("", 0), ("", 0)]
 
 
@@ -314,7 +315,7 @@ def test_opaque_tags_must_agree(tmp_path):
 
 def test_integers_stay_integers_while_none_is_missing(tmp_path):
     path = write(tmp_path / "a", [2**62 + 1], "i8", _FillValue=-100, valid_min=0)
-    assert read(path, decode=True).tolist() == [2**62 + 1]
+    assert read(path, decode=True, keep_integers=True).tolist() == [2**62 + 1]
     paths = [path, write(tmp_path / "b", [3, -1], _FillValue=-1)]
     dataset = mt.HDF5Dataset(paths, "x", decode=True)
     assert {label.dtype for label in dataset} == {torch.float64} and dataset[2].isnan()
@@ -323,7 +324,7 @@ def test_integers_stay_integers_while_none_is_missing(tmp_path):
 def test_a_missing_integer_that_is_found_late_makes_its_whole_batch_float(tmp_path, monkeypatch):
     monkeypatch.setattr("mpitrain.data.hdf5.PROBE_NBYTES", 0)
     paths = [write(tmp_path / f"{n}", [label], _FillValue=-1) for n, label in enumerate([3, -1])]
-    dataset = mt.HDF5Dataset(paths, "x", decode=True)
+    dataset = mt.HDF5Dataset(paths, "x", decode=True, keep_integers=True)
     with pytest.warns(UserWarning, match="'x' is float32 in a batch with missing values"):
         present, missing = dataset.__getitems__([0, 1])
     assert present == 3 and present.dtype == torch.float32 and missing.isnan()
@@ -362,3 +363,25 @@ def test_synonyms_get_no_warning(tmp_path, name, values):
 def test_attributes_that_may_differ_in_meaning_get_a_warning(tmp_path, name, values):
     with pytest.warns(UserWarning, match=f"{name} .*if they differ in meaning"):
         read([write(tmp_path / f"{n}", [7], **{name: each}) for n, each in enumerate(values)])
+
+
+def test_integers_with_a_fill_value_warn_until_the_program_chooses(tmp_path):
+    paths = [write(tmp_path / name, [0, 64], "u1", _FillValue=255) for name in "ab"]
+    with pytest.warns(UserWarning, match="'x' stays uint8 .* keep_integers=False") as told:
+        assert read(paths, decode=True).dtype == "u1"
+    assert len(told) == 1
+    assert read(paths, decode=True, keep_integers=True).dtype == "u1"
+    assert read(paths, decode=True, keep_integers=False).dtype == "f4"
+    assert read(write(tmp_path / "plain", [1]), decode=True, keep_integers=False).dtype == "i2"
+
+
+def test_a_short_variable_warns_until_the_program_chooses(tmp_path):
+    with netCDF4.Dataset(path := tmp_path / "a", "w") as file:
+        file.createDimension("time")
+        file.createVariable("time", "f4", "time")[:3] = range(3)
+        file.createVariable("x", "f4", "time")[:2] = range(2)
+    with pytest.warns(UserWarning, match=r"from shape \(2,\) to \(3,\); pass pad=False") as told:
+        assert len(read([path, path], decode=True)) == 6
+    assert len(told) == 1 and len(read(path, decode=True, pad=True)) == 3
+    assert read([path, path], pad=False).tolist() == [0, 1, 0, 1]
+    assert read(path, pad=False, sample_per_file=True).tolist() == [[0, 1]]
