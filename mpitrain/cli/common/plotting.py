@@ -37,5 +37,9 @@ def finish(figure, path, caption=""):
     if caption:
         wide = int(figure.get_figwidth() * 17)  # letters of that size in a line
         figure.supxlabel("\n".join(textwrap.wrap(caption, wide)), fontsize="small", color="dimgray")
+    # Names may hold dollar signs. Ticks with matplotlib's own formulas get their text later.
+    for text in figure.findobj(pyplot("").Text):
+        if "$" in text.get_text():
+            text.set(parse_math=False, usetex=False)
     figure.savefig(path, dpi=150)
     pyplot("").close(figure)

@@ -95,3 +95,14 @@ def test_a_step_names_its_rows_and_nothing_travels_before_the_last_rank_has_come
 def test_a_file_that_cannot_be_drawn_is_refused_before_the_work(path, said):
     with pytest.raises(UsageError, match=said):
         plotting.pyplot("--plot", path)
+
+
+def test_dollar_signs_are_text_but_logarithmic_ticks_stay_formulas(texts):
+    name = "gpt_$RUN_$SEED"
+    figure, axes = plotting.pyplot("").subplots()
+    axes.semilogx([1, 1000], [0, 1], label=name)
+    axes.set_title(name)
+    axes.set_yticks([0, 1], ["plain", name])
+    axes.legend()
+    found = texts(lambda path: plotting.finish(figure, path, name))
+    assert found.count(name) == 4 and "mathdefault" not in found
