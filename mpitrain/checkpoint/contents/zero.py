@@ -62,7 +62,8 @@ def _check_steps(optimizer: Any, shards: list[Any]) -> None:
         if state
     ]
     if steps and not (any(shards) and 0 < min(steps) == max(steps)):
-        _warn_once(optimizer, "is saved as last consolidated, which may be older than the weights")
+        reason = "its step counts differ" if any(steps) else "it has no step count to check"
+        _warn_once(optimizer, f"as last consolidated may be older than the weights ({reason})")
 
 
 def _warn_once(optimizer: Any, problem: str) -> None:
