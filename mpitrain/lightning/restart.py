@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils import data
 
-from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment, options_of
+from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment
 from mpitrain.checkpoint.settings import attribute
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
@@ -19,7 +19,8 @@ from .loaders import PositionedLoader
 from .position import is_builtin
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
-SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")
+SETTINGS = ("precision", "gradient_clip_val")
+LENIENT_SETTINGS = ("gradient_clip_algorithm", "overfit_batches")
 ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSampler)  # of the dataset
 
 
@@ -42,11 +43,11 @@ def describe(trainer: Any) -> Experiment:
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
     values = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
     experiment.add(TRAINING, values | {name: getattr(trainer, name) for name in SETTINGS})
+    experiment.add(TRAINING, {x: getattr(trainer, x) for x in LENIENT_SETTINGS}, lenient=True)
     limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
-    experiment.add(TRAINING, {"limit_train_batches": limit}, scaled=True)
-    experiment.add_optimizers(
-        trainer.optimizers, [x.scheduler for x in trainer.lr_scheduler_configs]
-    )
+    experiment.add(TRAINING, {"limit_train_batches": limit}, scaled=True, lenient=True)
+    experiment.add_optimizers(trainer.optimizers)
+    experiment.add_schedulers([x.scheduler for x in trainer.lr_scheduler_configs])
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
         hparams = getattr(owner, "hparams", {})
         items = dict.items(hparams) if isinstance(hparams, dict) else [("", hparams)]
@@ -77,16 +78,12 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
         experiment.add(OTHER, {f"{name}'s sampler": order})
         size = attribute(batcher, "batch_size", None)
         sizes.append(size * batches if type(size) is int else f"{batches} batches")
-    experiment.add(TRAINING, {"the global batch size": sizes}, scaled=True)
+    experiment.add(TRAINING, {"the global batch size": sizes}, scaled=True, lenient=True)
     experiment.add(OTHER, {"the steps of an epoch": trainer.num_training_batches / accumulation})
 
 
 def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newest: Any) -> None:
     """Judge a resume on rank 0, which alone knows its data, and raise on all ranks. Collective."""
-    for initial in (True, False):  # a hook may have put the new options into effect
-        for name, value in options_of(trainer.optimizers, initial).items():
-            if value == experiment.record["values"].get(name):
-                experiment.kinds[name] = TRAINING
     refusal = None
     try:
         if trainer.is_global_zero:

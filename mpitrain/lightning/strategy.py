@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from mpitrain import config
 from mpitrain.checkpoint.contents import modules, rng
-from mpitrain.checkpoint.experiment import check_name, note_result
+from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
@@ -287,7 +287,7 @@ class MPITrainStrategy(DDPStrategy):
         if not self._trained:  # a Tuner's trial
             self._synchronize()
             return
-        note_result(trainer.default_root_dir)
+        note_result(trainer.default_root_dir, self.is_global_zero)
         loadable = weights.keys() == self._trained.keys()  # a hook may have merged adapters
         for name in list(self._trained):
             if name not in weights or digest(weights[name]) == digest(self._trained[name]):
@@ -353,6 +353,8 @@ class MPITrainStrategy(DDPStrategy):
         assert result is not None
         path = self._save(STOPPED)
         rank_zero_info(f"mpitrain: {result.why}; step {self._step} is saved in {path}")
+        if result.verdict == outcome.REQUEUE:
+            note_requeue(self.is_global_zero)
         monitor.close()
         slurm = self.cluster_environment
         if (
@@ -494,7 +496,7 @@ class MPITrainStrategy(DDPStrategy):
             reload_train_loader(trainer)
         if self._position.finished:
             self._check_experiment(finished=True)
-            note_result(trainer.default_root_dir)
+            note_result(trainer.default_root_dir, self.is_global_zero)
             self._restore_generators()
             self._restore_metrics()
             rank_zero_info(

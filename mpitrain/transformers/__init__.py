@@ -60,8 +60,8 @@ def train(
         UsageError: If the ranks would train independently, or a method is given for a sharded
             model that is not FSDP2 with replicas.
         Damaged: If the named checkpoint is incomplete.
-        Mismatch: If the checkpoint is of another experiment, and nothing would be trained or a
-            new value would be ignored.
+        Mismatch: If the checkpoint has another `experiment`, or is of a finished run with other
+            training settings.
         SystemExit: After a stop, with code 75 (run the job again) or 76.
 
     Example:
@@ -75,7 +75,7 @@ def train(
     callback = _add_callback(trainer, method)
     start = plan_start(trainer, method, experiment, resume_from_checkpoint)
     result = callback.run(start, ignore_keys_for_eval)
-    note_result(trainer.args.output_dir)
+    note_result(trainer.args.output_dir, trainer.is_world_process_zero())
     if callback.hook is not None:
         traffic = callback.hook.traffic
         result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)

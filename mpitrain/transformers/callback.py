@@ -22,6 +22,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_utils import SaveStrategy, TrainOutput
 
 from mpitrain.checkpoint.contents import rng
+from mpitrain.checkpoint.experiment import note_requeue
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
@@ -29,6 +30,7 @@ from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import steps
+from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
 from mpitrain.utils.digests import has_mean
@@ -199,6 +201,8 @@ class Callback(TrainerCallback):
         # Exit here: the end of train() may load the best model and delete this checkpoint.
         if self._exits_on_save and not control.should_training_stop:
             monitor, self._monitor = self._monitor, None
+            if monitor.outcome.verdict == REQUEUE:
+                note_requeue(self._trainer.is_world_process_zero())
             monitor.close()
             say(self._trainer, f"{monitor.outcome.why}; saved after step {state.global_step}")
             sys.exit(monitor.exit_code)

@@ -14,7 +14,14 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 from mpitrain.checkpoint import settings
-from mpitrain.checkpoint.experiment import NOT_OPTIONS, OTHER, RESTORED, TRAINING, Experiment
+from mpitrain.checkpoint.experiment import (
+    NOT_OPTIONS,
+    OTHER,
+    RESTORED,
+    TRAINING,
+    Experiment,
+    is_restart,
+)
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
@@ -26,7 +33,6 @@ OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon
 TRAINING_ARGUMENTS = [
     "optim",
     "optim_args",
-    "optim_target_modules",
     "lr_scheduler_type",
     "lr_scheduler_kwargs",
     "max_grad_norm",
@@ -91,8 +97,10 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
         final = checkpoints.read_final(output_dir, found)
         if final and _has_ended(final, record, automatic):
             if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
-                say(trainer, f'training again in {output_dir}, because of save_strategy="no"')
-                return Start(record)
+                if not is_restart(output_dir):
+                    say(trainer, f'training again in {output_dir}, because of save_strategy="no"')
+                    return Start(record)
+                newest = None  # the checkpoint of an earlier stop does not protect the result
             saved = final
     elif defect := checkpoints.find_defect(Path(request)):
         raise Damaged(f"cannot resume from {str(request)!r}: {defect}; name another one")
@@ -113,6 +121,7 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
             automatic=automatic,
             remedy="use another output_dir or resume_from_checkpoint=False",
             known=_known_differences(saved, record) if finished else (),
+            replaceable=not newest,
         )
     except Mismatch as error:
         if newest:
@@ -163,22 +172,25 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
     experiment.add(RESTORED, {"learning_rate": args.learning_rate}, scaled=True)
     values = {key: getattr(args, key, None) for key in TRAINING_ARGUMENTS}
     values["compressor"], values["synchronizer"] = method
-    values["split_batches"] = trainer.accelerator.split_batches
     sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
     counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
     values["the number of parameters"] = sum(p.numel() for p in counted)
     experiment.add(TRAINING, values)
+    experiment.add(TRAINING, {"split_batches": trainer.accelerator.split_batches}, lenient=True)
+    experiment.add(TRAINING, {"optim_target_modules": args.optim_target_modules}, lenient=True)
     batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     values = {"the global batch size": batch, "warmup_steps": args.warmup_steps}
     experiment.add(TRAINING, values, scaled=True)
     if trainer.optimizer is not None and not trainer.state.global_step:
         schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
-        experiment.add_optimizers([trainer.optimizer], schedulers)
+        experiment.add_optimizers([trainer.optimizer])
+        experiment.add_schedulers(schedulers, lenient=True)
     elif trainer.optimizer_cls_and_kwargs:
         cls, options = trainer.optimizer_cls_and_kwargs
         keys = options.keys() - NOT_OPTIONS - {"model", "optimizer_dict"}
-        experiment.add(TRAINING, {"optimizers": [cls]})
-        experiment.add(RESTORED, {f"optimizer.{key}": options[key] for key in keys}, scaled=True)
+        experiment.add(TRAINING, {"optimizers": [cls]}, lenient=True)
+        values = {f"optimizer.{key}": options[key] for key in keys}
+        experiment.add(RESTORED, values, scaled=True, lenient=True)
     experiment.add_data("train_dataset", len(data) if has_length(data) else None, [data])
     for key in ("config", "peft_config"):
         _add_configuration(experiment, key, getattr(model, key, None), OTHER)
@@ -188,7 +200,8 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
 def _add_configuration(experiment: Experiment, name: str, value: Any, kind: int) -> None:
     """Add a model's configuration. The arguments of its class define the training."""
     if not issubclass(type(value), PretrainedConfig):
-        return experiment.add(kind, {name: value})
+        strict = isinstance(value, float) and name.count(".") == 1  # such as a dropout rate
+        return experiment.add(kind, {name: value}, lenient=not strict)
     values = dict(vars(value))
     source = Path(values.pop("_name_or_path", None) or "").name  # may be in a job's scratch folder
     if name == "config" and not source.startswith("checkpoint-"):

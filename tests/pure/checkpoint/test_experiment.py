@@ -14,7 +14,15 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, SubsetRandomSampler, WeightedRandomSampler
 
 import mpitrain as mt
-from mpitrain.checkpoint.experiment import OTHER, RESTORED, TRAINING, Experiment, note_result
+from mpitrain.checkpoint.experiment import (
+    OTHER,
+    RESTORED,
+    TRAINING,
+    Experiment,
+    is_restart,
+    note_requeue,
+    note_result,
+)
 from mpitrain.errors import Mismatch, UsageError
 
 
@@ -43,10 +51,10 @@ def outcome(old, new, **options):
     [
         (OTHER, ["warned", "warned", "warned"]),
         (TRAINING, ["refused", "warned", "warned"]),
-        (RESTORED, ["refused", "refused", "warned"]),
+        (RESTORED, ["warned", "warned", "warned"]),
     ],
 )
-def test_only_a_change_without_effect_is_refused(kind, expected):
+def test_only_a_finished_run_with_other_training_is_refused(kind, expected):
     starts = {}, {"finished": False}, {"finished": False, "automatic": False}
     texts = [outcome(describe(1, kind), describe(2, kind), **start) for start in starts]
     assert [text.partition(":")[0] for text in texts] == expected
@@ -124,6 +132,41 @@ def test_flags_are_compared_and_their_text_is_not_stored(monkeypatch):
     text = outcome(saved, start("train.py --lr -2 --key public model.depth=3"))
     assert text.startswith("warned") and "--lr on the command line was '1' and is '-2'" in text
     assert all(name in text for name in ("--key", "--fast", "model.depth"))
+
+
+@pytest.mark.parametrize("name", [None, "a"])
+def test_another_rate_is_refused_only_in_a_sweep_over_a_finished_run(name, monkeypatch, tmp_path):
+    saved, found = describe(1, RESTORED, name), describe(2, RESTORED, name)
+    assert outcome(saved, found, directory=tmp_path).startswith("warned")
+    note_result(tmp_path)
+    assert outcome(saved, found, directory=tmp_path).startswith("refused")
+    monkeypatch.setattr(sys, "argv", ["train.py", "--lr", "2"])
+    assert outcome(saved, describe(2, RESTORED, name)).startswith("refused")
+    assert outcome(saved, describe(2, RESTORED, name), finished=False).startswith("warned")
+
+
+@pytest.mark.parametrize("job", ["SLURM_JOB_ID", "TORCHELASTIC_RUN_ID", "MPITRAIN_JOB_ID"])
+def test_only_a_restart_of_the_same_job_and_command_is_never_refused(job, monkeypatch, tmp_path):
+    def start(job_id, count, command="train.py"):
+        monkeypatch.setenv(job, job_id)
+        monkeypatch.setenv(f"{job.split('_')[0]}_RESTART_COUNT", str(count))
+        monkeypatch.setattr(sys, "argv", [command])
+        return outcome(describe(1), describe(2), directory=tmp_path).partition(":")[0]
+
+    monkeypatch.setenv("MPITRAIN_LAUNCH", "a")
+    monkeypatch.setenv("MPITRAIN_RUN_DIR", str(tmp_path))
+    start("7", 1)
+    note_result(tmp_path)
+    assert start("7", 1) == start("8", 2) == start("7", 2, "other.py") == "refused"
+    assert start("7", 2) == "warned"
+
+
+def test_a_requeue_does_not_claim_a_directory_of_several_runs(tmp_path):
+    (stage := tmp_path / "stage").mkdir()
+    for directory in stage, tmp_path, tmp_path:
+        note_result(directory)
+    note_requeue(writes=True)
+    assert is_restart(stage) and not is_restart(tmp_path)
 
 
 def test_each_further_start_in_a_process_has_a_warning_of_its_own(tmp_path):

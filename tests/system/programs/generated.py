@@ -252,6 +252,7 @@ def check_change(start, draw, folder):
     name = draw.change if adapter else "batch"
     value, phrase = CHANGES[name]
     changed = draw._replace(**{name: value})
+    warned = ["threshold", "flag", "frozen", *(["batch"] if draw.framework == "lightning" else [])]
     with (
         mock.patch.object(sys, "argv", ["train.py", "--flag", changed.flag]),
         mock.patch("logging.Logger.warning") as logged,
@@ -261,12 +262,12 @@ def check_change(start, draw, folder):
         try:
             result = start(changed, folder / "whole")
         except mt.errors.Mismatch as error:
-            right = adapter and name not in ("threshold", "flag") and phrase in str(error)
+            right = adapter and name not in warned and phrase in str(error)
             return check(f"a change of {name} is refused: {error}", right)
     if adapter and result.trained:
         return check_same("another setting is trained anew", result, start(changed, folder / "own"))
     texts = [*(str(each.message) for each in caught), *map(str, logged.call_args_list)]
-    check(f"a change of {name} only warns", not adapter or name in ("threshold", "flag"))
+    check(f"a change of {name} only warns", not adapter or name in warned)
     check(f"one warning in {texts}", dist.get_rank() or sum(phrase in x for x in texts) == 1)
 
 

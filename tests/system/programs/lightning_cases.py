@@ -591,21 +591,27 @@ def experiments():
         def on_train_start(self):
             self.trainer.optimizers[0].param_groups[0]["lr"] = 0.1
 
-    def run(kind=Module, fold=0, experiment=None, max_steps=1, **options):
+    def run(kind=Module, fold=0, experiment="a", max_steps=1, **options):
         loader = DataLoader(DATA, 2, sampler=SubsetRandomSampler(range(fold, 48, 2)))
-        return fit(
-            "sweep", kind(), {"experiment": experiment}, loader, max_steps=max_steps, **options
-        )
+        name = "sweep" if experiment else "unnamed sweep"
+        return fit(name, kind(), {"experiment": experiment}, loader, max_steps=max_steps, **options)
 
+    run(experiment=None)
+    lenient = [
+        ({"fold": 1}, "indices"),
+        ({"accumulate_grad_batches": 1}, "global batch"),
+        ({"limit_train_batches": 1}, "limit_train_batches"),
+    ]
+    for change, text in lenient:
+        with warns(text):
+            run(experiment=None, **change)
     run()
     with warns("another experiment: this process [^;]* its own directory. That run has ended"):
         run()
     for change, text in [
-        ({"fold": 1}, "indices"),
-        ({"accumulate_grad_batches": 1}, "global batch"),
-        ({"limit_train_batches": 1}, "limit_train_batches"),
+        *lenient,
         ({"experiment": "b", "max_steps": 2}, "experiment was"),
-        ({"kind": Slower, "max_steps": 2}, "optimizer.lr was 0.5 and is 0.1"),
+        ({"kind": Slower}, "optimizer.lr was 0.5 and is 0.1"),
     ]:
         with pytest.raises(mt.errors.Mismatch, match=text):
             run(**change)
@@ -613,6 +619,12 @@ def experiments():
     for options in {"kind": Slower, "ckpt_path": named}, {"kind": Overriding}:
         with warns("optimizer.lr was 0.5 and is 0.1"):
             assert run(max_steps=2, **options).global_step == 2
+    with warns("optimizer.lr was 0.1 and is 0.5"):
+        assert run(max_steps=3).optimizers[0].param_groups[0]["lr"] == 0.1
+    fit("stage 1", Module(), RESUME, max_steps=1)
+    assert fit("stage 2", Module(signal_at=0), RESUME).code is not None
+    with warns("dataset 0 was 48 and is 24"):
+        fit("stage 1", Slower(), RESUME, DataLoader(DATA[:24], 2), max_steps=1)
 
 
 def check_stops(start):

@@ -392,39 +392,46 @@ def another_experiment_never_gets_the_old_model():
     train(other("changed", save_strategy="steps"))
     (shorter := other("changed")).train_dataset.pop()
     (frozen := other("changed")).model.first.requires_grad_(False)
-    (slower := other("changed", 3)).optimizer.param_groups[0]["lr"] = 0.01
+    (slower := other("changed")).optimizer.param_groups[0]["lr"] = 0.01
     for trainer, method, text in [
         (shorter, {}, "the length of train_dataset was"),
-        (frozen, {}, "trainable parameters was '2 of 2"),
         (slower, {}, "optimizer.lr was 0.1 and is 0.01"),
         (other("changed", 3), {"experiment": 2}, "experiment was 'null' and is '2'"),
-        (other("changed", 3, learning_rate=1.0), {}, "learning_rate was 5e-05 and is 1.0"),
+        (other("changed", learning_rate=1.0), {}, "learning_rate was 5e-05 and is 1.0"),
         (other("changed"), TOP_K, "compressor was None"),
         (other("changed", 1), {}, "more than max_steps=1"),
     ]:
         with pytest.raises(mt.errors.Mismatch, match=text):
             train(trainer, **method)
+    assert count_steps(frozen, "trainable parameters was '2 of 2") == 0
+    assert count_steps(other("changed", 3, learning_rate=1.0), "was 5e-05 and is 1.0") == 1
     longer = other("changed", 4, max_grad_norm=2.0, save_strategy="steps", save_steps=3)
     assert count_steps(longer, "max_grad_norm was 0.8 and is 2.0") == 2
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
     train(other("sweep"))
     assert count_steps(other("sweep", seed=1, save_strategy="steps"), "replacing the run") == 2
     assert count_steps(other("sweep", seed=1), "each experiment needs its own directory") == 0
+    (frozen := other("sweep", seed=1, save_strategy="steps")).model.first.requires_grad_(False)
+    on_rank_0(lambda: [shutil.rmtree(x) for x in (FOLDER / "sweep").glob("checkpoint-*")])
+    train(other("sweep", seed=1))
+    assert count_steps(frozen, "replacing the run") == 2
 
 
 @case
 def the_configuration_and_a_given_optimizer_class_are_compared():
-    def start(eps=1e-8, **config):
-        trainer = make("configured", max_steps=1, save_strategy="steps")
+    def start(folder="configured", eps=1e-8, **config):
+        trainer = make(folder, max_steps=1, save_strategy="steps")
         trainer.optimizer, trainer.optimizer_cls_and_kwargs = None, (torch.optim.Adam, {"eps": eps})
         trainer.model.config = BertConfig(**config)
         return trainer
 
     train(start())
+    train(start("named"), experiment=1)
     assert count_steps(start(job=7, pad_token_id=1), "config.job was '(not set)' and is 7") == 0
     for name, value in {"hidden_act": "relu", "num_attention_heads": 4, "eps": 0.1}.items():
         with pytest.raises(mt.errors.Mismatch, match=f"{name} was .* and is {value!r}"):
-            train(start(**{name: value}))
+            train(start("named", **{name: value}), experiment=1)
+        assert count_steps(start(**{name: value}), f"{name} was") == 0
 
 
 @case
@@ -432,6 +439,17 @@ def without_saves_a_stopped_run_resumes_and_a_finished_one_trains_again():
     for _ in range(2):
         step = stop("unsaved", 2, {})
         assert [count_steps(make("unsaved")) for _ in range(2)] == [STEPS - step, STEPS]
+
+
+@case
+def a_requeue_loads_a_finished_stage_that_saves_nothing():
+    weights = trained(make("stage 1", max_steps=2))
+    for step in 1, 5:
+        stop("stage 2", step, {})
+        first = make("stage 1", max_steps=2, learning_rate=step)
+        assert count_steps(first, "learning_rate was") == 0
+        assert torch.equal(flat(first.model), weights)
+    assert count_steps(make("stage 1", max_steps=2)) == 2
 
 
 @case
