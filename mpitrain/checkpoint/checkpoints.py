@@ -8,7 +8,7 @@ import time
 from mpitrain import trace
 from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import dtensors, names, per_rank, streams
+from mpitrain.checkpoint.contents import dtensors, hyperparameters, names, per_rank, streams
 from mpitrain.checkpoint.contents.save_check import find_refusals
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name, step_of
@@ -217,7 +217,7 @@ class Checkpoints:
         self._streams[name] = streams.stream(name, generator, self._streams)
 
     def load(self, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, verify=True, state=None):
+             extra=None, verify=True, state=None, keep_settings=None):
         """Load the newest valid checkpoint in place, and return its step, or 0 if there is none.
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
@@ -229,6 +229,9 @@ class Checkpoints:
             extra: A dict to update with the saved values.
             verify: If False, skip the extra read that checks the data; corruption goes unnoticed.
                 Snapshots are always checked.
+            keep_settings: True keeps the settings with which the program has created its optimizers
+                and schedulers, and continues the new schedule at the saved step. By default the
+                checkpoint's apply, and rank 0 warns of those that differ; False omits the warning.
 
         Raises:
             Damaged: If all checkpoints are damaged.
@@ -236,6 +239,8 @@ class Checkpoints:
                 nothing, unless an object's own load logic has refused the state.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading.
         """
+        if keep_settings is not None and type(keep_settings) is not bool:
+            raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")
         optimizer = names.as_one_optimizer(optimizer)
         scheduler, state = per_rank.with_schedulers(scheduler, state)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
@@ -252,8 +257,7 @@ class Checkpoints:
         self._step, self._has_written = index.step if index else 0, False
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
-        if index is not None:
-            load_parts(self._comm, index, parts, self._streams)
+        self._apply(index, parts, keep_settings)
         for refusal in find_refusals(parts):
             if self._comm.rank == 0:
                 LOG.warning("save() will refuse these objects: %s", refusal)
@@ -305,6 +309,14 @@ class Checkpoints:
         self._snapshots.begin_load()
         index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
         return index, self._snapshots.end_load(index, self.skipped)
+
+    def _apply(self, index, parts, keep_settings):
+        """Load the checkpoint, if there is one, and compare its settings with the program's."""
+        with self._comm.announce("a checkpoint"):
+            settings = hyperparameters.settings_of(parts)
+        records = None if index is None else load_parts(self._comm, index, parts, self._streams)
+        with self._comm.announce("a checkpoint"):
+            hyperparameters.resolve(settings, records, keep_settings, warns=self._comm.rank == 0)
 
     def _note_load(self, index, details, resumes, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""

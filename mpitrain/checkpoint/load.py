@@ -79,7 +79,7 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
 def load_parts(comm, index, parts, own=()):
     """Check the file against `parts`, raise Mismatch or load them. Collective.
 
-    own: the program's own streams, by name; see `streams`.
+    own: the program's own streams, by name; see `streams`. Returns the document `settings`.
     """
     if parts["optimizer"] is not None:
         names.settle(parts["optimizer"])
@@ -90,6 +90,7 @@ def load_parts(comm, index, parts, own=()):
     with Reader(index) as reader:
         on_all(comm, classified(lambda: check(reader, parts, own, comm)), Mismatch)
         on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
+        return reader.tree("settings") or {}
 
 
 def check(reader, parts, own=(), comm=None):

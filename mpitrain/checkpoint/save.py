@@ -21,6 +21,7 @@ from mpitrain.checkpoint.writing import collective, sharded, shared
 from mpitrain.checkpoint.writing.gather import Gather
 from mpitrain.checkpoint.writing.job import Job
 from mpitrain.errors import Disagreement, SaveFailed
+from mpitrain.utils.optimizer_list import SAVE_PER_RANK
 
 MODES = {"shared": shared, "sharded": sharded, "collective": collective}
 
@@ -149,6 +150,10 @@ def _difference(rank, reply, reply0, entries, entries0):
         if reply[what] != reply0[what]:
             return (f"the ranks save different things: {what} is {reply0[what]} on rank 0 and "
                     f"{reply[what]} on rank {rank}")
+    paths = {entry.path for entry in {*entries} ^ {*entries0}}
+    if paths and all(path.startswith("/optimizer/") for path in paths):
+        return (f"the ranks save different things: ranks 0 and {rank} do not both hold the same "
+                f"{min(paths)}; {SAVE_PER_RANK}")
     for mine, other in zip(entries, entries0, strict=False):
         if mine != other:
             return (f"the ranks save different things: {other.path} is {other.dtype} "

@@ -5,6 +5,10 @@ from collections.abc import Iterable, ValuesView
 from typing import Any
 
 LISTS = list, tuple, dict, ValuesView
+SAVE_PER_RANK = (
+    "if the optimizer divides its state among the ranks, pass it to mt.Checkpoints as "
+    "state={'optimizer': optimizer}, which saves that of each rank"
+)
 
 
 class OptimizerList:
@@ -50,3 +54,9 @@ def is_zero(optimizer: Any) -> bool:
     module = sys.modules.get("torch.distributed.optim")  # slow to import
     is_instance = module is not None and isinstance(optimizer, module.ZeroRedundancyOptimizer)
     return is_instance and hasattr(getattr(optimizer, "optim", None), "param_groups")
+
+
+def has_known_step(item: Any) -> bool:
+    """Return whether an optimizer or scheduler takes its `step` from torch or mpitrain."""
+    module = getattr(getattr(type(item), "step", None), "__module__", None) or ""
+    return module.startswith(("torch.", "mpitrain."))

@@ -44,6 +44,11 @@ def unwrapped_optimizer(optimizer):
     return optimizer
 
 
+def unwrapped_scheduler(item):
+    """Return the scheduler inside Accelerate's wrapper, and any other object as it is."""
+    return item.scheduler if type(item).__name__ == "AcceleratedScheduler" else item
+
+
 def as_one_optimizer(optimizer):
     """Return the argument `optimizer` of Checkpoints, which may be a list, as one optimizer."""
     members = [unwrapped_optimizer(member) for member in members_of(optimizer)]
@@ -216,8 +221,7 @@ def check_owners(saved, parts, warn):
 def _owner_class(item, by_layout):
     if isinstance(item, torch.optim.Optimizer):
         return _class_of(unwrapped_optimizer(item))
-    if type(item).__name__ == "AcceleratedScheduler":
-        item = item.scheduler
+    item = unwrapped_scheduler(item)
     if not isinstance(item, torch.optim.lr_scheduler.LRScheduler):
         return ""
     name = type(item).__name__

@@ -12,7 +12,14 @@ from typing import NamedTuple
 import numpy
 import torch
 
-from mpitrain.checkpoint.contents import communication, dtensors, names, per_rank, rng
+from mpitrain.checkpoint.contents import (
+    communication,
+    dtensors,
+    hyperparameters,
+    names,
+    per_rank,
+    rng,
+)
 from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import check_plain
@@ -83,6 +90,7 @@ def collect(rank, size, parts):
             sources.append(row)
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
+    documents["settings"] = encode(hyperparameters.record(parts), "/settings", own)
     if rank == 0:
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,

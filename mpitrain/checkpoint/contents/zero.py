@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from mpitrain.checkpoint.agree import works_alone
+from mpitrain.utils import run_clock
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import consolidated_shards, store_of, to_cpu
 from mpitrain.utils.user_code import warn
@@ -45,9 +46,9 @@ def zero_state_dict(optimizer: Any) -> dict[str, Any]:
 
 
 def _others_gather(store: Any) -> bool:
-    deadline = time.monotonic() + WAIT_SECONDS
+    deadline = run_clock.now() + WAIT_SECONDS
     with suppress(RuntimeError):
-        while time.monotonic() < deadline:
+        while run_clock.now() < deadline:
             if store.add(KEY, 0):
                 return True
             time.sleep(0.01)

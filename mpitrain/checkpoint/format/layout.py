@@ -8,7 +8,7 @@ h5ls and h5dump read it. Integers and floats are little-endian.
                             block_bytes
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
                             scaler, data, state, extra, communication, owners, typed, scalars,
-                            provenance
+                            settings, provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
                             what a wrapper put before it ("module.", "_orig_mod."); of a DTensor the
                             whole tensor, without mesh or placements
@@ -62,7 +62,7 @@ A function or class in a module's state dict is the text "mpitrain: not saved: N
 
 The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
 metadata of the model's state dict, "wrapper", the buffers of a wrapper around the model, and the
-Sampler's "global_batch".
+Sampler's "global_batch". For the document `settings`, which may be missing, see `hyperparameters`.
 
 The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of a
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they

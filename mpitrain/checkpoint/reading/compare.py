@@ -14,7 +14,7 @@ def differences(a, b):
         yield f"step: {a.step} and {b.step}"
     with Reader(a) as one, Reader(b) as two:
         for part in PARTS:
-            if part != "provenance":
+            if part not in ("provenance", "settings"):
                 yield from _documents(part, one.document(part), two.document(part))
         for path in {**a.datasets, **b.datasets}:
             if not path.startswith("/documents/"):

@@ -6,6 +6,7 @@ import os
 import sys
 import uuid
 from ctypes import c_char_p, c_int
+from functools import partial
 from typing import Any
 
 from mpitrain.runtime import exit_hooks, launch
@@ -24,7 +25,7 @@ def begin(run_dir: str, comm: Any) -> None:
     stops[run_dir] = None
     start, rank, size = _find_ranks(comm)
     marks = os.path.join(run_dir, f"{MARK}{start}-") if start else ""
-    atexit.register(_record, run_dir, marks, rank, size, os.getpid())
+    atexit.register(partial(_record, run_dir, marks, rank, size, os.getpid()))
     if comm.rank == 0:
         outcome.remove(run_dir, outcome.OUTCOME)
         for name in glob.glob(f"{MARK}*", root_dir=run_dir):

@@ -1,0 +1,158 @@
+"""A load names the settings that it overrides, or keeps them. The oracle is plain torch."""
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch.optim import lr_scheduler as schedulers
+
+import mpitrain as mt
+from mpitrain.comm.threaded import run
+
+
+class Countdown:
+    """A scheduler that is not torch's."""
+
+    def __init__(self, optimizer, length):
+        self.optimizer, self.values = optimizer, {"length": length, "done": 0}
+
+    def step(self):
+        self.values["done"] += 1
+        self.optimizer.param_groups[0]["lr"] = 1 - self.values["done"] / self.values["length"]
+
+    def state_dict(self):
+        return self.values
+
+    def load_state_dict(self, state):
+        self.values.update(state)
+
+
+def two_phases(opt, length):
+    return [schedulers.LinearLR(opt, total_iters=2), schedulers.CosineAnnealingLR(opt, length)]
+
+
+SCHEDULES = {
+    "constant": lambda opt, n: None,
+    "cosine": schedulers.CosineAnnealingLR,
+    "cycle": lambda opt, n: schedulers.OneCycleLR(opt, opt.defaults["lr"], total_steps=n + 1),
+    "function": lambda opt, n: schedulers.LambdaLR(opt, lambda step: 1 - step / n),
+    "milestones": lambda opt, n: schedulers.MultiStepLR(opt, [n // 2]),
+    "sequence": lambda opt, n: schedulers.SequentialLR(opt, two_phases(opt, n), [2]),
+    "chain": lambda opt, n: schedulers.ChainedScheduler(two_phases(opt, n)),
+    "plateau": lambda opt, n: schedulers.ReduceLROnPlateau(opt, factor=0.5, patience=1),
+    "own": Countdown,
+    "by hand": lambda opt, n: None,
+}
+
+
+class Program:
+    def __init__(self, kind, length=8, lr=0.1, **options):
+        self.kind, model = kind, torch.nn.Linear(1, 1)
+        self.optimizer = torch.optim.AdamW(model.parameters(), lr, **options)
+        self.scheduler = SCHEDULES[kind](self.optimizer, length)
+        self.parts = {"model": model, "optimizer": self.optimizer, "scheduler": self.scheduler}
+
+    def train(self, steps):
+        """Return the settings of each step."""
+        group, used = self.optimizer.param_groups[0], []
+        for _ in range(steps):
+            used += group["lr"], group["betas"][0], group["weight_decay"]
+            self.optimizer.step()
+            if self.scheduler is not None:
+                self.scheduler.step(*[1.0] * (self.kind == "plateau"))
+            if self.kind == "by hand":
+                group["lr"] *= 0.9
+        return used
+
+    def run(self, store, steps, **options):
+        first = store.load(**self.parts, **options)
+        used = self.train(steps)
+        store.save(first + steps, **self.parts)
+        return used
+
+
+@pytest.fixture
+def store(tmp_path):
+    with mt.Checkpoints(tmp_path) as checkpoints:
+        yield checkpoints
+
+
+@pytest.mark.parametrize("kind", SCHEDULES)
+def test_an_unchanged_program_resumes_exactly_and_in_silence(store, caplog, kind):
+    first = Program(kind)
+    used = first.train(3)
+    store.save(3, **first.parts)  # without a load, which records the settings
+    used += Program(kind).run(store, 2)
+    used += (last := Program(kind)).run(store, 1, keep_settings=True)
+    last.train(1)
+    used += last.run(store, 1)  # a rollback
+    assert used == Program(kind).train(7)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("kind", ["constant", "cosine", "plateau", "by hand"])
+def test_a_change_is_named_in_each_start_until_the_program_chooses(store, caplog, kind):
+    used = Program(kind).run(store, 4)
+    for keep in None, None, False:
+        used += Program(kind, 16, lr=0.01).run(store, 1, keep_settings=keep)
+    assert used == Program(kind).train(7)
+    first, second = caplog.messages
+    assert first == second and "lr is 0.01 in the program and 0.1 in the checkpoint" in first
+    assert ("T_max is 16 in the program and 8" in first) == (kind == "cosine")
+
+
+@pytest.mark.parametrize("kind", [kind for kind in SCHEDULES if kind not in ("own", "by hand")])
+@pytest.mark.parametrize("change", [{"length": 20}, {"lr": 0.01, "weight_decay": 0.5}])
+def test_kept_settings_continue_as_if_the_run_had_begun_with_them(store, caplog, kind, change):
+    Program(kind).run(store, 5)
+    used = Program(kind, **change).run(store, 1, keep_settings=True)
+    used += Program(kind, **change).run(store, 2)
+    (plain := Program(kind, **change)).train(5)
+    assert used == pytest.approx(plain.train(3), rel=1e-12)
+    assert not caplog.messages
+
+
+def test_another_scheduler_keeps_its_progress(store):
+    Program("own").run(store, 5)
+    store.load(**(longer := Program("own", 20)).parts, keep_settings=True)
+    assert longer.scheduler.values == {"length": 20, "done": 5}
+
+
+def test_a_checkpoint_without_a_record_says_what_it_cannot_keep(store, caplog, monkeypatch):
+    monkeypatch.setattr("mpitrain.checkpoint.contents.hyperparameters.record", lambda parts: {})
+    Program("plateau").run(store, 4)
+    used = Program("plateau", lr=0.01, weight_decay=0.5).run(store, 1, keep_settings=True)
+    assert used == [0.05, 0.9, 0.5]
+    assert "lr is 0.01 in the program and 0.05" in caplog.text and "assign it" in caplog.text
+
+
+def test_a_bad_argument_is_named(store):
+    with pytest.raises(mt.errors.UsageError, match="keep_settings='lr'"):
+        store.load(keep_settings="lr")
+
+
+def test_the_recipe_of_the_guide_extends_a_finished_run(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "guide.md").read_text()
+    code = re.search(r"### Extend a run.*?```python\n(.*?)```", page, re.DOTALL)[1]
+
+    def start(comm, epochs, rate):
+        monkeypatch.setattr("mpitrain.optim.optimizer.current", lambda: comm)
+        model, sampler, rates = torch.nn.Linear(1, 1), mt.Sampler(8, 2, comm=comm), []
+        loader = torch.utils.data.DataLoader(torch.ones(8, 1), batch_sampler=sampler)
+        with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
+            exec(code, names := {"mt": mt, "torch": torch, **locals()})
+            for _ in sampler.epochs(epochs):
+                for _, x in sampler.batches(loader):
+                    rates.append(names["optimizer"].param_groups[0]["lr"])
+                    model(x).sum().backward()
+                    names["optimizer"].step()
+                    names["scheduler"].step()
+            checkpoints.save(names["step"] + len(rates), **names["parts"])
+        assert names["optimizer"].state[model.weight]["step"] == 4 * epochs
+        return rates
+
+    run(1, lambda comm: start(comm, 2, 0.1))
+    expected = [0.01 * (1 + math.cos(math.pi * step / 16)) / 2 for step in range(8, 16)]
+    assert run(1, lambda comm: start(comm, 4, 0.01)) == [pytest.approx(expected)]
