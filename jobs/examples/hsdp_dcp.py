@@ -3,7 +3,8 @@
     mpitrain launch -n 4 jobs/examples/hsdp_dcp.py
 
 Needs task.py, whose data is enough for 32 ranks, and sharding.py. A program with its own
-checkpoints, such as torchtitan, adds `method.stateful()` to them. See docs/resume.md.
+checkpoints, such as torchtitan, calls `method.synchronize()` before each save, and adds
+`method.stateful()` to it. See docs/resume.md.
 """
 
 from pathlib import Path
@@ -40,7 +41,8 @@ parts = {"method": method.stateful(), "training": TrainingState()}
 saved_steps = [int(file.parent.name) for file in Path("runs/dcp").glob("*/.metadata")]
 step = max(saved_steps, default=0)
 if step:
-    dcp.load(parts, checkpoint_id=f"runs/dcp/{step}")
+    dcp.load({"training": parts["training"]}, checkpoint_id=f"runs/dcp/{step}")
+    method.stateful().load(f"runs/dcp/{step}", "method")  # also if the run began without it
 
 saving: Any = None  # the future of the last save
 stop = False
@@ -56,6 +58,7 @@ while step < 16 and not stop:
     if stop or step % 8 == 0:
         if saving:
             saving.result()
+        method.synchronize()  # a stop may come within a round
         saving = dcp.async_save(parts, checkpoint_id=f"runs/dcp/{step}")
 if saving:
     saving.result()

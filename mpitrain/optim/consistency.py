@@ -37,6 +37,17 @@ REMEDY = (
     "ranks; average a scheduler's input, such as a validation loss, with "
     "comm.all_reduce(torch.tensor(loss), op='mean')"
 )
+CAUSES = (
+    "Usual causes: a load, a skipped step or another learning rate on some ranks; random changes "
+    "to weights or gradients; an embedding with max_norm; under DDP, a step's last forward inside "
+    "no_sync()"
+)
+UNREDUCED = (
+    "Its gradients are not averaged: give its optimizer to a DistributedOptimizer too. Under DDP "
+    "or FSDP2, it is outside the module or was unfrozen after the model was wrapped: add and "
+    "unfreeze it first. If no optimizer trains it, set requires_grad=False"
+)
+_reduced: dict[int, set[int]] = {}  # the ids of the parameters of each open DriftCheck
 
 
 class Checksum(NamedTuple):
@@ -138,23 +149,54 @@ class DriftCheck:
 
     Call `take` for each message that can carry a checksum, and `sample` whenever the weights should
     be equal. It counts the messages, not the steps, since a faulty rank may skip a step.
+
+    Only the `reduced` ones must be equal. The rest are compared unless another method reduces them,
+    or they differ by design: before they are first trained.
     """
 
-    def __init__(self, params: Mapping[str, torch.Tensor], comm: Comm, noun: str) -> None:
+    def __init__(
+        self,
+        params: Mapping[str, torch.Tensor],
+        reduced: Sequence[torch.Tensor],
+        comm: Comm,
+        noun: str,
+    ) -> None:
         self.fired = self._due = False
         self.in_doubt = False  # from a warning of unreduced gradients until the next comparison
         self._noun = noun  # for a member of `comm`
-        self._params, self._comm = params, comm  # which keeps the ids valid
-        self._names = {  # torch cannot sum float8
-            id(p): name for name, p in params.items() if has_mean(shard_of(p)) and p.itemsize > 1
-        }
+        self._params = {name: p for name, p in params.items() if _can_sum(shard_of(p))}
+        self._comm, self._names = comm, {id(p): name for name, p in self._params.items()}
+        self._initial: dict[str, torch.Tensor] = {}  # sketches of those that we do not reduce
+        _reduced[id(self)] = self._reduced = set(map(id, reduced))
         self._sketches: dict[str, torch.Tensor] = {}
         self._messages = 0
         self._steps: Counter[int] = Counter()  # since the last message, by the optimizer's id
 
-    def sample(self, optimizer: torch.optim.Optimizer) -> None:
-        """Read the parameters of `optimizer` if that is due. Local."""
-        for name, param in self._trained_by(optimizer).items() if self._due else ():
+    def add_outside(self, optimizer: Any, model: torch.nn.Module) -> None:
+        """Also compare the parameters of `optimizer` that are not in `model`."""
+        inside = set(map(id, model.parameters()))
+        for number, group in enumerate(optimizer.param_groups):
+            for index, param in enumerate(group["params"]):
+                if id(param) not in inside and _can_sum(param):
+                    self._params[f"optimizer.param_groups[{number}].params[{index}]"] = param
+
+    def note_initial(self) -> None:
+        """Call it in the first backward, when the program has initialized its model. Local."""
+        for name, param in self._unclaimed().items():
+            if id(param) not in self._reduced:
+                self._initial[name] = sketch(shard_of(param).detach().reshape(-1)[:SAMPLE_ELEMENTS])
+
+    def close(self) -> None:
+        _reduced.pop(id(self), None)
+
+    def sample(self, optimizer: Any, others: bool = False, local: bool = False) -> None:
+        """Read the parameters of `optimizer`, and perhaps the `others`, if that is due. Local."""
+        if not self._due:
+            return
+        rest = self._unclaimed() if others else {}
+        # A moving average follows its own replica in `local` steps.
+        rest = {name: p for name, p in rest.items() if not local or p.grad is not None}
+        for name, param in (rest | self._trained_by(optimizer)).items():
             captures = param.is_cuda and torch.cuda.is_current_stream_capturing()
             if name in self._sketches or captures:
                 continue
@@ -199,7 +241,27 @@ class DriftCheck:
         params = (p for group in optimizer.param_groups for p in group["params"])
         return {self._names[id(p)]: p for p in params if p.requires_grad and id(p) in self._names}
 
+    def _unclaimed(self) -> dict[str, torch.Tensor]:
+        """Return the trainable parameters that no other method keeps equal, in its own rounds."""
+        if self.fired or self._comm.size == 1:
+            return {}
+        claimed = set(chain(*_reduced.copy().values())) - self._reduced
+        return {n: p for n, p in self._params.items() if p.requires_grad and id(p) not in claimed}
+
+    def _drop_per_rank(self) -> None:
+        """Stop comparing the unreduced parameters if any began different. Collective.
+
+        The bias of a layer of each rank's own may well begin as zeros on all of them.
+        """
+        own, self._initial = {name: x.cpu() for name, x in self._initial.items()}, {}
+        first = self._comm.broadcast_object(own)
+        close = (are_close(first[name], own[name], DRIFT_TOLERANCE) for name in own)
+        if not all(self._comm.all_gather_object(own.keys() == first.keys() and all(close))):
+            for name in own:
+                self._names.pop(id(self._params.pop(name)), None)
+
     def _report(self, sketches: dict[str, torch.Tensor]) -> None:
+        self._drop_per_rank()
         first = self._comm.broadcast_object(sketches)
         common = [name for name in self._params if name in first and name in sketches]
         apart = (n for n in common if not are_close(first[n], sketches[n], DRIFT_TOLERANCE))
@@ -209,13 +271,15 @@ class DriftCheck:
         self.fired = True
         rank = next(rank for rank, name in enumerate(names) if name)
         if self._comm.rank in (0, rank):
+            is_reduced = id(self._params[names[rank]]) in self._reduced
             warn(
                 f"the ranks have different models: a weight of {names[rank]!r} differs between "
-                f"{self._noun} 0 and {self._noun} {rank}. Usual causes: a load, a skipped step or "
-                "another learning rate on some ranks; random changes to weights or gradients; an "
-                "embedding with max_norm; under DDP, a step's last forward inside no_sync(), or a "
-                "parameter that was unfrozen after the model was wrapped"
+                f"{self._noun} 0 and {self._noun} {rank}. {CAUSES if is_reduced else UNREDUCED}"
             )
+
+
+def _can_sum(param: torch.Tensor) -> bool:
+    return has_mean(param) and param.itemsize > 1  # torch cannot sum float8
 
 
 def with_dataset(checksum: Checksum, comm: Comm) -> CombinedChecksum:

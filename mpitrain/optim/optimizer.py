@@ -26,12 +26,15 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful, unpack
+from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.synchronizers.optimizer_state import compare_state
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import to_cpu
 from mpitrain.utils.user_code import warn
@@ -119,6 +122,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps
         self._in_join, self._waited_before = False, 0.0
         self._coordinator: Coordinator | None = None
+        self._empty_state: tuple[Any, Any] = None, None  # see `_lost_moments`
         replica = ModelTensors(optimizer, model)
         replica.check(self._options, self.comm.size)
         warn_about_combination(self._options, optimizer, self.comm)
@@ -157,6 +161,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._end_round()
             else:
                 self._saves = self._saves[1], self._saves[1]
+            note_step()
             parts.same_batches.step()
             gradients.changed()
             parts.changes.note()
@@ -472,31 +477,59 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Sharded state is gathered and per-rank state is averaged. It ends a round of local steps,
         so take the model's state dict afterwards.
         """
+        state = self._unchecked_state_dict()
+        self._check_replicated(refuse=False)
+        return state
+
+    def _check_replicated(self, refuse: bool) -> None:
+        """Report an optimizer of which one rank's state is not the whole. Collective."""
+        if self._coordinator is None or self.sharded or self._in_join or has_known_step(self.inner):
+            return
+        shapes_differ, values_differ = compare_state(self.inner, self.comm)
+        text = f"{type(self.inner).__name__} has different state on each rank; {SAVE_PER_RANK}"
+        if shapes_differ and refuse:
+            raise UsageError(text)
+        if shapes_differ or values_differ:
+            self._parts.strategy.checks.warn_once(text)
+
+    def _unchecked_state_dict(self) -> dict[str, Any]:
+        """Return `full_state_dict` for `Checkpoints`, which saves its `state` for each rank."""
         if self._coordinator is None:
             return self.state_dict()
         self._coordinator.strategy.average()
+        self._coordinator.strategy.check_save()
         if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
             self._pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
 
     def stateful(self) -> Stateful:
-        """Return an object for `torch.distributed.checkpoint`, to save beside the model.
+        """Return an object for another library's checkpoints, to save beside the model.
 
-        Each save calls `full_state_dict`, so it resumes exactly and loads on any number of ranks.
+        Call `synchronize` before each save. It resumes exactly, and loads on any number of ranks.
         The state is stored as one value, which each rank copies to host memory.
         """
 
         def state_dict() -> dict[str, Any]:
+            self._parts.strategy.check_round_ended("stateful()")
             self.synchronize(gradients=False)
             self._pin_buckets()
-            return {"state": (to_cpu(self.full_state_dict()), self.communication_plan())}
+            state = self._unchecked_state_dict()
+            self._check_replicated(refuse=True)
+            return {"state": (to_cpu(state), self.communication_plan())}
 
         def load_state_dict(saved: dict[str, Any]) -> None:
             state, plan = saved["state"]
             self.load_state_dict(state)
             self.resume_plan(plan)
 
-        return Stateful(state_dict, load_state_dict)
+        def load_entry(directory: Any, key: str) -> None:
+            from mpitrain.optim.method.dcp_reader import read_entry  # DCP is slow to import
+
+            if "state" not in (saved := read_entry(directory, key, {})):
+                raise UsageError(f"{str(directory)!r} has no optimizer under key={key!r}")
+            (self.load_state_dict if "param_groups" in saved else load_state_dict)(saved)
+
+        return Stateful(state_dict, load_state_dict, load_entry)
 
     def _packed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Let DCP load into a new optimizer, whose "state" is empty; see `dcp_state`."""
@@ -517,6 +550,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._parts.pin_buckets()
 
     def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        if state_dict.get("state") == {} and state_dict.get("param_groups"):
+            self._empty_state = state_dict["state"], state_dict["param_groups"][0]["params"]
         if self._coordinator is None or not self._parts.strategy.stateful:
             return state_dict
         extra = {
@@ -533,11 +568,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parts, plain = self._refresh(), dict(state_dict)
         extra = plain.pop("mpitrain", None)
         method = extra and unpack(extra["method"], warns=self.comm.rank == 0)
-        inner = method.pop("inner", {}) if method else {}
-        if extra and "new" in extra and not plain.get("state"):
-            plain["state"] = inner or {}
-            if inner is None:
-                warn(f"the wrapped optimizer's state was saved, but is not loaded: {USE_STATEFUL}")
+        inner = method.pop("inner", None) if method else None
+        if extra and "new" in extra and not plain.get("state") and inner is not None:
+            plain["state"] = inner
+        elif self._lost_moments(plain):
+            parts.strategy.checks.warn_once(
+                "the wrapped optimizer's state, such as moments, was saved, but is not loaded, "
+                "because torch.distributed.checkpoint reads only the keys that a new optimizer "
+                "has: load it with optimizer.stateful().load(checkpoint_id, key)"
+            )
         parts.update.load_state_dict(plain)
         keys = (key for group in plain.get("param_groups", ()) for key in group["params"])
         if extra is not None:
@@ -545,6 +584,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
             parts.strategy.state.load_state_dict(method)
         elif parts.strategy.stateful and isinstance(next(keys, 0), str):  # torch's own are numbers
             warn(f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}")
+
+    def _lost_moments(self, loaded: dict[str, Any]) -> bool:
+        """Say whether DCP has filled our own state dict: it replaces lists, but no empty dict."""
+        state, params = self._empty_state
+        if state is None or state or loaded.get("state") is not state:
+            return False
+        groups = loaded["param_groups"]
+        stateless = type(self.inner) is torch.optim.SGD and not any(x["momentum"] for x in groups)
+        return groups[0]["params"] is not params and not stateless
 
     def register_state(self, *objects: Any) -> None:
         """Register the schedulers and the GradScaler, in the same order on all ranks.

@@ -21,7 +21,7 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers.grad_scaler import LossScale
 from mpitrain.synchronizers.inner_settings import InnerSettings
 from mpitrain.synchronizers.master_weights import on_master_weights
-from mpitrain.synchronizers.optimizer_state import UserOptions
+from mpitrain.synchronizers.optimizer_state import StateCoverage, UserOptions
 from mpitrain.synchronizers.rank_status import (
     END_ROUND,
     FINISH,
@@ -124,6 +124,7 @@ class LocalRounds(Rounds):
         self._has_snapshot = self._joining = self._warned = False
         self.extended_timeout = contextlib.ExitStack()
         self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
+        self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
@@ -147,6 +148,8 @@ class LocalRounds(Rounds):
         return self.settings.begin(closure) if self.settings else closure
 
     def restore_settings(self, after_update: bool = True) -> None:
+        if after_update:
+            self._coverage.after_update()
         if self.settings:
             self.settings.restore(after_update)
 
@@ -237,10 +240,19 @@ class LocalRounds(Rounds):
             background.stop(done=event == IDLE)
         progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
         timing = self._step_seconds, method.exchange_seconds
-        own = RankStatus(*progress, *timing, *self._loss_scale.status(), self.checksum)
+        checksums = self.checksum, *self._coverage.checksums()
+        own = RankStatus(*progress, *timing, *self._loss_scale.status(), *checksums)
         summary = self._status.summarize(own, background is not None)
         self._loss_scale.align(summary)
         self.checksums_differ = summary.checksums_differ
+        if summary.divided_optimizer:
+            self._coverage = StateCoverage(None)
+            if self._tools.comm.rank == 0:
+                warn(
+                    "the optimizer divides its state among the ranks, so with local steps each "
+                    "parameter learns from the data of one rank only: use an optimizer that "
+                    "updates all parameters on every rank, such as torch.optim.Muon"
+                )
         if background is not None and next_event(summary) == END_ROUND:
             background.start()
         return summary

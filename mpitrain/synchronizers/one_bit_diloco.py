@@ -1,5 +1,6 @@
 """DiLoCo with short rounds, one bit per weight, and the momentum moved to the outer optimizer."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -98,6 +99,11 @@ class OneBitUpdate(OuterSGD):
     def __init__(self, tools: Tools, overlap: bool) -> None:
         super().__init__(OUTER, tools)
         self.synchronizes, self.needs_own_delta = not overlap, overlap
+
+    def prepare(self, orders: Sequence[Sequence[int]]) -> None:
+        super().prepare(orders)
+        for order in orders:  # or a save within the first round would seem to have lost them
+            self._velocity.pieces(order)
 
     def launch(self, replica: Replica, transport: CompressedTransport) -> None:
         transport.residuals.multiply(RESIDUAL_DECAY)

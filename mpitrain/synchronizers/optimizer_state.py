@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
+from zlib import crc32
 
 import torch
 from torch.optim import Optimizer
@@ -11,8 +12,14 @@ from torch.optim import Optimizer
 from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
-from mpitrain.utils.optimizer_list import parameters_of, state_holders
+from mpitrain.utils.optimizer_list import (
+    OptimizerList,
+    has_known_step,
+    parameters_of,
+    state_holders,
+)
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import tree_map
 
@@ -62,6 +69,41 @@ def _to_device(param: torch.Tensor, value: object) -> object:
         return value
     is_shard = is_dtensor(param) and value.shape == shard_of(param).shape
     return sharded_like(param, value.to(param.device)) if is_shard else value.to(param.device)
+
+
+def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
+    """Return whether the ranks' states differ in their shapes, and in their values. Collective."""
+    params, state = parameters_of(optimizer), optimizer.state
+    tensors = [[x for x in state.get(p, {}).values() if _has_mean(x)] for p in params]
+    shapes = _checksum([sorted(x.numel() for x in each) for each in tensors])
+    values = _checksum([sorted(digest(x) for x in each if has_mean(x)) for each in tensors])
+    all_shapes, all_values = zip(*comm.all_gather_object((shapes, values)), strict=True)
+    return len(set(all_shapes)) > 1, len(set(all_values)) > 1
+
+
+def _checksum(value: object) -> int:
+    return crc32(repr(value).encode())
+
+
+class StateCoverage:
+    """Shows an optimizer that divides its work among the ranks, which torch's own do not.
+
+    Its ranks keep state for different parameters, although the same ones have had gradients.
+    """
+
+    def __init__(self, optimizer: Optimizer | None) -> None:
+        holders = state_holders(optimizer) if optimizer is not None else ()
+        self._optimizers = OptimizerList(each for each in holders if not has_known_step(each))
+        self._used: set[torch.Tensor] = set()
+
+    def after_update(self) -> None:
+        self._used.update(x for x in parameters_of(self._optimizers) if x.grad is not None)
+
+    def checksums(self) -> tuple[int, int]:
+        """Return those of the parameters that were used, and of the ones that have state."""
+        params, state = parameters_of(self._optimizers), self._optimizers.state
+        used = [bool(state.get(param)) or param in self._used for param in params]
+        return _checksum(used), _checksum([bool(state.get(param)) for param in params])
 
 
 class UserOptions:

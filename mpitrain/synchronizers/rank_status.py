@@ -29,6 +29,8 @@ class RankStatus(NamedTuple):
     growth_tracker: float = 0.0  # the scaler's steps without an overflow
     overflow: float = 0.0  # whether the last step overflowed
     checksum: float = 0.0  # of weights that should be equal
+    used: float = 0.0  # see `StateCoverage.checksums`
+    with_state: float = 0.0
 
 
 class Summary(NamedTuple):
@@ -47,6 +49,7 @@ class Summary(NamedTuple):
     growth_tracker: int = 0  # the smallest
     overflow: bool = False  # on any rank
     checksums_differ: bool = False
+    divided_optimizer: bool = False
 
 
 class StatusExchange:
@@ -60,19 +63,21 @@ class StatusExchange:
         sums = torch.tensor([own.updated, own.loss], dtype=torch.float64, device="cpu")
         work = self._channel.all_reduce(sums, op="sum", what="rank status")
         event, size = self.tagged(own.event), self._size
-        highest = event, self.tagged(own.steps), own.step_seconds, own.overflow, own.checksum
+        checksums = own.checksum, own.used, own.with_state
+        highest = event, self.tagged(own.steps), own.step_seconds, own.overflow, *checksums
         lowest = [inf if own.event == IDLE else event, own.steps, own.exchange_seconds]
         lowest += [own.scale, own.growth_tracker] if own.scale else [inf, inf]
-        lowest.append(own.checksum)
+        lowest += checksums
         maxima = self.all_reduce([*highest, *(-value for value in lowest)], "max", "rank status")
         work.wait()
-        last, steps, step_seconds, overflow, checksum = maxima[:5]
-        first, min_steps, exchange_seconds, scale, tracker, min_checksum = (-x for x in maxima[5:])
+        last, steps, step_seconds, overflow, *high = maxima[:7]
+        first, min_steps, exchange_seconds, scale, tracker, *low = (-x for x in maxima[7:])
         events, ranks = zip(self.untagged(min(first, last)), self.untagged(last), strict=True)
         scaler = (scale, int(tracker)) if scale < inf else (0.0, 0)
         progress = events, int(sums[0]), float(sums[1]) / size, int(min_steps)
         timing = step_seconds, exchange_seconds
-        flags = bool(overflow), checksum != min_checksum
+        weights, used, with_state = (a != b for a, b in zip(high, low, strict=True))
+        flags = bool(overflow), weights, with_state and not used
         summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, *flags)
         if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(

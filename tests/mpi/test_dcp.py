@@ -281,3 +281,112 @@ def test_a_checkpoint_of_f4c27bb_gives_its_momentum(comm, partial):
     with warned(comm, None):
         dcp.load({"method": method}, checkpoint_id=GOLDEN, planner=planner)
     assert method.state_dict()["kept"]["outer momentum"]["weight"].tolist() == [[-2, -2]]
+
+
+@ALL_ENTRY_POINTS
+def test_a_save_within_a_round_is_reported_unless_synchronized(comm, entry):
+    run = Run(entry, None, DILOCO).train(1)
+    with warned(comm, None):
+        run.method.synchronize()
+        run.method.stateful().state_dict()
+    with warned(comm, "first call synchronize()"):
+        run.train(1).method.stateful().state_dict()
+
+
+@pytest.mark.parametrize("entry", [FSDP])
+def test_a_sharded_save_within_an_accumulation_is_reported(comm, entry):
+    run = Run(entry, "int8").train(1)
+    run.model.set_requires_gradient_sync(False)
+    run.model(torch.ones(4, 9)).sum().backward()
+    with warned(comm, "between backward() and optimizer.step()"):
+        run.method.stateful().state_dict()
+
+
+@ALL_ENTRY_POINTS
+def test_a_run_gains_a_method_with_a_program_that_stays_the_same(comm, folder, entry):
+    def resume(name):
+        run = Run(entry, "top_k", DILOCO)
+        dcp.load({"model": run.parts()["model"]}, checkpoint_id=folder / name)
+        run.method.stateful().load(folder / name, "method")
+        return run.train(2)
+
+    dense = Run(entry).train(2)
+    dcp.save(
+        dense.parts() if entry == "optimizer" else {"model": dense}, checkpoint_id=folder / "a"
+    )
+    with warned(comm, "if the method is new to this run"):
+        gained = resume("a")
+    assert all(slots["step"] == 4 for slots in gained.optimizer.state.values())
+    with warned(comm, None):
+        dcp.save(gained.parts(), checkpoint_id=folder / "b")
+        assert resume("b").weights() == gained.train(2).weights()
+
+
+@ALL_ENTRY_POINTS
+def test_a_full_state_dict_loads_whole_from_either_library(comm, folder, entry):
+    first = Run(entry, LOW_RANK, DILOCO).train(2)
+    state = first.method.full_state_dict()
+    dcp.save({"app": {"method": state}, "model": first.parts()["model"]}, checkpoint_id=folder)
+    torch.save(state, file := io.BytesIO())
+    second, third = (Run(entry, LOW_RANK, DILOCO) for _ in range(2))
+    for run in second, third:
+        dcp.load({"model": run.parts()["model"]}, checkpoint_id=folder)
+    with warned(comm, None):
+        second.method.stateful().load(folder, "app.method")
+        third.method.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+    assert second.train(4).weights() == third.train(4).weights() == first.train(4).weights()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("entry", [FSDP])
+@pytest.mark.parametrize("loads", [False, True])
+def test_a_template_without_residuals_is_reported(comm, folder, entry, loads):
+    first, second = Run(entry, "top_k", shards=1).train(2), Run(entry, "top_k", shards=1)
+    dcp.save({"method": first.method.full_state_dict(), "run": first}, checkpoint_id=folder)
+    dcp.load(
+        parts := {"method": second.method.full_state_dict(), "run": second}, checkpoint_id=folder
+    )
+    with warned(comm, "residuals"):
+        if loads:
+            second.method.load_state_dict(parts["method"])
+        second.train(1)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
+def test_moments_that_torch_does_not_read_are_reported(comm, folder, kind):
+    first, second = Run("optimizer", kind=kind).train(2), Run("optimizer", kind=kind)
+    dcp.save(first.parts(direct=True), checkpoint_id=folder)
+    with warned(comm, None):
+        second.optimizer.load_state_dict(second.optimizer.state_dict())
+    with warned(comm, "stateful().load(" if first.optimizer.state else None):
+        dcp.load(second.parts(direct=True), checkpoint_id=folder)
+    second.optimizer.stateful().load(folder, "method")
+    torch.testing.assert_close(second.train(2).weights(), first.train(2).weights())
+
+
+def test_a_wrong_directory_or_key_is_named(folder):
+    stateful = Run("optimizer").method.stateful()
+    with pytest.raises(mt.errors.UsageError, match="has no .metadata"):
+        stateful.load(folder, "method")
+    with pytest.raises(mt.errors.UsageError, match="no optimizer under key='adam'"):
+        stateful.load(GOLDEN, "adam")
+
+
+@pytest.mark.mpi(min_size=2)
+@ALL_ENTRY_POINTS
+@pytest.mark.parametrize("release", ["f4c27bb", "ee8f207"])
+def test_every_tensor_of_a_released_checkpoint_loads(comm, entry, release):
+    """Two ranks saved after two steps: f4c27bb the method itself, and ee8f207 its `stateful()`.
+
+    "expected" holds the absolute sums of `full_state_dict()`, as that release returned them.
+    """
+    golden = GOLDEN.with_name(f"dcp-methods-{release}")
+    run = Run(entry, "top_k", DILOCO, shards=1 if comm.size < 4 else None)
+    with warned(comm, None):
+        run.method.stateful().load(golden, entry)
+    dcp.load(saved := {f"expected.{entry}": None}, checkpoint_id=golden)
+    state = run.method.full_state_dict()
+    kept = state.get("mpitrain", {"method": state})["method"]["kept"]
+    tensors = [kept["moves"], kept["outer momentum"], *state.get("state", {}).values()]
+    sums = [{key: float(whole(x).abs().sum()) for key, x in each.items()} for each in tensors]
+    torch.testing.assert_close(sums, list(saved[f"expected.{entry}"]), rtol=1e-5, atol=0)

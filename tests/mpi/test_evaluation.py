@@ -440,3 +440,106 @@ def test_weights_that_differ_by_design_cause_no_message(comm, gloo, kind, monkey
         run.optimizer.step()
     assert run.method.in_sync and not equal_on_all_ranks(run.model[0].weight)
     run.method.close()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("method, count", [(DILOCO, 1), (mt.LocalSGD(every=4), 0)])
+@pytest.mark.filterwarnings("ignore:saves, snapshots")
+def test_a_save_of_other_weights_than_were_evaluated_warns(start, method, count):
+    run = start(method)
+    with warnings_with("other weights", 0):
+        run.train(range(2))
+        with run.method.averaged_model():
+            run.method.full_state_dict()
+        run.train(range(2))
+        run.method.synchronize()
+        with run.method.averaged_model():
+            evaluated = run.weights()
+        run.method.full_state_dict()
+        assert run.weights().equal(evaluated)
+    with warnings_with("other weights", count):
+        for _ in range(2):
+            run.train(range(2))
+            with run.method.averaged_model():
+                evaluated = run.weights()
+            run.method.synchronize()
+            run.method.full_state_dict()
+            assert run.weights().allclose(evaluated) != bool(count)
+
+
+@pytest.mark.parametrize("method", ["bsp", DILOCO])
+def test_only_a_save_that_loses_gradients_warns(start, method):
+    run, generator = start(method), start(method)
+    with warnings_with("between backward", 0):
+        run.train(range(1))  # its gradients stay
+        run.method.full_state_dict()
+        run.backward(1)
+        generator.train(range(1))  # as in a GAN, that backward was for another optimizer
+        run.method.full_state_dict()
+        run.backward(1)
+        run.optimizer.zero_grad(set_to_none=False)
+        run.method.full_state_dict()
+        run.backward(1, factor=torch.inf)  # a GradScaler skips this step
+        run.method.full_state_dict()
+    run.train(range(1))
+    with warnings_with("between backward", 1):
+        with (run.optimizer if run.forward is run.model else run.forward).no_sync():
+            run.backward(2)
+        run.method.full_state_dict()
+        run.method.full_state_dict()
+
+
+def test_saves_do_not_hide_a_resting_optimizer(gloo, monkeypatch):
+    monkeypatch.setattr("mpitrain.optim.hooks.registered.UNMATCHED_STEPS", 5)
+    model = DDP(nn.Linear(2, 2), process_group=gloo)
+    optimizers = [torch.optim.SGD([param], 0.1) for param in model.parameters()]
+    method = mt.register_synchronizer(model, optimizers, DILOCO)
+    with closing(method), warnings_with("no round ends", 1):
+        for step in range(12):
+            model(torch.ones(2)).sum().backward()
+            optimizers[0].step()
+            if step % 3 == 0:
+                method.full_state_dict()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("method", [DILOCO, mt.DiLoCo(start=9), "one_bit_diloco"])
+def test_outer_momentum_that_was_not_loaded_warns(start, method):
+    first, forgetful, resumed = (start(method) for _ in range(3))
+    with warnings_with("outer momentum", 0):
+        first.train(range(2))
+        state = copy.deepcopy(first.method.full_state_dict())
+        moments = getattr(first.optimizer, "inner", first.optimizer).state_dict()
+        for run in forgetful, resumed:
+            run.optimizer.load_state_dict(copy.deepcopy(moments))
+        resumed.method.load_state_dict(state)
+        resumed.train(range(2))
+    with warnings_with("empty outer momentum", 1):
+        forgetful.train(range(2))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    "way, count",
+    [("plain", 1), ("outside", 1), ("own plain", 0), ("own outside", 0), ("local steps", 0)],
+)
+def test_a_head_that_nothing_averages_is_noticed(comm, gloo, way, count):
+    torch.manual_seed(0)
+    body, head = model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+    optimizers = [torch.optim.SGD(part.parameters(), 0.1) for part in (head, body)]
+    if "outside" in way:
+        body, optimizers = DDP(body, process_group=gloo), [torch.optim.SGD(model.parameters(), 0.1)]
+        mt.register_compression(body, "int8", optimizer=optimizers[0])
+    else:
+        optimizers[1] = mt.DistributedOptimizer(optimizers[1], model)
+    if way == "local steps":
+        optimizers[0] = mt.DistributedOptimizer(optimizers[0], model, synchronizer="local_sgd")
+    torch.manual_seed(comm.rank)
+    if "own" in way:
+        nn.init.normal_(head.weight)  # its bias begins equal
+    with warnings_with("Its gradients are not averaged", count):
+        for _ in range(6):
+            head(body(torch.randn(8, 4))).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from accelerate import Accelerator
@@ -20,12 +20,16 @@ from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.optimizer_list import members_of
 
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
+_hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects alive
 
 
 def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
     """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
     if not isinstance(state, FSDPState):
-        accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
+        accelerator.register_save_state_pre_hook(lambda *_: _end_round(state))
+        if accelerator not in _hooked:
+            _hooked.add(accelerator)
+            CustomObjects(accelerator)
         accelerator.register_for_checkpointing(state)
         return
     if not getattr(accelerator, "is_fsdp2", False):
@@ -36,7 +40,7 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
     name = "mpitrain_{}_shard_{}_of_{}.pt".format(number, *state._place)
 
     def save(models: list[torch.nn.Module], weights: object, folder: str) -> None:
-        state.full_state_dict()
+        _end_round(state)
         if state._strategy.rounds.local:
             _save_again(accelerator, models, state._optimizer, folder)
         if state.comm.rank == 0:
@@ -44,15 +48,49 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
         accelerator.wait_for_everyone()
 
     def load(models: object, folder: str) -> None:
+        if not any(Path(folder).glob(f"mpitrain_{number}_shard_*")):
+            return state._start_empty(f"{str(folder)!r} was saved without a method")
         if not Path(folder, name).exists():
             raise Mismatch(
-                f"{str(folder)!r} has no {name}: it was saved without a method or with another "
-                "dp_shard_size; load it before you register the method, which then starts from zero"
+                f"{str(folder)!r} has no {name}: it was saved with another dp_shard_size; load it "
+                "before you register the method, which then starts from zero"
             )
         state.load_state_dict(torch.load(Path(folder, name), map_location="cpu", weights_only=True))
 
     accelerator.register_save_state_pre_hook(save)
     accelerator.register_load_state_pre_hook(load)
+
+
+def _end_round(state: RegisteredMethod) -> None:
+    state._strategy.check_round_ended("save_state()", bool(state._stepped))
+    state.full_state_dict()
+
+
+class CustomObjects:
+    """Takes the methods out of Accelerate's custom objects, to load a checkpoint without them."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._objects: list[Any] = getattr(accelerator, "_custom_objects", [])  # no public access
+        self._removed: dict[int, RegisteredMethod] = {}
+        accelerator.register_save_state_pre_hook(self.restore)
+        accelerator.register_load_state_pre_hook(self._before_load)
+
+    def restore(self, *_: object) -> None:
+        for index in sorted(self._removed):
+            self._objects.insert(index, self._removed.pop(index))
+
+    def _before_load(self, models: object, folder: str) -> None:
+        self.restore()
+        methods = {i: x for i, x in enumerate(self._objects) if isinstance(x, RegisteredMethod)}
+        files = list(Path(folder).glob("custom_checkpoint_*.pkl"))
+        if len(files) != len(self._objects) - len(methods):
+            return
+        saved = (torch.load(x, "cpu", weights_only=False, mmap=True) for x in files)  # as it does
+        if any(isinstance(each, dict) and {"names", "kept"} <= each.keys() for each in saved):
+            return  # another object is new, and Accelerate refuses that
+        for index in reversed(methods):
+            self._removed[index] = self._objects.pop(index)
+            methods[index]._start_empty(f"{str(folder)!r} was saved without a method")
 
 
 def _save_again(accelerator: Accelerator, models: list[Any], optimizer: Any, folder: str) -> None:

@@ -25,7 +25,7 @@ from mpitrain.optim.method.strategy import Strategy
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
-from mpitrain.utils.optimizer_list import OptimizerList, state_holders
+from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX
 from mpitrain.utils.user_code import warn
 
@@ -77,6 +77,7 @@ class FSDPState(RegisteredMethod):
         comm = group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
         self._equalize_replicas(comm)
         self._create_strategy(model, comm, self._shards, dtensors=self._params)
+        self._strategy.checks.warns &= self._shard_comm.rank == 0
         reducer = ShardReducer(
             units=units,
             params=self._params,
@@ -158,6 +159,7 @@ class FSDPState(RegisteredMethod):
         """
         if self._is_averaged:  # a second mean may round differently
             self._open().model_average.rewind_generators()
+            self._strategy.check_save()
         else:
             super().full_state_dict()
             self._is_averaged = True
@@ -173,6 +175,16 @@ class FSDPState(RegisteredMethod):
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         self._is_averaged = False
         super().load_state_dict(state_dict)
+
+    def _read_entry(self, directory: Any, key: str) -> dict[str, Any]:
+        state = super()._read_entry(directory, key)
+        if "shard" not in state:
+            return state
+        # Of 0.2.0's `state_dict`, DCP has stored a mixture of the shards, unless there was one.
+        if state["shard"][1] == 1 and "shards" not in state:
+            return {name: value for name, value in state.items() if name != "shard"}
+        saved = state.get("shards", {})
+        return state | {"shards": {n: saved.get(n) for n in under_own_key(None, self._place)}}
 
     def empty_shards(self, outline: dict[str, Any]) -> dict[Tensor, Tensor]:
         """Return the DTensors into which `Checkpoints` reads the meta tensors of `outline`."""
@@ -236,8 +248,7 @@ def _check_local_step(optimizer: Any) -> None:
         )
         if is_muon and isinstance(optimizer, OptimizerList):  # a single one was always accepted
             raise UsageError(text)
-        is_known = type(each).step.__module__.startswith(("torch.optim.", "mpitrain."))
-        if (is_muon or not is_known) and dist.get_rank() == 0:
+        if (is_muon or not has_known_step(each)) and dist.get_rank() == 0:
             warn(text)
 
 

@@ -40,6 +40,8 @@ def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
             if tensor is None or not tensor.numel():  # empty views would look like tied weights
                 tensor = torch.zeros_like(shard_of(param), dtype=dtype)
             shard = tensor.view(shard_of(param).shape)
+            if shard.storage_offset():  # torch could neither save nor copy such a DTensor
+                shard = shard.clone()
             kept.setdefault(kind, {})[key] = sharded_like(param, shard)
     digests = {name: each["replaces"] for name, each in replica.items()}
     rest = {"kept": own, "rounds": state["rounds"], "digests": digests}
@@ -72,8 +74,10 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
     rank, size = place
     own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
     if len(per_shard) == size:
-        own = per_shard[rank]
-    elif rank == 0 and (weights or any(any(_entries(x["kept"], params)) for x in per_shard)):
+        own |= per_shard[rank]  # torch.distributed.checkpoint omits empty dicts
+    elif rank == 0 and (
+        weights or any(any(_entries(x.get("kept", {}), params)) for x in per_shard)
+    ):
         warn(
             f"the state was saved on {len(per_shard)} shards and loads on {size}: low-rank factors "
             "start anew, and a save inside averaged_model() continues from the evaluated weights"

@@ -16,7 +16,11 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 import torch
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
@@ -25,6 +29,7 @@ from mpitrain.errors import UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.method.dcp_state import Stateful, pack, unpack
+from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
@@ -33,6 +38,7 @@ from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
+from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.optimizer_list import OptimizerList, members_of, parameters_of
 from mpitrain.utils.user_code import warn
 
@@ -70,6 +76,7 @@ class RegisteredMethod:
         if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
             raise UsageError(f"scaler={scaler!r:.60}: pass a torch.amp.GradScaler, or leave it out")
         groups: Any = self._optimizer or SimpleNamespace(param_groups=[])
+        self._given_optimizer = groups
         check_combination(options, groups)
         compressors.assign_compressors(options["compressor"], self._params, self._names)
         if options["synchronizer"] is not None:
@@ -77,6 +84,7 @@ class RegisteredMethod:
         elif isinstance(groups, OptimizerList):
             self._optimizer = None  # `DiscardedGradients` follows each parameter's optimizer
         self._stepped: Counter[int] = Counter()  # by id, until all optimizers have stepped
+        self._unmatched: Counter[int] = Counter()  # the same, but a save does not reset it
         self._frozen: dict[int, bool] = {}  # by id, in the last step of its own optimizer
         self._overflowed = False  # the last backward, so that a GradScaler skips the step
         self._scaler = scaler
@@ -144,6 +152,9 @@ class RegisteredMethod:
             _without_optimizer().add(self)
             if strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
                 self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
+        _note_all_steps()
+        strategy.checks.sees_steps = self._optimizer is not None  # the program may update by hand
+        strategy.drift.add_outside(self._given_optimizer, model)
         strategy.watch_model(model, "state")
         for handle in handles:
             self._cleanup.callback(handle.remove)
@@ -219,7 +230,9 @@ class RegisteredMethod:
         if self._discarded is not None:
             self._discarded.before_step(optimizer)
         if self._release.alive:
-            self._strategy.drift.sample(optimizer)
+            self._strategy.checks.sees_steps = True
+            is_ours = optimizer in members_of(self._given_optimizer)
+            self._strategy.drift.sample(optimizer, others=is_ours)
             self._strategy.drift.expect_message(optimizer)
 
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -270,12 +283,15 @@ class RegisteredMethod:
         self._stepped[id(optimizer)] += 1
         if isinstance(self._optimizer, OptimizerList):
             self._frozen |= {id(x): not x.requires_grad for x in parameters_of(optimizer)}
-        resting = (x for x in members_of(self._optimizer) if id(x) not in self._stepped)
-        if (other := next(resting, None)) is None:
+        if len(self._stepped) == len(members_of(self._optimizer)):
             with self._untoggled():
                 self._step()
-        elif self._stepped[id(optimizer)] == UNMATCHED_STEPS and self.comm.rank == 0:
-            warn(
+        self._unmatched[id(optimizer)] += 1
+        resting = (x for x in members_of(self._optimizer) if id(x) not in self._unmatched)
+        if (other := next(resting, None)) is None:
+            self._unmatched.clear()
+        elif self._unmatched[id(optimizer)] == UNMATCHED_STEPS:
+            self._strategy.checks.warn_once(
                 f"{type(optimizer).__name__} has stepped {UNMATCHED_STEPS} times and "
                 f"{type(other).__name__} not once, so no round ends and the replicas drift: call "
                 "step() of every optimizer, if need be without gradients"
@@ -351,15 +367,40 @@ class RegisteredMethod:
             self._discarded.roll_back(for_save=True)
         with self._between_steps() as strategy:
             strategy.average()
+        strategy.check_save()
         return self._own_state()
 
     def stateful(self) -> Stateful:
-        """Return an object for `torch.distributed.checkpoint`, to save beside model and optimizer.
+        """Return an object for another library's checkpoints, to save beside model and optimizer.
 
-        Each save calls `full_state_dict`, so it resumes exactly and loads on other ranks or meshes.
+        Call `synchronize` before each save. It resumes exactly, and loads on other ranks or meshes.
         """
-        template = self._strategy.state.template
-        return Stateful(lambda: pack(self.full_state_dict(), template), self.load_state_dict)
+
+        def state_dict() -> dict[str, Any]:
+            self._strategy.check_round_ended("stateful()", bool(self._stepped))
+            return pack(self.full_state_dict(), self._strategy.state.template)
+
+        def load_entry(directory: Any, key: str) -> None:
+            if state := self._read_entry(directory, key):
+                self.load_state_dict(state)
+            else:
+                self._start_empty(f"{str(directory)!r} has no entry {key!r}")
+
+        return Stateful(state_dict, self.load_state_dict, load_entry)
+
+    def _read_entry(self, directory: Any, key: str) -> dict[str, Any]:
+        from mpitrain.optim.method.dcp_reader import read_entry  # DCP is slow to import
+
+        template = self._strategy.state.template.items()
+        return read_entry(directory, key, {("kept", *k): x for k, x in template if is_dtensor(x)})
+
+    def _start_empty(self, reason: str) -> None:
+        self.load_state_dict({"names": [], "owner": None, "rounds": {}, "kept": {}})
+        self._strategy.state.expected.clear()
+        self._strategy.checks.warn_once(
+            f"{reason}, so any residuals and outer momentum start empty. That is right if the "
+            "method is new to this run; later checkpoints will hold its state"
+        )
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks.
@@ -420,6 +461,11 @@ class RegisteredMethod:
                 "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
+
+
+@cache
+def _note_all_steps() -> None:
+    register_optimizer_step_post_hook(torch_compat.disable_dynamo(note_step))
 
 
 @cache

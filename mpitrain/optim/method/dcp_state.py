@@ -28,10 +28,23 @@ Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key)
 
 @dataclass(frozen=True)
 class Stateful:
-    """The result of `stateful()`: DCP's protocol, as two functions that all ranks must call."""
+    """The result of `stateful()`: DCP's protocol, and `load`. All ranks must call each."""
 
     state_dict: Callable[[], StateDict]
     load_state_dict: Callable[[StateDict], None]
+    _load_entry: Callable[[Any, str], None]
+
+    def load(self, checkpoint_id: Any, key: str) -> None:
+        """Load all that `dcp.save` has stored under `key`, whatever the method or the release.
+
+        Call it after `dcp.load` of the other entries. A method without an entry starts empty,
+        with a warning.
+
+        Args:
+            checkpoint_id: The checkpoint's directory.
+            key: The entry's name, with dots if it is nested.
+        """
+        self._load_entry(checkpoint_id, key)
 
 
 def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
@@ -42,8 +55,6 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
     record = {"keys": list(tensors), "tensors": to_cpu(others), "entries": entries | more}
     kept: StateDict = {kind: {} for kind in state["kept"]}
     for (kind, key), tensor in tensors.items():
-        if is_dtensor(tensor) and tensor.storage_offset():  # async_save could not copy it
-            tensor = tensor.clone()
         if (kind, key) not in others or key == STEPS_KEY:
             kept[kind][unwrapped_name(key)] = tensor
     for (kind, key), param in template.items():
@@ -101,7 +112,7 @@ def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
         return state | own if state["shard"][1] == place[1] else state
     if warns:
         warn(
-            f"the state was saved on {state['shard'][1]} shards and loads on {place[1]}, so "
+            f"the state was saved on {state['shard'][1]} shards and lacks those for {place[1]}, so "
             f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
         )
     return {**state, "kept": {}, "owner": None, "shard": place}

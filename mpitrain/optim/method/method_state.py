@@ -36,7 +36,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
-from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import unwrapped_name
@@ -59,6 +59,9 @@ class MethodState:
         self.averaged = True  # whether all ranks hold the same state
         self._loaded: State = {}  # for parts that the synchronizer creates later
         self.template: Template = {}
+        # The state that a resumed run should load before its first step.
+        self.expected = {outer_momentum.KIND}.intersection(self._traits.state_kinds)
+        self._is_new = True  # until a load or a step
 
     def register(self, kind: str, part: NamedState) -> None:
         part.load_state_dict(self._names, self._loaded.get(kind, {}))
@@ -75,6 +78,8 @@ class MethodState:
     ) -> None:
         self._optimizer, self._rounds, self._transport = optimizer, rounds, transport
         self._codecs, self._model_average = codecs, model_average
+        if not isinstance(rounds, LocalRounds):  # a single replica, or a shared run
+            self.expected.clear()
 
     def set_template(self, params: Sequence[Tensor], compressor: Any) -> None:
         """List the state with a value per weight, regardless of the step and the rank count."""
@@ -105,6 +110,20 @@ class MethodState:
         }
         self._loaded = {kind: tensors for kind, tensors in kept.items() if tensors}
 
+    def check_loaded(self, warn_once: Callable[[str], None]) -> None:
+        """Call it before each step. Local."""
+        self._is_new = False
+        if not self.expected:
+            return
+        missing, self.expected = " and ".join(sorted(self.expected)), set()
+        slots = (x for each in state_holders(self._optimizer) for x in each.state.values())
+        if any(map(_has_trained, slots)):
+            warn_once(
+                f"the method starts with empty {missing}, although the optimizer has state "
+                "from earlier steps. That is right if the method is new to this run; otherwise "
+                "pass it to mt.Checkpoints, or save and load the result of its stateful()"
+            )
+
     def residual_norm(self) -> float:
         return hypot(*(part.norm() for kind, part in self.parts if kind in RESIDUALS))
 
@@ -116,6 +135,8 @@ class MethodState:
             if kind in RESIDUALS:
                 part.average(mean)
         self._carryover.average(mean)
+        if self._is_new and any(codec.feedback for codec in self._codecs.values()):
+            self.expected.add("residuals")  # `full_state_dict` may be the template of a load
         self.averaged = True
 
     def collect(self) -> dict[str, Any]:
@@ -141,6 +162,12 @@ class MethodState:
         if isinstance(self._transport, CompressedTransport):
             self._transport.clear_rounding_errors()
         used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
+        rounds = saved.get("rounds", {})
+        too_early = rounds.get("steps") and not rounds.get("way", {}).get("rounds")
+        self._is_new = False
+        self.expected.discard("residuals")
+        if too_early or used.get(outer_momentum.KIND):
+            self.expected.clear()
         registered = "gradients", CODEC, outer_momentum.KIND  # from the start
         self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self.parts:
@@ -222,9 +249,11 @@ class MethodState:
                 used = any(self._uses(kind, "", index) for index in self._codecs)
                 counts, what = used and tensors.get(STEPS_KEY), "residuals"
             if counts and not tensors.keys() - {STEPS_KEY}:
+                self.expected.discard(kind)
                 warn(
                     f"the loaded state counts finished rounds but has no {what}, so zeros are "
-                    f"used. That is right only after a change of method; {USE_STATEFUL}"
+                    f"used. That is right only after a change of method; {USE_STATEFUL}, whose "
+                    "load(checkpoint_id, key) also reads this checkpoint"
                 )
 
     def _uses(self, kind: str, note: str, index: int) -> bool:
@@ -247,6 +276,16 @@ class MethodState:
         return codec is not None and (
             note in compressors.traits_of(codec).state_names if note else codec.feedback
         )
+
+
+def _has_trained(slots: Any) -> bool:
+    """Judge a parameter's optimizer state. DCP creates it by one step, and Adagrad without any."""
+    if not isinstance(slots, dict):
+        return False
+    if "step" in slots:
+        return bool((torch.as_tensor(slots["step"]) > 1).all())
+    moments = (slots.get(key) for key in ("momentum_buffer", "momentum", "exp_avg"))
+    return any(torch.is_tensor(x) and bool(shard_of(x).to_dense().any()) for x in moments)
 
 
 def renamed(state: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:

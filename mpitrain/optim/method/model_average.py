@@ -56,6 +56,8 @@ class ModelAverage:
         self._replica: Named = {}  # their own values
         self._digests: dict[str, int] = {}  # of the mean
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
+        self._evaluated: Named = {}  # sketches of the mean within a round, until the next step
+        self.left_evaluated = False  # the round has ended at other weights than these
         _instances.add(self)
 
     @property
@@ -70,9 +72,13 @@ class ModelAverage:
     def before_step(self) -> None:
         if self.active:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
+        self.forget_evaluation()
         if self._initial is None and self._rounds.local:
             others = self._params.keys() - self._trained.keys()
             self._initial = {name: digest(self._params[name]) for name in others}
+
+    def forget_evaluation(self) -> None:
+        self._evaluated, self.left_evaluated = {}, False
 
     @contextmanager
     def temporarily(self) -> Iterator[None]:
@@ -92,6 +98,7 @@ class ModelAverage:
                 with self._training_mode():
                     changed = (self._tensors.keys() - self._unchanged()) & self._trained.keys()
                     if any(self._comm.all_gather_object(bool(changed))):
+                        self.forget_evaluation()
                         self.synchronize()  # or the program's change would count as a local update
                     at_exit.close()
 
@@ -106,6 +113,11 @@ class ModelAverage:
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
                 self.average({})
+            evaluated, self._evaluated = self._evaluated, {}
+            self.left_evaluated |= not all(
+                are_close(old, sketch(self._params[name].detach().flatten()), _rounding(old))
+                for name, old in evaluated.items()
+            )
 
     def average(self, stand_ins: Named) -> int:
         """Average the weights that differ, and return their bytes. Collective.
@@ -138,6 +150,7 @@ class ModelAverage:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
+        self.forget_evaluation()
         if self._restore_generators is not None:  # keep what a load inside the block restores
             self._tensors, self._restore_generators = {}, lambda: None
         named = {**self._params, **self._named_buffers()}
@@ -163,6 +176,9 @@ class ModelAverage:
             self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
+        moving = () if self._rounds.level or self._comm.rank else trainable.keys() & self._params
+        self._evaluated = {name: sketch(trainable[name].detach().flatten()) for name in moving}
+        self.left_evaluated = False
         merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
         frozen = apart.keys() - trainable.keys()
         rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
@@ -229,6 +245,11 @@ class ModelAverage:
         if self._comm.rank == 0 and not self._warned:
             self._warned = True
             warn(text)
+
+
+def _rounding(tensor: Tensor) -> float:
+    """Return by how much, relative to their size, two ways to compute the mean may differ."""
+    return max(1e-5, 4 * torch.finfo(tensor.dtype).eps)
 
 
 def _set_modes(modes: list[tuple[Module, bool]]) -> None:

@@ -29,6 +29,7 @@ from mpitrain.optim.method.compression_tuner import CompressionBenchmark, Compre
 from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
+from mpitrain.optim.method.save_checks import NOT_EVALUATED, WITHIN_ROUND, SaveChecks
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
@@ -127,9 +128,12 @@ class Strategy:
     def _add_checks(self, others: Named) -> None:
         comm, params = self._comm, self._params
         trained = dict(zip(self._names, self._dtensors or params, strict=True))
-        self.drift = DriftCheck(
-            {**others, **trained}, comm, "replica" if self._dtensors else "rank"
-        )
+        reduced, noun = list(trained.values()), "replica" if self._dtensors else "rank"
+        self.drift = DriftCheck({**others, **trained}, reduced, comm, noun)
+        self._cleanup.callback(self.drift.close)
+        self.checks = SaveChecks(reduced, self.drift.note_initial)
+        self.checks.warns = comm.rank == 0
+        self._cleanup.callback(self.checks.close)
         needs_steps = self.keeps_state or self._options["synchronizer"] is not None
         self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
         self._cleanup.callback(self._idle.close)
@@ -328,7 +332,8 @@ class Strategy:
         self.model_average.before_step()
         self._idle.restart(stepping=True)
         if not (self.rounds.local or self.rounds.uneven):  # afterwards, updates may be in flight
-            self.drift.sample(self._optimizer)
+            self.drift.sample(self._optimizer, others=True)
+        self.state.check_loaded(self.checks.warn_once)
         if not self.sees_discards:
             return closure
         indices = self.codecs if first else self._discarded
@@ -362,7 +367,7 @@ class Strategy:
             self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
-            self.drift.sample(self._optimizer)
+            self.drift.sample(self._optimizer, others=True, local=True)
         if round_ended and self._tuner is not None:
             self._tuner.step(warns=self._comm.rank == 0)
         return round_ended
@@ -419,6 +424,18 @@ class Strategy:
         if self.rounds.local:
             average_optimizer_state(self._optimizer, self._comm)
 
+    def check_round_ended(self, caller: str, within_step: bool = False) -> None:
+        """Call it before another library's save, which may have read the weights already."""
+        if not self.level or within_step and self.rounds.local and not self.model_average.active:
+            self.checks.warn_once(WITHIN_ROUND.format(caller))
+
+    def check_save(self) -> None:
+        """Call it after the `average` of a save."""
+        self.checks.check_gradients()
+        if self.model_average.left_evaluated and not self.model_average.active:
+            self.checks.warn_once(NOT_EVALUATED)
+        self.model_average.forget_evaluation()
+
     def continue_from(self, old: "Strategy") -> None:
         """Take over the state and the counters of a drained Strategy with other parameters."""
         names = dict(zip(map(id, self._params), self._names, strict=True))
@@ -428,6 +445,7 @@ class Strategy:
         self.carryover.replace(old.carryover)
         self.state.averaged = old.state.averaged
         self.drift.fired = old.drift.fired
+        self.checks.given, self.state.expected = old.checks.given, old.state.expected
         vars(self._meter).update(vars(old._meter))
 
 

@@ -1,6 +1,7 @@
 """Checks that Accelerate's save_state and load_state resume a method, with DDP or FSDP2."""
 
 import torch
+from alarms import alarms
 from torch.distributed.tensor import DTensor
 
 import mpitrain as mt
@@ -37,6 +38,47 @@ def run(accelerator, synchronizer, folder, resume):
 
 def check_exact_resume(make_accelerator, folder):
     for name, synchronizer in ("top-k", None), ("diloco", mt.DiLoCo(every=3)):
-        whole = run(make_accelerator(), synchronizer, folder / name, resume=False)
+        with alarms() as texts:
+            whole = run(make_accelerator(), synchronizer, folder / name, resume=False)
+        expect(texts, "save_state() has ended a round" if synchronizer else None)
         resumed = run(make_accelerator(), synchronizer, folder / name, resume=True)
         torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+
+def expect(texts, phrase):
+    count = int(phrase is not None and torch.distributed.get_rank() == 0)
+    assert len(texts) == count and all(phrase in text for text in texts), texts
+
+
+def check_gained_method(make_accelerator, folder):
+    """One program continues a run without a method, and then its own checkpoint."""
+
+    def start(first, last, has_method=True):
+        accelerator = make_accelerator()
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(8, 8))
+        model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01))
+        if has_method:
+            state = mt.register_synchronizer(model, optimizer, mt.DiLoCo(every=2))
+            state.register_for_checkpointing(accelerator)
+        accelerator.register_for_checkpointing(own := torch.nn.PReLU(init=0))
+        if first:
+            accelerator.load_state(folder / str(first))
+        assert own.weight == first
+        for step in range(first + 1, last + 1):
+            x = torch.full((4, 8), float(step + accelerator.process_index))
+            accelerator.backward(model(x).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+            own.weight.data += 1
+            if step % 3 == 0:
+                if has_method:
+                    state.synchronize()
+                accelerator.save_state(folder / str(step))
+        accelerator.wait_for_everyone()
+        return [p.to_local() if isinstance(p, DTensor) else p for p in model.parameters()]
+
+    start(0, 3, has_method=False)
+    with alarms() as texts:
+        torch.testing.assert_close(start(3, 8), start(6, 8), rtol=0, atol=0)
+    expect(texts, "was saved without a method")

@@ -21,6 +21,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from alarms import alarms
 
 import mpitrain as mt
 
@@ -310,9 +311,9 @@ def run(folder, frameworks, seeds):
             draw, verdict = draw_program(framework, seed), "passed"
             try:
                 for test in (check_evaluation, check_resume, check_change, check_unequal_steps):
-                    with mock.patch("mpitrain.optim.consistency.warn") as alarm:
+                    with alarms() as texts:
                         test(start, draw, Path(folder, f"{framework}-{seed}"))
-                    check(f"no false alarm, but {alarm.call_args}", not alarm.called)
+                    check(f"no false alarm, but {texts}", not texts)
             except AssertionError as error:
                 failed.append(verdict := f"FAILED: {error}; {draw}")
             if dist.get_rank() == 0:

@@ -5,12 +5,14 @@ import copy
 import math
 
 import torch
-from generated import BATCH, Result, flat, make_data, make_network
+from alarms import alarms
+from generated import BATCH, Result, check, flat, make_data, make_network
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
+from mpitrain.optim.method.save_checks import NOT_EVALUATED
 
 
 class Model(torch.nn.Module):
@@ -59,7 +61,7 @@ class Program:
         self.parts.update(data=self.sampler, state=state)
         self.checkpoints, self.best = mt.Checkpoints(directory), mt.Checkpoints(directory / "best")
         self.step = self.checkpoints.load(**self.parts)
-        self.evaluated = []
+        self.evaluated, self.evaluated_at = [], None
 
     @property
     def ended(self):
@@ -101,7 +103,15 @@ class Program:
             if self.draw.seed % 2:  # the other programs save inside the block
                 block.close()
             if must_save or due(self.draw.save_every):
-                self.checkpoints.save(self.step, **self.parts)
+                self.save()
+
+    def save(self):
+        """The warning is right only if this step's evaluation has seen other weights."""
+        with alarms() as texts:
+            self.checkpoints.save(self.step, **self.parts)
+        evaluated = self.evaluated[-1] if self.evaluated_at == self.step else flat(self.model)
+        moved = not torch.allclose(evaluated, flat(self.model), rtol=0, atol=1e-7)
+        check(f"no false alarm, but {texts}", not texts or moved and texts == [NOT_EVALUATED])
 
     @torch.no_grad()
     def evaluate(self):
@@ -110,6 +120,7 @@ class Program:
         loss = self.comm.all_reduce(sum(losses), "mean").item()
         self.model.train()
         self.evaluated.append(flat(self.model))
+        self.evaluated_at = self.step
         self.progress["waited"] += 1
         if self.draw.scheduler == "plateau":
             self.scheduler.step(loss)
@@ -125,7 +136,7 @@ def start(draw, directory, stop_at=None, save_at=()):
     with program.checkpoints, program.best, contextlib.closing(program.method):
         if not program.ended and program.train(stop_at, save_at):
             return Result(program.step, program.step - first, stopped=True)
-        program.checkpoints.save(program.step, **program.parts)
+        program.save()
         best = Model(draw)
         best = flat(best) if program.best.load(model=best) else None
     weights, evaluated = flat(program.model), tuple(program.evaluated)

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from accelerate import Accelerator, DistributedType, ParallelismConfig
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import FullyShardedDataParallelPlugin
-from accelerate_resume import check_exact_resume, run
+from accelerate_resume import check_exact_resume, check_gained_method, run
 from safetensors.torch import load_file
 from trainer_cases import At, save_at
 from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainingArguments
@@ -171,9 +171,10 @@ def plain_accelerate_resumes_exactly():
     for kind in "FULL_STATE_DICT", "SHARDED_STATE_DICT":
         check_exact_resume(partial(make_accelerator, kind), FOLDER / kind)
     folder = FOLDER / "FULL_STATE_DICT" / "top-k"
-    on_rank_0(lambda: [path.unlink() for path in folder.glob("mpitrain_*")])
-    with pytest.raises(mt.errors.Mismatch, match="saved without a method"):
+    on_rank_0(lambda: [path.rename(f"{path}.other") for path in list(folder.glob("mpitrain_*"))])
+    with pytest.raises(mt.errors.Mismatch, match="another dp_shard_size"):
         run(make_accelerator(), None, folder, resume=True)
+    check_gained_method(make_accelerator, FOLDER / "gained")
 
 
 @case

@@ -16,6 +16,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from alarms import alarms
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.testing import assert_close
@@ -350,7 +351,9 @@ def tensorboard_logging(source):
 
 def check(name):
     """Check an example with the function of the same name."""
-    globals()[name](PROGRAMS[name])
+    with alarms() as texts:
+        globals()[name](PROGRAMS[name])
+    assert not texts, texts
 
 
 if __name__ == "__main__":

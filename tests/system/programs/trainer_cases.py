@@ -19,7 +19,7 @@ import generated
 import pytest
 import torch
 import torch.distributed as dist
-from accelerate_resume import check_exact_resume
+from accelerate_resume import check_exact_resume, check_gained_method
 from safetensors.torch import load_file
 from scheduler_signal import signal_every_process
 from transformers import (
@@ -717,6 +717,7 @@ def under_srun_torchrun_the_ranks_are_those_of_torch():
 def plain_accelerate_resumes_exactly():
     make("accelerate")  # resets Accelerate's global state
     check_exact_resume(lambda: accelerate.Accelerator(cpu=True), FOLDER / "accelerate")
+    check_gained_method(lambda: accelerate.Accelerator(cpu=True), FOLDER / "gained")
 
 
 @case
