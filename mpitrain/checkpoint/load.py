@@ -10,6 +10,7 @@ import contextlib
 from functools import cache
 
 from torch.nn import Module
+from torch.optim import Optimizer
 
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.contents import (
@@ -199,7 +200,8 @@ def _own_buffers(comm, reader, parts):
 
 
 def _resumes(parts):
-    return any(parts[part] is not None for part in ("optimizer", *STATEFUL))
+    in_state = any(isinstance(item, Optimizer) for item in (parts.get("state") or {}).values())
+    return in_state or any(parts[part] is not None for part in ("optimizer", *STATEFUL))
 
 
 @contextlib.contextmanager

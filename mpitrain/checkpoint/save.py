@@ -125,7 +125,7 @@ def agreed_state(comm, step, parts, start):
         digests, lengths = zip(*(rows[path] for *_, rows in replies), strict=True)
         if len(set(digests)) > 1:
             state.add_rows(path, row, lengths)
-            named += [] if path == per_rank.DATA else [row]
+            named += [] if path in per_rank.expected_to_differ(parts) else [row]
     reported = parts.get("differing", [])  # kept by Checkpoints, which warns once
     if not reported and (paths or named):
         reported += paths or differing.derived_weights(comm, named, parts)

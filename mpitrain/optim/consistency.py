@@ -7,6 +7,7 @@ and in their local steps, with the ranks' status. Only a mismatch causes message
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import chain
 from operator import is_
@@ -21,8 +22,9 @@ from mpitrain.data import checks
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
-from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import disable_dynamo
 from mpitrain.utils.user_code import warn
 
 DRIFT_INTERVAL = 31  # messages; a prime, so that steps of several backward passes are sampled too
@@ -45,7 +47,7 @@ CAUSES = (
 UNREDUCED = (
     "Its gradients are not averaged: give its optimizer to a DistributedOptimizer too. Under DDP "
     "or FSDP2, it is outside the module or was unfrozen after the model was wrapped: add and "
-    "unfreeze it first. If no optimizer trains it, set requires_grad=False"
+    "unfreeze it first. If each rank is to have its own, leave it out of this model and optimizer"
 )
 _reduced: dict[int, set[int]] = {}  # the ids of the parameters of each open DriftCheck
 
@@ -167,6 +169,8 @@ class DriftCheck:
         self._params = {name: p for name, p in params.items() if _can_sum(shard_of(p))}
         self._comm, self._names = comm, {id(p): name for name, p in self._params.items()}
         self._initial: dict[str, torch.Tensor] = {}  # sketches of those that we do not reduce
+        self._used = set(reduced)  # and the others that get gradients, unlike a moving average
+        self._hooks = ExitStack()
         _reduced[id(self)] = self._reduced = set(map(id, reduced))
         self._sketches: dict[str, torch.Tensor] = {}
         self._messages = 0
@@ -182,20 +186,22 @@ class DriftCheck:
 
     def note_initial(self) -> None:
         """Call it in the first backward, when the program has initialized its model. Local."""
+        hook = disable_dynamo(lambda param: self._used.add(param))
         for name, param in self._unclaimed().items():
-            if id(param) not in self._reduced:
-                self._initial[name] = sketch(shard_of(param).detach().reshape(-1)[:SAMPLE_ELEMENTS])
+            if id(param) not in self._reduced and param.is_leaf and not is_dtensor(param):
+                self._initial[name] = sketch(param.detach().reshape(-1)[:SAMPLE_ELEMENTS])
+                self._hooks.enter_context(param.register_post_accumulate_grad_hook(hook))
 
     def close(self) -> None:
         _reduced.pop(id(self), None)
+        self._hooks.close()
 
-    def sample(self, optimizer: Any, others: bool = False, local: bool = False) -> None:
+    def sample(self, optimizer: Any, others: bool = False) -> None:
         """Read the parameters of `optimizer`, and perhaps the `others`, if that is due. Local."""
         if not self._due:
             return
         rest = self._unclaimed() if others else {}
-        # A moving average follows its own replica in `local` steps.
-        rest = {name: p for name, p in rest.items() if not local or p.grad is not None}
+        rest = {name: p for name, p in rest.items() if p in self._used or p.grad is not None}
         for name, param in (rest | self._trained_by(optimizer)).items():
             captures = param.is_cuda and torch.cuda.is_current_stream_capturing()
             if name in self._sketches or captures:

@@ -21,7 +21,7 @@ from mpitrain.utils.optimizer_list import (
     state_holders,
 )
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.torch_compat import tree_map
+from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 
 def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
@@ -73,12 +73,16 @@ def _to_device(param: torch.Tensor, value: object) -> object:
 
 def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
     """Return whether the ranks' states differ in their shapes, and in their values. Collective."""
-    params, state = parameters_of(optimizer), optimizer.state
-    tensors = [[x for x in state.get(p, {}).values() if _has_mean(x)] for p in params]
+    tensors = [list(filter(_has_mean, values)) for values in _state_values(optimizer)]
     shapes = _checksum([sorted(x.numel() for x in each) for each in tensors])
     values = _checksum([sorted(digest(x) for x in each if has_mean(x)) for each in tensors])
     all_shapes, all_values = zip(*comm.all_gather_object((shapes, values)), strict=True)
     return len(set(all_shapes)) > 1, len(set(all_values)) > 1
+
+
+def _state_values(optimizer: Optimizer | OptimizerList) -> list[list[Any]]:
+    state = optimizer.state
+    return [tree_leaves(state.get(param, {})) for param in parameters_of(optimizer)]
 
 
 def _checksum(value: object) -> int:
@@ -101,9 +105,11 @@ class StateCoverage:
 
     def checksums(self) -> tuple[int, int]:
         """Return those of the parameters that were used, and of the ones that have state."""
-        params, state = parameters_of(self._optimizers), self._optimizers.state
-        used = [bool(state.get(param)) or param in self._used for param in params]
-        return _checksum(used), _checksum([bool(state.get(param)) for param in params])
+        with_state = list(map(bool, _state_values(self._optimizers)))
+        pairs = zip(with_state, parameters_of(self._optimizers), strict=True)
+        return _checksum([has or param in self._used for has, param in pairs]), _checksum(
+            with_state
+        )
 
 
 class UserOptions:

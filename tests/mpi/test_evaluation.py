@@ -521,7 +521,14 @@ def test_outer_momentum_that_was_not_loaded_warns(start, method):
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "way, count",
-    [("plain", 1), ("outside", 1), ("own plain", 0), ("own outside", 0), ("local steps", 0)],
+    [
+        ("plain", 1),
+        ("rounds", 1),
+        ("outside", 1),
+        ("own plain", 0),
+        ("own outside", 0),
+        ("local steps", 0),
+    ],
 )
 def test_a_head_that_nothing_averages_is_noticed(comm, gloo, way, count):
     torch.manual_seed(0)
@@ -531,14 +538,15 @@ def test_a_head_that_nothing_averages_is_noticed(comm, gloo, way, count):
         body, optimizers = DDP(body, process_group=gloo), [torch.optim.SGD(model.parameters(), 0.1)]
         mt.register_compression(body, "int8", optimizer=optimizers[0])
     else:
-        optimizers[1] = mt.DistributedOptimizer(optimizers[1], model)
+        method = mt.LocalSGD(every=2) if way == "rounds" else "bsp"
+        optimizers[1] = mt.DistributedOptimizer(optimizers[1], model, synchronizer=method)
     if way == "local steps":
         optimizers[0] = mt.DistributedOptimizer(optimizers[0], model, synchronizer="local_sgd")
     torch.manual_seed(comm.rank)
     if "own" in way:
         nn.init.normal_(head.weight)  # its bias begins equal
     with warnings_with("Its gradients are not averaged", count):
-        for _ in range(6):
+        for _ in range(10):
             head(body(torch.randn(8, 4))).square().mean().backward()
             for optimizer in optimizers:
                 optimizer.step()

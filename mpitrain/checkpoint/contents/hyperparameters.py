@@ -1,11 +1,10 @@
 """Finds the settings of optimizers and schedulers that a load overrides, and can keep them.
 
-Training moves some values, such as a rate under ReduceLROnPlateau. A checkpoint records those as
-they were at the start, in {"start": {name: value}, "complete": bool} for each object. The record
-is complete if the objects had been given to `load`. All other values are compared directly.
+Training moves some values, such as a rate under ReduceLROnPlateau. So a checkpoint records for each
+object "start", the first values of what has moved, and "saved", the current values of all that was
+followed. That begins at the first `load`. Without one, "start" has only the default rate.
 """
 
-import copy
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -13,7 +12,7 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.checkpoint.contents.names import unwrapped_optimizer, unwrapped_scheduler
@@ -25,6 +24,18 @@ from mpitrain.utils.optimizer_list import has_known_step, members_of
 # Entries in the state of torch's schedulers that are not settings.
 PROGRESS = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial"}
 PROGRESS |= {"best", "num_bad_epochs", "cooldown_counter", "_get_lr_called_within_step"}
+OVERRIDDEN = (
+    "load() overrides settings of the program: %s. Pass keep_settings=True to use the program's, "
+    "or keep_settings=False to accept the checkpoint's"
+)
+UNKNOWN = (
+    "load() uses these saved values, as the checkpoint does not record whether training moved "
+    "them: %s. If you have changed one, assign it after load()"
+)
+NOT_REPLAYED = (
+    "load() keeps these settings, but cannot compute the rate that their schedule has at this "
+    "step: %s. The saved rate continues, even if it is 0; in this start, assign it after load()"
+)
 Values = dict[str, Any]
 Place = tuple[dict[str, Any], str]  # a value's dict and key
 _last_load = WeakIdKeyDictionary()  # see `Settings.remember`
@@ -41,7 +52,9 @@ def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
     items = {f"optimizer[{n}]" if n else "optimizer": each for n, each in members}
     items["scheduler"] = parts["scheduler"]
     for name, item in (parts.get("state") or {}).items():
-        if isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):
+        if name.startswith("scheduler["):  # see `with_schedulers`
+            items[name] = item
+        elif isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):
             items[f"state[{name!r}]"] = item
     found = []
     for label, item in items.items():
@@ -54,45 +67,47 @@ def resolve(
     objects: list["Settings"], records: Values | None, keep: bool | None, warns: bool
 ) -> None:
     """Report or undo what a load has overridden. Without a checkpoint, `records` is None. Local."""
-    if records is None:
-        records = {each.label: each.record for each in objects if each.record["complete"]}
     schedulers = [each for each in objects if not each.is_optimizer]
-    for each in objects:
-        each.compare(records.get(each.label, {}), scheduled=bool(schedulers))
-    for each in objects if keep else ():
-        each.keep(scheduled=any(scheduler.groups is each.groups for scheduler in schedulers))
-    for groups in {id(each.groups): each.groups for each in schedulers if keep}.values():
-        _replay([each for each in objects if each.groups is groups])
+    notes: dict[str, list[str]] = {OVERRIDDEN: [], UNKNOWN: [], NOT_REPLAYED: []}
+    for each in objects if records is not None else ():
+        each.compare((records or {}).get(each.label, {}), scheduled=bool(schedulers))
+        notes[UNKNOWN] += each.describe(each.unknown | (each.likely_moved if keep else {}))
+        if keep:
+            each.keep(scheduled=any(x.groups is each.groups for x in schedulers))
+        elif each.is_first:
+            notes[OVERRIDDEN] += each.describe(each.changed)
+    for each in schedulers if keep and records is not None else ():
+        if not _set_rates(each, [x for x in objects if x.groups is each.groups and x is not each]):
+            notes[NOT_REPLAYED] += each.describe(each.changed)
     for each in objects:
         each.remember()
-    phrases = [text for each in objects for text in each.describe(unknown=bool(keep))]
-    if phrases and warns and keep is not False:
-        text = (
-            "keep_settings=True leaves these as saved, because the checkpoint does not record "
-            "whether training moved them: %s. To change one, assign it after load()"
-            if keep
-            else "load() overrides settings of the program: %s. Pass keep_settings=True to use "
-            "the program's, or keep_settings=False to accept the checkpoint's"
-        )
-        LOG.warning(text, "; ".join(phrases[:SHOWN]))
+    for text, phrases in notes.items():
+        if phrases and warns and keep is not False:
+            LOG.warning(text, "; ".join(phrases[:SHOWN]))
 
 
 class Settings:
-    """The settings of one optimizer or scheduler, as they are when this object is created."""
+    """The settings of one optimizer or scheduler. The program's are those at its first load."""
 
     def __init__(self, label: str, item: Any) -> None:
         self.label, self.item = label, item
-        self.is_optimizer = label != "scheduler" and hasattr(item, "param_groups")
-        self.state = self._read()
-        self.rates = [copy.copy(group.get("lr")) for group in self.groups]
-        self._places = dict(_places(self.state))
-        self._values = self._saved = _values(self.state)
+        self.is_optimizer = not label.startswith("scheduler") and hasattr(item, "param_groups")
+        self.state, self.rates = self._read(), _copy([group.get("lr") for group in self.groups])
         self.changed: Values = {}  # by name, the value with which the saved run began
-        self._unknown: list[str] = []
+        self.unknown: Values = {}  # the saved values that differ, if the record is incomplete
+        self.likely_moved: Values = {}  # likewise: counters, and rates that a scheduler has lowered
+        now, self.is_first = _values(self.state), item not in _last_load
+        self._places = dict(_places(self.state))
         self._start: Values = {}
-        self.record = {"start": self._moved(), "complete": item in _last_load}
-        if item in _last_load:  # a rollback: the program's values are still those of its start
-            self._values = self._values | self._moved()
+        if self.is_first:
+            rate = getattr(item, "defaults", {}).get("lr") if self.is_optimizer else None
+            self.record = {"start": {x: _plain(rate) for x in now if x.endswith(".lr")}}
+            return
+        self.state, self.rates, loaded, start = _last_load[item]
+        self._places.update(_places(self.state))
+        own = _values(self.state)
+        self._start = {k: x for k, x in own.items() if now.get(k) != loaded.get(k)} | start
+        self.record = {"start": self._start, "saved": {k: now[k] for k in own if k in now}}
 
     @property
     def groups(self) -> Any:
@@ -107,47 +122,52 @@ class Settings:
             options["lr"] = group.get("initial_lr", group.get("lr"))
         return {"param_groups": _copy(groups)}
 
-    def _moved(self) -> Values:
-        """Return the first values of what has changed during the run."""
-        if self.item in _last_load:
-            own, loaded, start = _last_load[self.item]
-            return {k: x for k, x in own.items() if self._values.get(k) != loaded.get(k)} | start
-        defaults = getattr(self.item, "defaults", {}) if self.is_optimizer else {}
-        rates = {name: repr(x) for name, x in self._values.items() if name.endswith(".lr")}
-        if "lr" not in defaults or len(set(rates.values())) != 1 or "initial_lr" in self.groups[0]:
-            return {}
-        return dict.fromkeys(rates, _plain(defaults["lr"]))
+    def _own(self, name: str) -> Any:
+        owner, key = self._places[name]
+        return _copy(owner[key])
 
     def compare(self, record: Values, scheduled: bool) -> None:
-        self._saved, self._start = _values(self._read()), dict(record.get("start", {}))
-        for name, value in self._values.items():
-            saved = self._saved.get(name, value)
+        self._start, starts = {}, record.get("start", {})
+        for name, saved in _values(self._read()).items():
+            if name not in self._places:
+                continue
+            value, (group, key) = _plain(self._own(name)), self._places[name]
+            is_recorded = (name, saved) in record.get("saved", {}).items()  # those of rank 0
+            if is_recorded and name in starts:
+                self._start[name] = starts[name]
             if value in (saved, self._start.get(name, saved)):
                 continue
-            if record.get("complete") or name in self._start or self._is_fixed(name, scheduled):
+            cycles = key in ("betas", "momentum") and "max_momentum" in group
+            if not is_recorded and (cycles or (name, value) in starts.items()):
+                self._start[name] = value
+            elif (
+                is_recorded
+                or name not in record.get("saved", ())
+                and self._is_fixed(key, scheduled)
+            ):
                 self.changed[name] = self._start.get(name, saved)
             else:
                 self._start[name] = value
-                self._unknown.append(name)
+                is_lowered = key == "lr" and type(value) is type(saved) is float and saved < value
+                is_progress = is_lowered or not value or value in (-1, "inf", "-inf")
+                (self.likely_moved if is_progress else self.unknown)[name] = saved
 
-    def _is_fixed(self, name: str, scheduled: bool) -> bool:
+    def _is_fixed(self, key: str, scheduled: bool) -> bool:
         """Say whether torch's optimizers and schedulers leave this value alone."""
         if not self.is_optimizer:
-            return type(self.item).__module__ == LRScheduler.__module__
-        group, key = self._places[name]
+            return key == "base_lrs" or type(self.item).__module__ == LRScheduler.__module__
         if key == "lr":
             return not scheduled or "initial_lr" in self.groups[0]
-        cycles = key in ("betas", "momentum") and "max_momentum" in group
-        return not cycles and has_known_step(getattr(self.item, "inner", self.item))
+        return has_known_step(getattr(self.item, "inner", self.item))
 
     def keep(self, scheduled: bool) -> None:
         """Write the changed values back. A scheduled rate changes in proportion."""
         state = {"param_groups": self.groups} if self.is_optimizer else self._read()
         places = dict(_places(state))
         for name, old in self.changed.items():
-            (target, key), value = places[name], self._places[name][0][places[name][1]]
+            (target, key), value = places[name], self._own(name)
             if name in self._start:
-                self._start[name] = self._values[name]
+                self._start[name] = _plain(value)
             if key == "lr" and "initial_lr" in target:
                 target["initial_lr"] = value
             scales = key == "lr" and self.is_optimizer and (scheduled or "initial_lr" in target)
@@ -157,39 +177,43 @@ class Settings:
 
     def remember(self) -> None:
         with suppress(TypeError):  # it may not take weak references
-            _last_load[self.item] = self._values, _values(self._read()), self._start
+            _last_load[self.item] = self.state, self.rates, _values(self._read()), self._start
 
-    def describe(self, unknown: bool) -> Iterator[str]:
-        saved = {name: self._saved[name] for name in self._unknown} if unknown else self.changed
+    def describe(self, saved: Values) -> Iterator[str]:
         for name, value in saved.items():
             if not name.endswith(".base_lrs"):  # it repeats the optimizer's rate
-                own = f"{self._values[name]!r:.60} in the program"
+                own = f"{_plain(self._own(name))!r:.60} in the program"
                 yield f"{self.label}{name} is {own} and {value!r:.60} in the checkpoint"
 
 
-def _replay(objects: list[Settings]) -> None:
-    """Step an optimizer's changed schedulers from their start to the saved position.
+def _set_rates(scheduler: Settings, others: list[Settings]) -> bool:
+    """Set the rates that the program's schedule has at the saved position, or return False.
 
-    Most compute each rate from the last, so a cosine that has reached 0 would stay there.
+    `others` share its parameter groups. Most schedulers compute each rate from the last, so a
+    cosine that has reached 0 would stay there. They are stepped again from their start.
     """
-    schedulers = [each for each in objects if not each.is_optimizer]
-    for item in (each.item for each in schedulers):
-        if isinstance(item, ReduceLROnPlateau) or not has_known_step(item):
-            return
-    changed = [x for each in objects for x in each.changed if not each.is_optimizer or "lr" in x]
-    # A state dict does not show whether a function has changed.
-    functions = [x for each in schedulers for x in _values(each.state) if x.endswith("lr_lambdas")]
-    counts = [_position(each.item.state_dict()) - _position(each.state) for each in schedulers]
-    if not (changed or functions) or min(counts) < 0:
-        return
-    for group, rate in zip(schedulers[0].groups, schedulers[0].rates, strict=True):
+    item = scheduler.item
+    if isinstance(item, ReduceLROnPlateau):
+        return True
+    if not has_known_step(item) or not all(each.is_optimizer for each in others):
+        return False
+    rates, count = _copy(scheduler.rates), 0
+    if type(item) is LambdaLR:  # its state dict does not show whether a function has changed
+        pairs = zip(item.base_lrs, item.lr_lambdas, strict=True)
+        rates = [base * function(item.last_epoch) for base, function in pairs]
+    elif not (scheduler.changed or any("lr" in name for x in others for name in x.changed)):
+        return True
+    elif (count := _position(item.state_dict()) - _position(scheduler.state)) < 0:
+        return False
+    else:
+        item.load_state_dict(_copy(scheduler.state))
+    for group, rate in zip(scheduler.groups, rates, strict=False):
         group["lr"] = rate
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimizer has not stepped
-        for each, count in zip(schedulers, counts, strict=True):
-            each.item.load_state_dict(each.state)
-            for _ in range(count):
-                each.item.step()
+        for _ in range(count):
+            item.step()
+    return True
 
 
 def _position(state: Values) -> int:
@@ -198,7 +222,7 @@ def _position(state: Values) -> int:
 
 def _places(state: Any, prefix: str = "") -> Iterator[tuple[str, Place]]:
     for key, value in state.items():
-        if type(value) is list and set(map(type, value)) == {dict} and key != "lr_lambdas":
+        if type(value) is list and set(map(type, value)) == {dict}:
             for index, each in enumerate(value):
                 yield from _places(each, f"{prefix}.{key}[{index}]")
         elif type(value) is dict and set(map(type, value)) == {str}:
@@ -218,7 +242,9 @@ def _plain(value: Any) -> Any:
 
 
 def _copy(value: Any) -> Any:
-    """Copy the containers, which a load may change in place. Other objects may be large."""
+    """Copy containers and rates, which may change in place. Other objects may be large."""
+    if torch.is_tensor(value) and value.numel() == 1:
+        return value.detach().clone()
     if type(value) is dict:
         return {key: _copy(item) for key, item in value.items()}
     return list(map(_copy, value)) if type(value) is list else value

@@ -10,7 +10,7 @@ from mpitrain.utils.user_code import warn
 
 WITHIN_ROUND = (
     "{} has ended a round of local steps, which changes the weights, so a checkpoint may mix them "
-    "with copies taken before: first call synchronize() on all ranks"
+    "with copies taken before: first call synchronize() on all ranks, also for a load"
 )
 NOT_EVALUATED = (
     "this save holds other weights than averaged_model() showed at this step, because the round "
@@ -19,7 +19,8 @@ NOT_EVALUATED = (
 )
 PENDING = (
     "this save comes between backward() and optimizer.step(), and checkpoints hold no gradients, "
-    "so a resume loses those batches: check for a stop and save only after a step"
+    "so a resume loses those batches: check for a stop and save only after a step. If the "
+    "gradients are not for training, call zero_grad()"
 )
 _awaiting_step: set[int] = set()  # the ids of the SaveChecks that have seen a backward
 

@@ -367,7 +367,7 @@ class Strategy:
             self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
-            self.drift.sample(self._optimizer, others=True, local=True)
+            self.drift.sample(self._optimizer, others=True)
         if round_ended and self._tuner is not None:
             self._tuner.step(warns=self._comm.rank == 0)
         return round_ended

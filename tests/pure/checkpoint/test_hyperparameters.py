@@ -114,10 +114,30 @@ def test_kept_settings_continue_as_if_the_run_had_begun_with_them(store, caplog,
     assert not caplog.messages
 
 
-def test_another_scheduler_keeps_its_progress(store):
+def test_another_scheduler_keeps_its_progress_and_warns_of_its_rate(store, caplog):
     Program("own").run(store, 5)
     store.load(**(longer := Program("own", 20)).parts, keep_settings=True)
     assert longer.scheduler.values == {"length": 20, "done": 5}
+    assert "cannot compute the rate" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["cosine", "plateau"])
+def test_a_rollback_keeps_the_extension(store, kind):
+    Program(kind, lr=torch.tensor(0.1)).run(store, 8)
+    longer, rates = Program(kind, 16, lr=torch.tensor(0.02)), []
+    for _ in range(2):
+        store.load(**longer.parts, keep_settings=True)
+        rates.append(float(longer.optimizer.param_groups[0]["lr"]))
+        longer.train(4)
+    assert rates == pytest.approx([0.01 if kind == "cosine" else 0.02 / 8] * 2, rel=1e-5)
+
+
+def test_unchanged_schedulers_that_share_an_optimizer_keep_the_saved_rate(store):
+    first, second = Program("cosine"), Program("cosine")
+    for each in first, second:
+        each.parts["scheduler"] = [each.scheduler, SCHEDULES["function"](each.optimizer, 8)]
+    first.run(store, 4)
+    assert second.run(store, 1, keep_settings=True) == first.train(1)
 
 
 def test_a_checkpoint_without_a_record_says_what_it_cannot_keep(store, caplog, monkeypatch):

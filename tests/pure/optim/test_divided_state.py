@@ -49,12 +49,12 @@ def warned(monkeypatch):
     return texts
 
 
-def test_it_is_refused_with_a_remedy_that_resumes_exactly(tmp_path, warned):
+def test_it_is_refused_with_a_remedy_that_resumes_exactly(tmp_path, warned, caplog):
     def program(comm):
         train(*(first := start(comm)))
         with mt.Checkpoints(tmp_path, comm=comm) as store:
             store.save(1, model=first[0], state={"optimizer": first[1]})
-            assert not warned
+            assert not warned and not caplog.messages
             with pytest.raises(UsageError, match=REMEDY):
                 first[1].stateful().state_dict()
             with pytest.raises(Disagreement, match=REMEDY):
@@ -90,3 +90,12 @@ def test_local_steps_warn_of_it_but_not_of_unused_parameters(warned, divided):
 
     run(3, program)
     assert ["data of one rank" in text for text in warned] == [True] * divided
+
+
+def test_an_optimizer_in_state_resumes_with_the_random_generators(tmp_path):
+    parts = {"model": (net := network()), "state": {"optimizer": Momentum(net.parameters(), None)}}
+    with mt.Checkpoints(tmp_path) as store:
+        store.save(1, **parts)
+        expected = torch.rand(1)
+        store.load(**parts)
+    assert torch.rand(1) == expected
