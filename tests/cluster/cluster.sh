@@ -1,7 +1,7 @@
 #!/bin/bash
-# An emulated cluster on one machine: N nodes, each with an address, a hostname and a /dev/shm.
+# An emulated cluster on one machine: N nodes, each with an address, a hostname, /tmp and /dev/shm.
 #
-#   cluster.sh up N             make node1 .. nodeN, 10.77.0.1 .. 10.77.0.N
+#   cluster.sh up N [DIR...]    make node1 .. nodeN, 10.77.0.1 .. 10.77.0.N, which share each DIR
 #   cluster.sh shape RATE [US]  limit every node's way out to RATE (1gbit; none), delay it by US
 #   cluster.sh exec K CMD...    run CMD on node K; environment and directory are kept
 #   cluster.sh link K up|down   the cable of node K
@@ -13,6 +13,9 @@
 # by tc's token bucket, delays by `delay` (see delay.c), for few kernels have netem. Root only.
 # MPITRAIN_CLUSTER names the cluster (default mt): two names are two clusters side by side.
 # A third argument of `shape` replaces the token bucket's size and queue, in tc's words.
+#
+# Each node has its own /tmp, /var/tmp and $TMPDIR. Below these, the nodes share only the DIRs, the
+# checkout and the cluster's state. All other directories are the machine's, and so are shared.
 set -eu
 name=${MPITRAIN_CLUSTER:-mt}
 home=${TMPDIR:-/tmp}/mpitrain-cluster-$name
@@ -23,13 +26,18 @@ queue=0  # of iptables, each node has its own
 nodes() { find "$home" -name 'pid.*' 2>/dev/null | sed 's/.*pid\.//' | sort -n; }
 
 enter() {
-    local node=$1
+    local pid directory
+    pid=$(cat "$home/pid.$1")
+    directory=$(pwd -P)
     shift
-    exec nsenter -t "$(cat "$home/pid.$node")" -n -u -m -i --wd="$PWD" "$@"
+    [ -d "/proc/$pid/root$directory" ] || directory=/
+    # With nsenter's --wd, relative paths would lead into the caller's /tmp.
+    exec nsenter -t "$pid" -n -u -m -i env --chdir="$directory" "$@"
 }
 
 up() {
     local count=$1 node
+    realpath -e / "${@:2}" > /dev/null  # names a DIR that is missing
     mkdir "$home" || { echo "cluster $name is up already, or was not taken down" >&2; exit 1; }
     trap 'down' ERR
     ip netns add "$name-switch"
@@ -37,7 +45,7 @@ up() {
     ip -n "$name-switch" link set bridge up
     { echo "127.0.0.1 localhost"
       for node in $(seq "$count"); do echo "$subnet.$node node$node"; done; } > "$home/hosts"
-    for node in $(seq "$count"); do add_node "$node"; done
+    for node in $(seq "$count"); do add_node "$node" "${@:2}"; done
     echo "up: $(nodes | sed 's/^/node/' | tr '\n' ' ')"
 }
 
@@ -51,19 +59,56 @@ add_node() {
     ip -n "$space" link set lo up
     # bbr, the default of some machines, paces by timers that an emulated link upsets
     ip netns exec "$space" sysctl -qw net.ipv4.tcp_congestion_control=reno
-    # sysfs is mounted anew so that /sys/class/net shows the node's interfaces
-    nsenter --net="/var/run/netns/$space" unshare -u -m -i --propagation private setsid sh -c "
-        hostname node$node
-        mkdir -p '$home/cgroup' && mount --rbind /sys/fs/cgroup '$home/cgroup'
-        mount -t sysfs none /sys && mount --rbind '$home/cgroup' /sys/fs/cgroup
-        mount -t tmpfs -o size=\${MPITRAIN_CLUSTER_SHM:-2g} shm /dev/shm
-        mount --bind '$home/hosts' /etc/hosts
-        echo \$\$ > '$home/starting.$node' && mv '$home/starting.$node' '$home/pid.$node'
-        exec sleep infinity" < /dev/null > /dev/null 2>&1 &
-    for _ in $(seq 250); do [ -s "$home/pid.$node" ] && return; sleep 0.02; done
-    echo "node$node did not start" >&2
+    nsenter --net="/var/run/netns/$space" unshare -u -m -i --propagation private \
+        setsid bash -euc "$(declare -p home here; declare -f); boot ${*@Q}" \
+        < /dev/null > "$home/boot.log" 2>&1 &
+    for _ in $(seq 1000); do [ -s "$home/pid.$node" ] && return; sleep 0.02; done
+    echo "node$node did not start: $(cat "$home/boot.log")" >&2
     return 1
 }
+
+# The first process in a node's namespaces. It is no command: outside them it would hide /tmp.
+boot() {
+    local node=$1
+    hostname "node$node"
+    # sysfs is mounted anew so that /sys/class/net shows the node's interfaces
+    mkdir -p "$home/cgroup"
+    mount --rbind /sys/fs/cgroup "$home/cgroup" || true  # the machine may have no cgroups
+    mount -t sysfs none /sys && mount --rbind "$home/cgroup" /sys/fs/cgroup || true
+    mount --bind "$home/hosts" /etc/hosts
+    mount_directories "$@" "${here%/tests/cluster}" "$home"
+    echo $$ > "$home/starting.$node"
+    mv "$home/starting.$node" "$home/pid.$node"
+    exec sleep infinity
+}
+
+# mount_directories NODE SHARED...: a shared directory may lie below a private one, or the reverse.
+mount_directories() {
+    local node=$1 private=(/tmp /var/tmp "${TMPDIR:-/tmp}") given real path disk fd index
+    local -A sources  # open directories by real path, because the mounts hide their names
+    shift
+    mapfile -t given < <(realpath --no-symlinks "${private[@]}" "$@")
+    mapfile -t real < <(realpath "${given[@]}")
+    for index in "${!real[@]}"; do
+        path=${real[index]} disk=${real[index]}
+        [ -z "${sources[$path]:-}" ] || continue
+        if ((index < ${#private[@]})); then
+            disk=$home/tmp.$node.$index
+            mkdir -m 1777 "$disk"
+        fi
+        exec {fd}< "$disk"
+        sources[$path]=/proc/self/fd/$fd
+    done
+    mount -t tmpfs -o "size=${MPITRAIN_CLUSTER_SHM:-2g}" shm /dev/shm
+    while read -r path; do  # parents first
+        bind_directory "${sources[$path]}" "$path"
+    done < <(printf '%s\n' "${!sources[@]}" | LC_ALL=C sort)
+    for index in "${!given[@]}"; do  # in place of symbolic links that are hidden
+        bind_directory "${real[index]}" "${given[index]}"
+    done
+}
+
+bind_directory() { [ "$1" -ef "$2" ] || mount --no-canonicalize --mkdir --rbind "$1" "$2"; }
 
 stop_delay() {
     [ -s "$home/delay.pid" ] || return 0
@@ -121,11 +166,11 @@ down() {
 }
 
 case ${1:-} in
-    up) up "${2:-2}" ;;
+    up) up "${2:-2}" "${@:3}" ;;
     shape) shape "${2:-none}" "${3:-0}" "${4:-}" ;;
     exec) shift; enter "$@" ;;
     link) ip -n "$name-switch" link set "port$2" "$3" ;;
     kill) kill_node "$2" ;;
     down) down ;;
-    *) sed -n '3,8p' "$0"; exit 2 ;;
+    *) sed -n '4,9p' "$0"; exit 2 ;;
 esac

@@ -8,9 +8,9 @@ from cluster.emulated import Cluster
 
 
 @pytest.fixture(scope="session")
-def nodes():
-    """The nodes, up for the whole session."""
-    with Cluster(4) as cluster:
+def nodes(tmp_path_factory):
+    """The nodes, up for the whole session. They share every `tmp_path`."""
+    with Cluster(4, shared=[tmp_path_factory.getbasetemp()]) as cluster:
         yield cluster
 
 

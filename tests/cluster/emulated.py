@@ -22,17 +22,23 @@ SEGMENT_BYTES = 1448  # of a full TCP segment at an MTU of 1500
 
 
 class Cluster:
-    """So many nodes, for as long as the block lasts. name: two clusters may be up side by side."""
+    """So many nodes, for as long as the block lasts. name: two clusters may be up side by side.
 
-    def __init__(self, nodes, name=None):
+    Each node has its own /tmp and $TMPDIR. `shared` lists the directories below them that stand
+    for the shared file system. The checkout, the home and this Python's modules are always shared.
+    """
+
+    def __init__(self, nodes, name=None, shared=()):
         self.nodes = nodes
+        always = ROOT, Path.home(), sys.prefix, sys.base_prefix, *sys.path
+        self.shared = [*shared, *filter(os.path.isdir, always)]
         self.name = name or f"mt{os.getpid()}"
         self.mpi = _library()
 
     def __enter__(self):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the block is left
         remove_orphans()
-        self._script("up", self.nodes)
+        self._script("up", self.nodes, *self.shared)
         return self
 
     def __exit__(self, *_):

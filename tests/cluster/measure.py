@@ -77,7 +77,10 @@ def main():
     options = parser.parse_args()
     rate = float(options.rate.removesuffix("gbit")) * 1e9 if "gbit" in options.rate else None
     print("  size" + "".join(f" {name[:9]:>9}" for name in options.algorithms))
-    with Cluster(len(options.layout)) as cluster, tempfile.TemporaryDirectory() as folder:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Cluster(len(options.layout), shared=[folder]) as cluster,
+    ):
         cluster.shape(options.rate, options.delay)
         variables = cluster.tune(
             options.layout,

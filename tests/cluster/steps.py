@@ -26,7 +26,10 @@ def main():
     parser.add_argument("--program", default="step.py", help="of programs/ (%(default)s)")
     place = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     options = parser.parse_args(sys.argv[1:place])
-    with Cluster(len(options.layout)) as cluster, tempfile.TemporaryDirectory() as folder:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Cluster(len(options.layout), shared=[folder, Path.cwd()]) as cluster,
+    ):
         cluster.shape(options.rate, options.delay)
         print(f"nodes of {options.layout} ranks, {options.rate}, {options.delay} us one way")
         variables = cluster.tune(

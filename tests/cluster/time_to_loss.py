@@ -175,7 +175,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("folder", type=Path, help="for the models and results")
     folder = parser.parse_args().folder.resolve()
-    with Cluster(NODES) as cluster:
+    folder.mkdir(parents=True, exist_ok=True)
+    with Cluster(NODES, shared=[folder]) as cluster:
         study = Study(folder, cluster)
         for link, runs in study.choose().items():
             study.measure(link, runs)

@@ -25,18 +25,10 @@ class Slurm:
     def __init__(self, cluster, topology=""):
         self.cluster, self.topology = cluster, topology
         self.environment = {**environment(), "MPITRAIN_CLUSTER": cluster.name}
-        self.logs = Path(os.environ.get("TMPDIR", "/tmp"), f"mpitrain-slurm-{cluster.name}", "log")
+        home = Path(os.environ.get("TMPDIR", "/tmp"), f"mpitrain-cluster-{cluster.name}")
+        self.logs = home / "slurm" / "log"
 
     def __enter__(self):
-        for home in Path(os.environ.get("TMPDIR", "/tmp")).glob("mpitrain-slurm-mt*"):
-            name = home.name.removeprefix("mpitrain-slurm-")  # of processes that were killed
-            if name[2:].isdigit() and not Path("/proc", name[2:]).exists():
-                subprocess.run(
-                    [str(SCRIPT), "down"],
-                    check=False,
-                    capture_output=True,
-                    env={**self.environment, "MPITRAIN_CLUSTER": name},
-                )
         self._script("up", self.cluster.nodes, self.topology)
         return self
 

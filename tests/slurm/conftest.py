@@ -10,9 +10,9 @@ from slurm.job import STEPS, bits
 
 
 @pytest.fixture(scope="session")
-def slurm():
-    """Slurm on three nodes, up for the whole session."""
-    with Cluster(3) as cluster, Slurm(cluster) as slurm:
+def slurm(tmp_path_factory):
+    """Slurm on three nodes, up for the whole session. They share every `tmp_path`."""
+    with Cluster(3, shared=[tmp_path_factory.getbasetemp()]) as cluster, Slurm(cluster) as slurm:
         yield slurm
 
 

@@ -12,7 +12,7 @@
 set -eu
 name=${MPITRAIN_CLUSTER:-mt}
 export MPITRAIN_CLUSTER=$name
-home=${TMPDIR:-/tmp}/mpitrain-slurm-$name
+home=${TMPDIR:-/tmp}/mpitrain-cluster-$name/slurm  # in the cluster's state, which all nodes see
 cluster=$(dirname "$(readlink -f "$0")")/../cluster/cluster.sh
 export SLURM_CONF=$home/slurm.conf
 
@@ -28,7 +28,7 @@ on() { "$cluster" exec "$@"; }
 
 configure() {
     local count=$1
-    # srun's PMIx servers must not share /tmp: nodes have a /dev/shm each
+    # a directory that is private to each node, where `revive` finds PMIx's files
     echo "PMIxCliTmpDirBase=/dev/shm" > "$home/mpi.conf"
     [ -z "$prefix" ] || echo "CgroupPlugin=disabled" > "$home/cgroup.conf"
     mknod "$home/gpu0" c 1 3 && mknod "$home/gpu1" c 1 5

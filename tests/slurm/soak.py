@@ -109,7 +109,7 @@ def main():
     subprocess.run([str(HERE / "install.sh")], check=True)
     folder = Path(tempfile.mkdtemp(prefix="soak-"))
     print(f"{options.faults} faults on {nodes} nodes; the logs are in {folder}", flush=True)
-    with Cluster(nodes) as cluster, Slurm(cluster) as slurm:
+    with Cluster(nodes, shared=[folder]) as cluster, Slurm(cluster) as slurm:
         # No batch host may be the controller's node, which is never lost.
         slurm.run("scontrol", "update", "NodeName=node1", "State=DRAIN", "Reason=controller")
         verdicts = run_jobs(slurm, folder, plans, options.parallel)

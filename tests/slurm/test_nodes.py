@@ -26,8 +26,9 @@ PROGRAM = HERE / "programs" / "places.py"
 
 
 @pytest.fixture(scope="module")
-def six():
-    with Cluster(NODES, f"mtnodes{os.getpid()}") as cluster, Slurm(cluster) as slurm:
+def six(tmp_path_factory):
+    shared = [tmp_path_factory.getbasetemp()]
+    with Cluster(NODES, f"mtnodes{os.getpid()}", shared) as cluster, Slurm(cluster) as slurm:
         yield slurm
 
 

@@ -21,7 +21,7 @@ SwitchName=top Switches=odd,even
 def test_a_ring_enters_each_switch_once(tmp_path):
     (tmp_path / "topology.conf").write_text(TOPOLOGY)
     with (
-        Cluster(4, f"mtswitches{os.getpid()}") as cluster,
+        Cluster(4, f"mtswitches{os.getpid()}", shared=[tmp_path]) as cluster,
         Slurm(cluster, tmp_path / "topology.conf") as slurm,
     ):
         output = slurm.run(
