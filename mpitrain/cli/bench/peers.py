@@ -7,7 +7,6 @@ the library pays. The library row of `contenders` is the same library through ou
 """
 
 import sys
-import tempfile
 from functools import cache
 from itertools import pairwise
 
@@ -15,8 +14,6 @@ import numpy
 
 from mpitrain.cli.bench.contenders import Contender
 from mpitrain.errors import UsageError
-
-_kept = []  # on rank 0: the folder of gloo's store, until `end`
 
 
 def peer(task, name):
@@ -88,10 +85,9 @@ def gloo_group(comm):
     except ImportError as error:
         raise UsageError(f"--peers=gloo needs torch: {error}") from None
     if not dist.is_initialized():
-        if comm.rank == 0:
-            _kept.append(tempfile.TemporaryDirectory(prefix="mpitrain-gloo-"))
-        folder = comm.broadcast_object(_kept[-1].name if comm.rank == 0 else None)
-        store = dist.FileStore(f"{folder}/store", comm.size)
+        from mpitrain.comm.rendezvous import tcp_store
+
+        store = tcp_store(comm.rank, comm.all_gather_object)
         dist.init_process_group("gloo", store=store, rank=comm.rank, world_size=comm.size)
     return dist
 
@@ -115,5 +111,3 @@ def end(comm):
         own_group.cache_clear()
         dist.destroy_process_group()
         comm.barrier()
-        while _kept:
-            _kept.pop().cleanup()
