@@ -8,6 +8,7 @@ import contextlib
 import functools
 import itertools
 import os
+import queue
 import socket
 import threading
 import time
@@ -21,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import mpi_lifecycle
+from mpitrain.runtime import launch, mpi_lifecycle
 from mpitrain.utils import run_clock
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ AllGather = Callable[[Any], list[Any]]
 LOOPBACK = "127.0.0.1"
 IDLE_SECONDS = 0.25  # between rank 0's looks for a request
 PROBES = 8  # of one look: a probe advances MPI by one step, and a first message needs several
+ADDRESS_SECONDS = 2.0  # to resolve MASTER_ADDR, and to connect to it
 _serial = itertools.count()
 
 
@@ -86,12 +88,44 @@ def _find_server(rank: int, all_gather: AllGather) -> Server:
     remote = next((other for other, host in enumerate(hosts) if host != hosts[0]), None)
     if remote is None:
         return Server(hosts[0], LOOPBACK)
+    if name := all_gather(launch.store_host(hosts[0]))[0]:
+        if address := _verify_address(name, rank, hosts, all_gather):
+            return Server(hosts[0], address)
+        if rank == 0:
+            mpi_lifecycle.warn(0, f"not all nodes reach it as {name!r}; the store uses {hosts[0]}")
     addresses: list[str] = []
     if rank == remote:
         with contextlib.suppress(OSError):
             addresses = list(set(socket.gethostbyname_ex(hosts[0])[2]))
     addresses = all_gather(addresses)[remote]
     return Server(hosts[0], addresses[0] if len(addresses) == 1 else "")
+
+
+def _verify_address(name: str, rank: int, hosts: list[str], all_gather: AllGather) -> str:
+    """Return the address of `name` if all hosts reach rank 0 there, else ''. Collective."""
+    bound: queue.Queue[tuple[str, int] | None] = queue.Queue()
+    target, token, reached = None, uuid.uuid4().bytes, False
+    if rank == 0:  # in a thread, because a name lookup has no timeout
+        threading.Thread(target=_send_token, args=(name, token, bound), daemon=True).start()
+        with contextlib.suppress(queue.Empty):
+            target = bound.get(timeout=ADDRESS_SECONDS)
+    target, token = all_gather((target, token))[0]
+    if target and rank == hosts.index(hosts[rank]):
+        with contextlib.suppress(OSError), socket.create_connection(target, ADDRESS_SECONDS) as tcp:
+            reached = tcp.recv(len(token)) == token
+    return target[0] if sum(all_gather(reached)) == len(set(hosts)) else ""
+
+
+def _send_token(name: str, token: bytes, bound: queue.Queue[tuple[str, int] | None]) -> None:
+    """Listen on `name`, which fails for another host's, and answer until no more clients come."""
+    with contextlib.suppress(OSError, TypeError):  # TypeError: the name is malformed
+        with socket.create_server((name, 0), backlog=socket.SOMAXCONN) as listener:
+            listener.settimeout(5 * ADDRESS_SECONDS)
+            bound.put(listener.getsockname())
+            while True:
+                with listener.accept()[0] as client:
+                    client.sendall(token)
+    bound.put(None)
 
 
 def _serve(server: Server) -> dist.TCPStore:

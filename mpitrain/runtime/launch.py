@@ -271,11 +271,23 @@ def export(me, environ=os.environ):
     if me.size == me.local_size:  # several may run here at once, and other nodes need not know
         job = launch_name(environ) or job
     environ.setdefault("MASTER_PORT", str(20000 + zlib.crc32(job.encode()) % 10000))
-    if me.local_size > 1:
-        mine = cores()
-        shared = mine == os.cpu_count()  # otherwise the launcher has bound this rank to its own
-        threads = max(1, mine // me.local_size) if shared else mine
-        environ.setdefault("OMP_NUM_THREADS", str(threads))
+    if me.local_size > 1 and "OMP_NUM_THREADS" not in environ:
+        total = _job_cores() if environ is os.environ else os.cpu_count() or 1
+        sharing = max(1, me.local_size * cores() // total)  # ranks per mask, if evenly spread
+        environ["OMP_NUM_THREADS"] = str(max(1, cores() // sharing))
+
+
+def _job_cores():
+    """Return how many cores the ranks of this node have together, however each is bound."""
+    try:
+        mask = os.sched_getaffinity(0)
+        parent = os.sched_getaffinity(os.getppid())  # wider if each rank has its own cpuset
+        os.sched_setaffinity(0, range(8192))  # the kernel clips this to the cpuset
+        cpuset = os.sched_getaffinity(0)
+        os.sched_setaffinity(0, mask)
+    except (AttributeError, OSError):
+        return os.cpu_count() or 1
+    return len(cpuset | parent)
 
 
 def order_gpus(environ=os.environ):
@@ -358,6 +370,14 @@ def address_is_ours(variables=os.environ):
     return _exported is variables and variables.get("MASTER_ADDR") == _address
 
 
+def store_host(host, variables=os.environ):
+    """Return the name under which the user wants rank 0's `host` to be reached, or ''. Local."""
+    name, suffix = variables.get("MASTER_ADDR", ""), variables.get("MPITRAIN_HOST_SUFFIX", "")
+    if name in ("", "localhost", "127.0.0.1") or address_is_ours(variables):
+        return suffix and host.partition(".")[0] + suffix
+    return name
+
+
 def torch_variables(variables=os.environ):
     """Return those of the four variables of torch's env:// rendezvous that are set. Local."""
     return {name: variables[name] for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
@@ -421,6 +441,7 @@ class Allocation:
     node: str = ""       # Slurm's name of this host, if it is one of them
     tasks_per_node: int = 0  # 0 if the job does not say
     gpus: str = ""       # the job's --gpus, of all nodes together
+    node_gpus: int = 0   # that Slurm has granted on this node
 
 
 def allocation(variables=os.environ):
@@ -435,7 +456,8 @@ def allocation(variables=os.environ):
                       "SLURM_STEP_ID" in variables, variables.get("SLURM_JOB_NODELIST", ""),
                       variables.get("SLURMD_NODENAME", ""),
                       _count(variables.get("SLURM_NTASKS_PER_NODE")) or 0,
-                      variables.get("SLURM_GPUS", ""))
+                      variables.get("SLURM_GPUS", ""),
+                      _count(variables.get("SLURM_GPUS_ON_NODE")) or 0)
 
 
 def job_end(variables=os.environ, names=("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME")):

@@ -592,6 +592,33 @@ def test_ranks_that_share_a_nodes_cores_share_them_between_their_threads(monkeyp
         assert variables["OMP_NUM_THREADS"] == threads
 
 
+@pytest.mark.parametrize(
+    "mask, cpuset, parent, threads",
+    [
+        pytest.param(64, 64, 64, 4, id="unbound in a cpuset"),
+        pytest.param(64, 128, 128, 8, id="bound by socket"),
+        pytest.param(32, 64, 64, 4, id="bound by socket in a cpuset"),
+        pytest.param(4, 64, 64, 4, id="private"),
+        pytest.param(8, 128, 8, 8, id="private behind a wrapper"),
+        pytest.param(8, 8, 128, 8, id="private cpuset"),
+    ],
+)
+def test_16_ranks_divide_only_the_cores_that_they_share(mask, cpuset, parent, threads, monkeypatch):
+    masks = {0: set(range(mask)), launch.os.getppid(): set(range(parent))}
+
+    def set_affinity(pid, cores):
+        masks[pid] = set(cores) & set(range(cpuset))
+
+    monkeypatch.setattr(launch, "_rank_pid", None)
+    monkeypatch.setattr(launch.os, "environ", variables := {})
+    monkeypatch.setattr(launch.os, "cpu_count", lambda: 128)
+    monkeypatch.setattr(launch.os, "sched_getaffinity", masks.get)
+    monkeypatch.setattr(launch.os, "sched_setaffinity", set_affinity)
+    launch.export(launch.Identity(0, 16, 0, 16, "srun"), variables)
+    monkeypatch.undo()
+    assert variables["OMP_NUM_THREADS"] == str(threads) and masks[0] == set(range(mask))
+
+
 def test_exporting_into_one_environment_says_nothing_of_another():
     srun = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}
     ours = dict(srun)
