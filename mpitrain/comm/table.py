@@ -9,6 +9,7 @@ named after the MPI and the host, without the digits that number a cluster's nod
 import json
 import os
 import platform
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,9 +23,11 @@ from mpitrain.utils import filesystem, mpi_library, textfile
 MAX_BYTES = 1 << 20
 
 
-def usual_place(environment, vendor):
+def usual_place(environment, vendor, *, keep_position=False):
     """Return the Path of the user's own table for this kind of host and the MPI of `vendor`."""
     host = platform.node().split(".")[0].rstrip("0123456789").rstrip("-") or "host"
+    if not keep_position:  # of a Cray EX node; older tables have it. x3 is Polaris, x4 Aurora.
+        host = re.sub(r"^(x\d)\d+c\d+s\d+b\d+n$", r"\1", host)
     return (Path(environment.config_home) / "mpitrain"
             / f"{vendor.lower().replace(' ', '')}-{host}.json")
 
@@ -34,8 +37,8 @@ def find(environment, vendor):
     if environment.table:
         return None if environment.table == "none" else Path(environment.table)
     places = [Path(environment.run_dir) / "table.json"] if environment.run_dir else []
-    places.append(usual_place(environment, vendor))
-    for place in places:  # `mpitrain tune` may just have run on another node
+    places += [usual_place(environment, vendor, keep_position=keep) for keep in (False, True)]
+    for place in set(places):  # `mpitrain tune` may just have run on another node
         filesystem.revalidate(place)
     return next((place for place in places if os.path.isfile(place)), None)  # a home may be closed
 

@@ -128,6 +128,21 @@ def test_a_table_is_looked_for_where_the_user_says_then_in_the_run_then_at_home(
     assert find(MPITRAIN_TABLE="none") is None
 
 
+def test_a_table_serves_all_cabinets_of_a_cray_and_a_released_one_is_found(tmp_path, monkeypatch):
+    environment = config.environment({"XDG_CONFIG_HOME": str(tmp_path)})
+
+    def find(host):
+        monkeypatch.setattr(table.platform, "node", lambda: host)
+        return table.find(environment, "MPICH")
+
+    released = tmp_path / "mpitrain" / "mpich-x4407c6s2b0n.json"  # as ee8f207 names it
+    table.write(released, written({}))
+    assert find("x4407c6s2b0n0") == released
+    table.write(new := table.usual_place(environment, "MPICH"), written({}))
+    assert find("x4407c6s2b0n0") == find("x4102c5s2b0n0.hsn") == new
+    assert find("x3005c0s13b1n0") is None
+
+
 def test_a_home_in_which_nobody_may_look_holds_no_table(tmp_path):
     """As on nodes where a batch job has no token for it; root may look everywhere but here."""
     variables = {"XDG_CONFIG_HOME": str(tmp_path / ("x" * 300))}
