@@ -21,11 +21,14 @@ def wheels() -> list[str]:
 
 
 def launcher() -> dict[str, Any]:
-    """Return the mpiexec that belongs to the MPI of mpi4py, or why there is none."""
+    """Return the launcher that belongs to the MPI of mpi4py, or why there is none."""
     from mpitrain.cli.launcher import command
 
     try:
-        return {"mpiexec": command.own_mpiexec(command.find_mpi())}
+        library = command.find_mpi()
+        srun = library.vendor == command.CRAY and shutil.which("srun")
+        pals = "MPICH" in library.vendor and "/pals/" in (shutil.which("mpiexec") or "")
+        return {"mpiexec": srun or command.own_mpiexec(library, "mpiexec" if pals else "auto")}
     except UsageError as error:
         return {"mpiexec_error": str(error)}
 

@@ -111,7 +111,8 @@ def own_mpiexec(library, wanted="auto", path=None):
                     return candidate
                 others.append(candidate)
     seen = f"; not of that MPI: {', '.join(others)}" if others else ""
-    raise UsageError(f"no mpiexec of {library}, which mpi4py loads{seen}; {REMEDY}")
+    remedy = "launch inside a Slurm job, or give --by" if library.vendor == CRAY else REMEDY
+    raise UsageError(f"no mpiexec of {library}, which mpi4py loads{seen}; {remedy}")
 
 
 def _vendor_of(mpiexec):

@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain.cli.doctor import installation
 from mpitrain.cli.doctor import main as doctor
-from mpitrain.cli.launcher import jobs
+from mpitrain.cli.launcher import command, jobs
 from mpitrain.errors import UsageError
 
 SOUND = doctor.Facts(
@@ -116,3 +116,14 @@ def test_a_library_that_does_not_initialise_is_a_finding_not_a_crash(monkeypatch
 def test_without_the_native_library_the_advice_begins_with_the_compiler(compiler, advice):
     facts = dataclasses.replace(SOUND, native="it does not exist", compiler=compiler)
     assert doctor.check_native(facts)[2].startswith(f"{advice} C compiler")
+
+
+@pytest.mark.parametrize("program", ["slurm/srun", "pals/mpiexec"])
+def test_a_cray_needs_only_the_launcher_of_its_site(program, tmp_path, monkeypatch):
+    path = tmp_path / program
+    monkeypatch.setenv("PATH", str(path.parent))
+    monkeypatch.setattr(command, "find_mpi", lambda: command.Library(command.CRAY, (8, 1), ""))
+    assert "pip install" not in installation.launcher()["mpiexec_error"]
+    path.parent.mkdir()
+    path.touch(0o755)
+    assert installation.launcher() == {"mpiexec": str(path)}
