@@ -5,6 +5,7 @@ fail. A check returns (verdict, what was found, remedy).
 from itertools import combinations
 
 from mpitrain.cli.doctor.finding import Finding
+from mpitrain.cli.launcher.layout import abbreviate
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem, rdma, shared_memory
 
@@ -158,13 +159,18 @@ def check_shared_memory(ranks):
 
 
 def check_gpus(ranks):
+    some = any(r.gpus for r in ranks)
+    if hosts := sorted({r.host for r in ranks if not r.gpus and (some or r.granted_gpus)}):
+        reason = "other ranks have one" if some else "Slurm has granted GPUs"
+        return ("FAIL", f"no usable GPU on {abbreviate(hosts)}, although {reason}",
+                "check the driver, CUDA_VISIBLE_DEVICES and torch's build there, or exclude it")
     seen = {}
     for r in ranks:
         for gpu in r.gpus:
             if (r.host, gpu) in seen:
                 return ("FAIL", f"ranks {seen[r.host, gpu]} and {r.rank} on {r.host} use the same "
                         "GPU", "start as many ranks per node as it has GPUs, with "
-                        "--gpus-per-node and --gpu-bind=none")
+                        "--gpus-per-node and --gpu-bind=none; exclude a node that has lost one")
             seen[r.host, gpu] = r.rank
     return "PASS", f"{_counted([len(seen)], 'GPU')}, none shared" if seen else "no GPU", ""
 

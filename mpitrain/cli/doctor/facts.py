@@ -55,6 +55,7 @@ class Facts:
     traffic: rdma.NodeTraffic | None = None  # of a message to another node, if this rank sent one
     memlock: str = ""           # why the limit on locked memory is too low
     shm_free: int = 1 << 40     # bytes in /dev/shm, after MPI has taken its part
+    granted_gpus: int = 0       # by Slurm on this node; 0 for Intel GPUs, which `gpus` omits
 
 
 def gather(directory):
@@ -180,7 +181,9 @@ def torch_facts():
     except Exception:  # that is for `mpitrain doctor` to say
         return {}
     found = {"threads": torch.get_num_threads()}
-    if torch.cuda.is_available():
+    found["granted_gpus"] = 0 if torch.xpu.is_available() else launch.allocation().node_gpus
+    if torch.cuda.is_available() and torch.cuda.device_count():
         which = launch.identity().local_rank % torch.cuda.device_count()
-        found["gpus"] = (str(torch.cuda.get_device_properties(which).uuid),)
+        with contextlib.suppress(RuntimeError):  # a failed driver: `check_gpus` names the host
+            found["gpus"] = (str(torch.cuda.get_device_properties(which).uuid),)
     return found

@@ -12,6 +12,8 @@ class Node(NamedTuple):
     host: str
     flops: float        # of its slowest rank, per second
     links: dict         # {host: bytes per second} to other nodes
+    gpus: int = 0       # that its ranks can use
+    expected_gpus: int = 0  # one per rank, but no more than Slurm has granted
 
 
 class Bad(NamedTuple):
@@ -27,7 +29,8 @@ def best(first, second):
     What disturbs a measurement makes it slower, never faster.
     """
     return [Node(a.host, max(a.flops, b.flops),
-                 {peer: max(speed, b.links.get(peer, 0.0)) for peer, speed in a.links.items()})
+                 {peer: max(speed, b.links.get(peer, 0.0)) for peer, speed in a.links.items()},
+                 b.gpus, b.expected_gpus)
             for a, b in zip(first, second, strict=True)]
 
 
@@ -39,8 +42,11 @@ def judge(nodes, share=SHARE):
     """
     bad = {}
     usual = statistics.median_high(node.flops for node in nodes)
+    most_gpus = max(node.gpus for node in nodes)  # 0 in a CPU job
     for node in nodes:
-        if node.flops < share * usual:
+        if node.gpus < (expected := min(node.expected_gpus, most_gpus)):
+            bad[node.host] = f"usable GPUs: {node.gpus}, expected {expected}"
+        elif node.flops < share * usual:
             bad[node.host] = (f"computes {node.flops / 1e9:.1f} Gflop/s, "
                               f"{node.flops / usual:.0%} of the usual {usual / 1e9:.1f}")
     fastest = {node.host: max(node.links.values()) for node in nodes if node.links}

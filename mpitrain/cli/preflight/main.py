@@ -19,7 +19,7 @@ def main(argv):
 def check(argv):
     """Return the options; raises UsageError."""
     parser = Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
-                    "of a job with each other, in under a minute, and list the slow ones.")
+                    "of a job with each other, in under a minute, and list the bad ones.")
     parser.add_argument("-n", "--ranks", help="ranks to launch when not inside a job; default 2")
     parser.add_argument("--exclude", metavar="FILE", help="list the bad nodes in this file, "
                         "for mpitrain launch --exclude and sbatch --exclude")
@@ -53,6 +53,7 @@ def report(nodes, bad, slow):
     lines = [f"{'BAD ' if node.host in why else 'good'} {node.host:<16} "
              f"{node.flops / 1e9:8.1f} Gflop/s per rank"
              + (f"  {max(node.links.values()) / 1e6:8.0f} MB/s" if node.links else "")
+             + (f"  {node.gpus} GPU(s)" if node.gpus else "")
              + (f"  {why[node.host]}" if node.host in why else "") for node in nodes]
     lines += [f"slow link between two good nodes: {text}" for text in slow]
     return [*lines, f"preflight: {len(bad)} of {len(nodes)} nodes are bad"]

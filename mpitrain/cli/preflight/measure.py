@@ -4,6 +4,7 @@ Everything is the best of several tries: what disturbs a try makes it slower, ne
 long enough that a limit by time slices, as batch systems set them, is felt in each.
 """
 
+import contextlib
 import socket
 import time
 
@@ -11,6 +12,7 @@ import torch
 
 from mpitrain.cli.preflight.judge import Node, rounds
 from mpitrain.cli.preflight.link import exchange
+from mpitrain.runtime import launch
 
 PRODUCT_TRIES, PRODUCT_SECONDS = 8, 0.5
 LINK_SECONDS = 12.0      # for all rounds together
@@ -20,14 +22,27 @@ SIDE = 512               # of the matrices: three fit in a core's cache
 
 def measure(comm):
     """Return [Node] on every rank, by the nodes' numbers. Collective; 4 to 16 s."""
+    job, ranks = launch.allocation(), comm.nodes.count(comm.node)
     mine = {"node": comm.node, "host": socket.gethostname().partition(".")[0],
-            "flops": product(comm), "links": {}}
+            "flops": product(comm), "gpus": _usable_gpu(comm.device),
+            "expected": min(ranks, job.node_gpus) if job.job else ranks}
     told = comm.all_gather_object(mine)
     hosts = {entry["node"]: entry["host"] for entry in told}
     links = pairs(comm, hosts)
     return [Node(host, min(entry["flops"] for entry in told if entry["node"] == number),
-                 {hosts[peer]: speed for (a, peer), speed in links.items() if a == number})
+                 {hosts[peer]: speed for (a, peer), speed in links.items() if a == number},
+                 len({gpu for entry in told if entry["node"] == number for gpu in entry["gpus"]}),
+                 told[comm.nodes.index(number)]["expected"])
             for number, host in sorted(hosts.items())]
+
+
+def _usable_gpu(device):
+    """Return [its UUID] if `device` is a GPU that a tensor can be copied to and from, else []."""
+    with contextlib.suppress(RuntimeError):
+        if device.type != "cpu" and torch.ones(1).to(device).cpu() == 1:
+            properties = torch.get_device_module(device).get_device_properties(device)
+            return [str(getattr(properties, "uuid", device))]
+    return []
 
 
 def product(comm):

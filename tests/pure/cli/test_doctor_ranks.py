@@ -291,3 +291,22 @@ def test_the_digest_changes_with_the_sources(tmp_path, monkeypatch):
     one = facts.digest()
     (tmp_path / "a.py").write_text("x = 2\n")
     assert len({here, one, facts.digest()}) == 3
+
+
+def test_a_node_without_a_gpu_is_named_unless_the_job_has_none():
+    verdict, found, _ = checks.check_gpus(with_rank_3(gpus=()))
+    assert verdict == "FAIL" and "node1" in found and "node0" not in found
+    assert checks.check_gpus(with_all(gpus=()))[0] == "PASS"
+
+
+def test_granted_gpus_whose_driver_fails_on_all_nodes_are_reported(monkeypatch):
+    def fail(index):
+        raise RuntimeError("CUDA unknown error")
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "2")
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.get_device_properties", fail)
+    verdict, found, _ = checks.check_gpus([facts.Facts(**facts.torch_facts())])
+    assert verdict == "FAIL" and "node1, although Slurm has granted" in found

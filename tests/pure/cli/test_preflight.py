@@ -1,7 +1,11 @@
 """The preflight names the node that is slow, and no other."""
 
-import pytest
+from types import SimpleNamespace
 
+import pytest
+import torch
+
+from mpitrain.cli.preflight import measure
 from mpitrain.cli.preflight.judge import Node, best, judge, rounds
 from mpitrain.cli.preflight.main import report, write
 
@@ -78,3 +82,44 @@ def test_the_list_holds_one_name_a_line_as_batch_scripts_read_it(tmp_path):
         ["good", "n3"],
     ]
     assert lines[-1] == "preflight: 2 of 4 nodes are bad"
+
+
+@pytest.mark.parametrize(
+    "gpus, granted, expected",
+    [  # the GPU of each rank, '-' if it fails; Slurm's grant on each node
+        ("ab cd", None, []),
+        ("ab --", None, ["n1"]),
+        ("ab c", None, []),
+        ("aa cd", "22", ["n0"]),
+        ("ab c- --", "222", ["n1", "n2"]),
+        ("ab cc", "21", []),
+        ("ab --", "00", []),
+        ("ab --", "20", []),
+        ("-- --", "22", []),
+    ],
+)
+def test_a_node_that_lacks_gpus_is_bad_except_in_a_cpu_job(gpus, granted, expected, monkeypatch):
+    def copy(tensor, device):
+        if device.uuid == "-":
+            raise RuntimeError("uncorrectable ECC error")
+        return tensor
+
+    def all_gather(entry):  # complete for the last rank
+        entries.append(entry)
+        return entries
+
+    entries, cuda = [], SimpleNamespace(get_device_properties=lambda device: device)
+    places = [node for node, ids in enumerate(gpus.split()) for _ in ids]
+    comm = SimpleNamespace(nodes=places, all_gather_object=all_gather)
+    monkeypatch.setattr(torch.Tensor, "to", copy)
+    monkeypatch.setattr(torch, "get_device_module", lambda device: cuda)
+    monkeypatch.setattr(measure, "product", lambda comm: FAST)
+    monkeypatch.setattr(measure, "pairs", lambda comm, hosts: {})
+    monkeypatch.setattr("socket.gethostname", lambda: f"n{comm.node}")
+    monkeypatch.setenv("SLURM_JOB_ID", "7" if granted else "")
+    for node, uuid in zip(places, gpus.replace(" ", ""), strict=True):
+        comm.node, comm.device = node, SimpleNamespace(type="cuda", uuid=uuid)
+        monkeypatch.setenv("SLURM_GPUS_ON_NODE", granted[node] if granted else "")
+        nodes = measure.measure(comm)
+
+    assert [entry.host for entry in judge(best(nodes, nodes))[0]] == expected
