@@ -189,7 +189,8 @@ def _site_directives(site, run):
     """Return the site's directives, without its account if the user names one."""
     options = ACCOUNT[site.scheduler]
     named = any(word.startswith(options) for line in run.directives for word in str(line).split())
-    return [line for line in site.directives
+    per_node = str(run.ranks_per_node or site.ranks_per_node)
+    return [str(line).replace("{ranks_per_node}", per_node) for line in site.directives
             if not (named and str(line).startswith(options) and " -" not in line)]
 
 

@@ -89,11 +89,49 @@ def exported(name, inherited=None, **options):
 
 
 @pytest.mark.parametrize("name", ["alps", "frontier", "polaris"])
-def test_a_site_exports_its_nccl_variables_only_if_the_job_opts_in(name):
+def test_a_site_exports_its_nccl_variables_unless_the_user_unsets_them(name):
+    assert exported(name)["NCCL_CROSS_NIC"] == "1"
+    assert "NCCL_CROSS_NIC" not in exported(name, setup=["unset NCCL_CROSS_NIC"])
+
+
+def test_alps_requires_the_plugin_only_if_the_job_opts_in():
     nccl, mpi = ({"MPITRAIN_DEVICE_BACKEND": backend} for backend in ("nccl", "mpi"))
-    assert exported(name).keys() == exported("local").keys()
-    assert "NCCL_CROSS_NIC" not in exported(name, inherited=nccl, env=mpi)
-    assert exported(name, env=nccl)["NCCL_CROSS_NIC"] == "1"
-    assert exported(name, inherited=nccl)["NCCL_CROSS_NIC"] == "1"
-    assert exported(name, setup=["export MPITRAIN_DEVICE_BACKEND=nccl"])["NCCL_CROSS_NIC"] == "1"
-    assert "NCCL_CROSS_NIC" not in exported(name, env=nccl, setup=["unset NCCL_CROSS_NIC"])
+    assert "NCCL_NET" not in exported("alps") | exported("alps", inherited=nccl, env=mpi)
+    assert "NCCL_NET" in exported("alps", env=nccl)
+    assert "NCCL_NET" in exported("alps", inherited=nccl)
+    assert "NCCL_NET" in exported("alps", setup=["export MPITRAIN_DEVICE_BACKEND=nccl"])
+
+
+def script_of(name, kind="train", **options):
+    run = plan.Run("a", ["train.py"], **options)
+    return render.render(SITES.parent, *plan.values(run, site(name), name, 2, "60", kind))
+
+
+@pytest.mark.parametrize("kind", plan.KINDS)
+def test_every_kind_of_slurm_job_has_the_settings_of_its_site(kind):
+    assert "\nmodule load rccl-net-plugin" in script_of("frontier", kind)
+    assert "export MPITRAIN_HOST_SUFFIX=i\n" in script_of("juwels", kind)
+    assert "\n#SBATCH --gpus-per-node=8\n" in script_of("generic-gpu", kind, ranks_per_node=8)
+
+
+def test_alps_leaves_the_choice_of_pmi_to_the_launcher():
+    assert "SLURM_MPI_TYPE" not in script_of("alps")
+
+
+def test_aurora_sends_only_large_jobs_to_prod():
+    queues = [queue("aurora", nodes) for nodes in (16, 17, 255, 256)]
+    assert queues == [["capacity"], ["debug-scaling"], ["debug-scaling"], ["prod"]]
+
+
+@pytest.mark.parametrize(
+    "ranks, cpus, binding",
+    [  # the lists are those of ALCF's guide
+        (0, 0, "=list:1-8:9-16:17-24:25-32:33-40:41-48:53-60:61-68:69-76:77-84:85-92:93-100"),
+        (6, 16, "=list:1-16:17-32:33-48:53-68:69-84:85-100"),
+        (1, 102, "--depth 102 --cpu-bind depth"),
+    ],
+)
+def test_aurora_keeps_each_rank_on_one_socket_if_it_fits(ranks, cpus, binding):
+    script = script_of("aurora", ranks_per_node=ranks, cpus_per_rank=cpus)
+    launcher = re.search(r'--by (".*?")', script)[1]
+    assert exported("aurora", setup=[f"export BY={launcher}"])["BY"].endswith(binding)
