@@ -65,9 +65,7 @@ def pairs(comm, hosts):
     One rank of each node takes part. A round's pairs do not share a node, so that they are measured
     at the same time; between two rounds all wait for each other.
     """
-    leaders = {}
-    for rank, node in enumerate(comm.nodes):
-        leaders.setdefault(node, rank)
+    leaders = {node: comm.nodes.index(node) for node in set(comm.nodes)}
     order = sorted(leaders)
     plan = rounds(len(order))[:MOST_ROUNDS]
     mpi = comm.mpi.Dup()
@@ -81,7 +79,4 @@ def pairs(comm, hosts):
                 speed = exchange(mpi, peer, comm.rank == ends[0], LINK_SECONDS / len(plan))
                 found[order[a], order[b]] = found[order[b], order[a]] = speed
     mpi.Free()
-    merged = {}
-    for part in comm.all_gather_object(found):
-        merged.update(part)
-    return merged
+    return {pair: speed for part in comm.all_gather_object(found) for pair, speed in part.items()}
