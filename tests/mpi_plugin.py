@@ -155,7 +155,7 @@ def pytest_unconfigure(config):
         if ranks.gather("end", END_SECONDS) is None:
             ranks.abort(f"rank {ranks.rank}: the others do not come to the end")
         if is_initialized():
-            peers.end(current())  # gloo's store is a file of rank 0
+            peers.end(current())  # rank 0 serves gloo's store
             shutdown()
         launch.finalize()
 

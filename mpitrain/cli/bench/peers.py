@@ -103,11 +103,21 @@ def own_group(comm):
     return dist.new_group(backend="mpitrain")
 
 
+@cache
+def nccl_group(comm):
+    """Return a group of torch.distributed over NCCL. Collective."""
+    dist = gloo_group(comm)
+    if not dist.is_nccl_available():
+        raise UsageError("--peers=ddp_nccl: this torch was built without NCCL; use ddp")
+    return dist.new_group(backend="nccl")
+
+
 def end(comm):
     """End what the peers began. Collective."""
     dist = sys.modules.get("torch.distributed")
     if dist is not None and dist.is_available() and dist.is_initialized():
         comm.barrier()
         own_group.cache_clear()
+        nccl_group.cache_clear()
         dist.destroy_process_group()
         comm.barrier()

@@ -24,7 +24,8 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
 
 MODELS = ("gpt", "gpt_small", "resnet50", "resnet50_32", "mlp")
-PEERS = ("ddp", "ddp_fp16", "ddp_int8", "ddp_mpitrain", "mpi", "horovod", "horovod_mpitrain")
+PEERS = ("ddp", "ddp_fp16", "ddp_int8", "ddp_mpitrain", "ddp_nccl", "mpi", "horovod",
+         "horovod_mpitrain")
 SAME = 1e-3     # relative distance of models that add float32 gradients in different orders
 ALONE, FREE = "alone", "no_exchange"
 
@@ -43,7 +44,7 @@ def check(argv):
     add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
         "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, ddp_int8 for "
-        "mpitrain's int8 hook, all over gloo; "
+        "mpitrain's int8 hook, all over gloo; ddp_nccl for DDP over NCCL, with --device gpu; "
         "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; horovod_mpitrain for "
         "mpitrain.horovod; mpi (one all-reduce of "
         "the library after backward); more between commas (%(default)s)")
@@ -83,6 +84,8 @@ def _checked(chosen):
     for word in chosen.peers:
         peer, _, size = word.partition(":")
         config.check_names([peer], PEERS, what="peer")
+        if peer == "ddp_nccl" and chosen.device != "gpu":
+            raise UsageError(f"--peers={word}: NCCL needs GPUs; add --device gpu")
         if size and word != "ddp:best":
             parse_size(size)
     if chosen.methods:

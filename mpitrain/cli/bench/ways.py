@@ -13,7 +13,7 @@ import torch
 
 import mpitrain
 from mpitrain.cli.bench import models
-from mpitrain.cli.bench.peers import gloo_group, own_group
+from mpitrain.cli.bench.peers import gloo_group, nccl_group, own_group
 from mpitrain.cli.bench.stragglers import with_pauses
 from mpitrain.cli.common import method_spec as methods
 from mpitrain.cli.common.args import parse_size
@@ -291,13 +291,14 @@ def _mpi(way, comm, size):
     way._after = exchange
 
 
-def _ddp_mpitrain(way, comm, size):
-    """Let DistributedDataParallel exchange over mpitrain."""
+def _ddp_over(group_of, way, comm, size):
+    """Let DistributedDataParallel exchange over `group_of(comm)`."""
     buckets = {"bucket_cap_mb": parse_size(size) / (1 << 20)} if size else {}
     way._called = torch.nn.parallel.DistributedDataParallel(
-        way.model, process_group=own_group(comm), **buckets)
+        way.model, process_group=group_of(comm), **buckets)
 
 
 PEERS = {"ddp": _ddp, "ddp_fp16": _ddp_fp16, "ddp_int8": _ddp_int8,
-         "ddp_mpitrain": _ddp_mpitrain, "mpi": _mpi,
+         "ddp_mpitrain": partial(_ddp_over, own_group), "ddp_nccl": partial(_ddp_over, nccl_group),
+         "mpi": _mpi,
          "horovod": _horovod, "horovod_mpitrain": partial(_horovod, module="mpitrain.horovod")}
