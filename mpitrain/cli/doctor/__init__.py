@@ -5,6 +5,8 @@
     shared_writes   of those, whether writes from several nodes survive
     checks   what that means; pure
     transports   launches `transport_trial` for each GPU transport, and recommends one
+    training     launches `training_trial`, which checks each of `training_loops`
+    nested_launch   starts the ranks of both kinds of trial
     finding  what a check returns
 
     installation, pointers   facts of one process, for `main` as well

@@ -7,6 +7,6 @@ class Finding(NamedTuple):
     """The result of one check."""
 
     check: str
-    verdict: str  # PASS, WARN, FAIL
+    verdict: str  # PASS, WARN, FAIL, SKIP
     found: str
     remedy: str = ""

@@ -17,10 +17,13 @@ from dataclasses import asdict, dataclass, field
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.doctor import installation, pointers
 from mpitrain.cli.doctor.finding import Finding
+from mpitrain.cli.launcher.ranks import in_ranks
+from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import rdma, resources, shared_memory
 
 PROBE_SECONDS = 60
+CHECK_SECONDS = 120  # a first import from a parallel file system can take a minute
 SHM_NEEDED = 64 << 20  # bytes, however few the ranks: DataLoader workers use /dev/shm, too
 
 # Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
@@ -285,43 +288,73 @@ def main(argv):
     parser.add_argument("--mpi", action="store_true", help="compare the ranks of this job: mpirun "
                         "-n 4 mpitrain doctor --mpi, or mpitrain launch -n 4 -m mpitrain doctor "
                         "--mpi")
-    parser.add_argument("--directory", default=".", help="with --mpi: the checkpoint directory")
+    parser.add_argument("--directory", default=".", help="with --mpi or --train: the checkpoint "
+                        "directory")
     parser.add_argument("--transport-timeout", type=int, default=pointers.SECONDS,
                         metavar="SECONDS", help="with --mpi on GPUs: time limit for the trial of "
                         "each transport (default %(default)s); 0 skips the trials")
+    parser.add_argument("--train", action="store_true", help="compare the ranks, then train, save "
+                        "and resume on their devices, and check the results against plain torch")
+    parser.add_argument("-n", "--ranks", default=None if launch.batch_job()[0] else "2",
+                        help="with --train: ranks to start; default: the Slurm job's tasks, or 2")
+    parser.add_argument("--check-timeout", type=int, default=CHECK_SECONDS, metavar="SECONDS",
+                        help="with --train: time limit for each check (default %(default)s)")
     arguments = parser.parse(argv)
-    if arguments.mpi:
-        from mpitrain.cli.doctor import checks, facts
+    if not 0 < arguments.check_timeout <= 3600:
+        raise UsageError(f"--check-timeout={arguments.check_timeout}: give 1 to 3600 seconds")
+    if arguments.train and not in_ranks():
+        from mpitrain.cli.launcher import main as launcher
 
-        ranks = facts.gather(arguments.directory)
-        findings = checks.examine(ranks)
-        results = []
-        if arguments.transport_timeout > 0 and all(rank.gpus for rank in ranks):
-            from mpitrain.cli.doctor import transports
-
-            results = transports.gather(ranks, arguments.transport_timeout)
-            findings += transports.examine(results)
-        if launch.identity().rank == 0:
-            tell([asdict(rank) for rank in ranks], findings, arguments.json,
-                 device_transports=[asdict(result) for result in results])
-        launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
-    else:
-        alone = gather()
-        findings = examine(alone)
-        tell(asdict(alone), findings, arguments.json)
+        count = ["-n", arguments.ranks] if arguments.ranks else []
+        return launcher.main([*count, "--no-tag-output", "-m", "mpitrain", "doctor", *argv])
+    if arguments.mpi or arguments.train:
+        return check_job(arguments)
+    alone = gather()
+    findings = examine(alone)
+    tell(asdict(alone), findings, arguments.json)
     return failed(findings)
 
 
-def tell(facts, findings, as_json, **more):
+def check_job(arguments):
+    """Run the checks of --mpi and --train; return the exit code. Collective."""
+    from mpitrain.cli.doctor import checks, facts, training, transports
+
+    is_first = launch.identity().rank == 0
+
+    def show(findings):  # at once, because the job's time may run out before the last check
+        if is_first and not arguments.json:
+            tell({}, findings, False, 25 if arguments.train else 14)
+            sys.stdout.flush()
+        return findings
+
+    if arguments.train:
+        ranks = training.gather_facts(arguments.directory, arguments.check_timeout)
+    else:
+        ranks = facts.gather(arguments.directory)
+    findings = show(checks.examine(ranks))
+    results = []
+    if arguments.mpi and arguments.transport_timeout > 0 and any(rank.gpus for rank in ranks):
+        results = transports.gather(ranks, arguments.transport_timeout)
+        findings += show(transports.examine(results))
+    if arguments.train:
+        findings += training.gather(ranks, arguments.check_timeout, show)
+    if is_first and arguments.json:
+        tell([asdict(rank) for rank in ranks], findings, True,
+             device_transports=[asdict(result) for result in results])
+    launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
+    return failed(findings)
+
+
+def tell(facts, findings, as_json, width=14, **more):
     """Print the findings, for people or as JSON with the facts and `more`."""
     if as_json:
         print(json.dumps({"facts": facts, "findings": [f._asdict() for f in findings], **more},
                          indent=1))
         return
     for finding in findings:
-        print(f"{finding.verdict:<5} {finding.check:<14} {finding.found}")
+        print(f"{finding.verdict:<5} {finding.check:<{width}} {finding.found}")
         if finding.remedy:
-            print(f"{'':<20} -> {finding.remedy}")
+            print(f"{'':<{width + 6}} -> {finding.remedy}")
 
 
 def failed(findings):

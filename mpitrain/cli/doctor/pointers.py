@@ -24,7 +24,7 @@ REPEATS = 3
 WHAT = "device pointers"
 
 
-def answer(command, seconds=SECONDS, what=WHAT, env=None):
+def answer(command, seconds=SECONDS, what=WHAT, env=None, log=None):
     """Return (whether the trial `command` says that `what` is right, what it said or did)."""
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                              stderr=subprocess.STDOUT, text=True, errors="replace", env=env,
@@ -36,6 +36,12 @@ def answer(command, seconds=SECONDS, what=WHAT, env=None):
         child.stdout.close()  # not read: a rank in a session of its own may hold the other end
         child.wait()
         return False, f"hangs: no answer after {seconds:g} s"
+    except KeyboardInterrupt:  # which does not reach the trial's session
+        child.terminate()
+        child.communicate(timeout=SECONDS)
+        raise
+    if log:
+        log.write_text(told, encoding="utf-8")
     lines = told.strip().splitlines() or ["no message"]
     wrong = next((line for line in lines if line.startswith(f"{what}: wrong")), None)
     if wrong is not None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from mpitrain.cli.doctor import transport_trial, transports
+from mpitrain.cli.doctor import nested_launch, transport_trial, transports
 from mpitrain.cli.doctor.facts import Facts
 from mpitrain.cli.doctor.transports import TrialResult
 from mpitrain.cli.tuning import main as tune
@@ -63,7 +63,7 @@ def test_an_unavailable_transport_has_a_reason(monkeypatch):
 
 def test_the_trials_span_the_job_or_else_the_first_node(monkeypatch):
     monkeypatch.setattr(launch, "allocation", lambda: launch.Allocation("", 0, 0, ""))
-    assert list(transports.placements(job("aabb", "0123"))) == [
+    assert list(nested_launch.placements(job("aabb", "0123"))) == [
         (4, ["--hosts", "a:2,b:2"]),
         (2, ["--hosts", "localhost:2"]),
     ]

@@ -1,5 +1,7 @@
 """The probe for device pointers, on MPIs that are right, wrong, crash and hang; no MPI, no GPU."""
 
+import signal
+import subprocess
 import sys
 import textwrap
 import time
@@ -189,3 +191,17 @@ def test_a_crash_that_the_launcher_cannot_explain_is_given_in_the_words_of_srun(
     crash = "srun: error: node2: task 3: Segmentation fault"
     script = f"echo '{crash}'; echo 'srun: error: later'; echo no rank left a cause; exit 143"
     assert pointers.answer(["sh", "-c", script]) == (False, f"crashes: exit code 143: {crash}")
+
+
+def test_ctrl_c_ends_the_trial(monkeypatch):
+    children = []
+
+    def interrupt(child, timeout):
+        monkeypatch.undo()
+        children.append(child)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(subprocess.Popen, "communicate", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        pointers.answer(["sleep", "60"])
+    assert children[0].poll() == -signal.SIGTERM

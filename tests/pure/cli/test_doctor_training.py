@@ -1,0 +1,107 @@
+"""What `doctor --train` reports for logs, kernels and failures that no test bed produces."""
+
+import json
+import queue
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from mpitrain.cli.bench import step
+from mpitrain.cli.doctor import main, training, training_loops, training_trial
+from mpitrain.cli.doctor.facts import Facts
+from mpitrain.errors import UsageError
+
+
+def two_nodes(**facts):
+    return [Facts(rank, 2, host=host, gpus=(host,), **facts) for rank, host in enumerate("ab")]
+
+
+def run_checks(monkeypatch, ranks, crash=None, network=None):
+    """Return the findings by check, for a trial that passes each check up to `crash`."""
+    launcher = SimpleNamespace(size=2, env={})
+
+    def run(module, arguments, seconds, log):
+        if network and launcher.env["NCCL_DEBUG"] == "INFO":
+            line = f"b:7:9 [0] NCCL INFO Using network {network}\n"
+            Path(launcher.env["NCCL_DEBUG_FILE"]).write_text(line)
+        with Path(arguments[1], "findings.jsonl").open("a") as file:
+            for name in arguments[3:]:
+                if name == crash:
+                    return False, "crashes: rank 1"
+                print(json.dumps([name, "PASS", ""]), file=file)
+        return crash != "exit", "crashes: rank 1"
+
+    def find_launcher(ranks, env, seconds):
+        launcher.run, launcher.env = run, env
+        return launcher
+
+    mpi = SimpleNamespace(COMM_WORLD=SimpleNamespace(rank=0, bcast=lambda value: value))
+    monkeypatch.setattr(training.launch, "load_mpi", lambda: mpi)
+    monkeypatch.setattr(training.nested_launch, "find_launcher", find_launcher)
+    monkeypatch.setattr(training.nested_launch, "on_rank_zero", lambda ranks, run, *_: run({}))
+    return {finding.check: finding for finding in training.gather(ranks, 1, list)}
+
+
+@pytest.mark.parametrize(
+    ("network", "facts", "expected"),
+    [
+        ("AWS Libfabric", {"ports": {"hsn0": 1}}, "PASS AWS Libfabric"),
+        ("Socket", {}, "PASS Socket (TCP)"),
+        ("Socket", {"rdma_ports": ("mlx5_0:1",)}, "FAIL Socket (TCP), although mlx5_0:1"),
+        ("Socket", {"ports": {"hsn0": 1}}, "FAIL Socket (TCP), although hsn0"),
+        (None, {}, "SKIP cannot tell"),
+    ],
+)
+def test_nccls_network_is_read_from_its_log(monkeypatch, tmp_path, network, facts, expected):
+    ranks = two_nodes(directory=str(tmp_path), **facts)
+    finding = run_checks(monkeypatch, ranks, network=network)["nccl network"]
+    assert f"{finding.verdict} {finding.found}".startswith(expected)
+    assert any(tmp_path.iterdir()) == (finding.verdict == "FAIL")
+
+
+@pytest.mark.parametrize(
+    ("crash", "skipped"),
+    [("init", 19), ("process group", 13), ("ddp, dense", 2), ("ddp, int8", 0), ("exit", 0)],
+)
+def test_a_crash_skips_only_the_checks_that_depend_on_it(monkeypatch, tmp_path, crash, skipped):
+    findings = run_checks(monkeypatch, two_nodes(directory=str(tmp_path)), crash)
+    assert findings[crash][1:3] == ("FAIL", "crashes: rank 1")
+    assert [findings[check].verdict for check in training.CHECKS].count("SKIP") == skipped
+
+
+def test_comparing_the_ranks_has_a_deadline(monkeypatch):
+    errors = queue.Queue()
+    monkeypatch.setattr(training, "START_SECONDS", 0)
+    monkeypatch.setattr(training.exit_hooks, "fail", lambda error, rank: errors.put(error))
+    monkeypatch.setattr(training.facts, "gather", lambda directory: [errors.get(timeout=20)])
+    assert "FAIL  MPI or the directory 'runs': hangs" in str(*training.gather_facts("runs", 0))
+
+
+@pytest.mark.parametrize(
+    ("by_rank", "verdict"),
+    [([[True], [True]], "PASS"), ([[True], [True, False]], "FAIL"), ([[], []], "SKIP")],
+)
+def test_the_triton_kernels_must_work_on_every_rank(monkeypatch, by_rank, verdict):
+    monkeypatch.setattr(training_trial, "find_spec", lambda name: True)
+    comm = SimpleNamespace(device=torch.device("cuda"), all_gather_object=lambda _: by_rank)
+    assert training_trial.check_triton(comm)[0] == verdict
+
+
+@pytest.mark.parametrize(("size", "shards"), [(3, 1), (9, 1), (64, 4)])
+def test_the_dense_reference_is_one_process_with_all_batches(size, shards):
+    model = training_loops.TrialModel(0).double()
+    optimizer = model.configure_optimizers()
+    batch = torch.cat([training_loops.batch_of(rank) for rank in range(size)]).double()
+    for _ in range(6):
+        training_loops.train_step(model, optimizer, batch)
+    expected = list(model.parameters())
+    torch.testing.assert_close(training_loops.reference(size, shards, 1, 6), expected)
+
+
+def test_bad_options_are_refused():
+    with pytest.raises(UsageError, match="--check-timeout=0"):
+        main.main(["--train", "--check-timeout", "0"])
+    with pytest.raises(UsageError, match="add --device gpu"):
+        step.check(["step", "--peers", "ddp_nccl"])
