@@ -3,7 +3,8 @@
     mpitrain launch -n 2 jobs/finetune.py distilbert/distilgpt2 --data notes/ --out runs/notes
 
 OUT/model is written when training has finished, and `from_pretrained` loads it. Before the time
-limit or on a signal the run saves and stops; the same command resumes it.
+limit or on a signal the run saves and stops; the same command resumes it. On GPUs, start one rank
+per GPU; CUDA_VISIBLE_DEVICES="" selects the CPU.
 """
 
 import argparse

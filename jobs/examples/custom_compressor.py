@@ -46,12 +46,12 @@ def split(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 if __name__ == "__main__":
     comm = mt.init()
-    model = torch.nn.Linear(256, 256)
+    model = torch.nn.Linear(256, 256).to(comm.device)
     sgd = torch.optim.SGD(model.parameters())
     optimizer = mt.DistributedOptimizer(sgd, model, compressor=Int16())
     for _ in range(3):
         optimizer.zero_grad()
-        model(torch.randn(8, 256)).square().mean().backward()
+        model(torch.randn(8, 256, device=comm.device)).square().mean().backward()
         optimizer.step()
     if comm.rank == 0:
         print(optimizer.traffic)

@@ -2,18 +2,20 @@
 
     mpitrain launch -n 2 jobs/examples/fabric_loop.py
 
-Needs task.py and `pip install lightning`. Fabric takes the functions for DDP (docs/ddp.md), not
-`MPITrainStrategy`.
+Needs task.py, devices.py and `pip install lightning`. Fabric takes the functions for DDP
+(docs/ddp.md), not `MPITrainStrategy`.
 """
 
 from lightning import Fabric
 
 import mpitrain as mt
+from devices import choose_device
 from task import batches, loss_of, make_optimizer, net
 
+device = choose_device()
 comm = mt.init()
 nodes = comm.size // comm.local_size
-fabric = Fabric(accelerator="cpu", strategy="ddp", devices=comm.local_size, num_nodes=nodes)
+fabric = Fabric(accelerator=device.type, strategy="ddp", devices=comm.local_size, num_nodes=nodes)
 fabric.launch()
 model, optimizer = fabric.setup(net, make_optimizer())
 method = mt.register_synchronizer(model, optimizer, "one_bit_diloco")

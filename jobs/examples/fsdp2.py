@@ -2,8 +2,8 @@
 
     mpitrain launch -n 4 jobs/examples/fsdp2.py
 
-Needs task.py and sharding.py. Two ranks form a single replica, so they compress nothing. See
-docs/fsdp.md. This command writes the unsharded weights:
+Needs task.py, devices.py and sharding.py. Two ranks form a single replica, so they compress
+nothing. See docs/fsdp.md. This command writes the unsharded weights:
 
     mpitrain ckpt export runs/fsdp --torch model.pt
 """
@@ -11,11 +11,13 @@ docs/fsdp.md. This command writes the unsharded weights:
 import torch.distributed as dist
 
 import mpitrain as mt
+from devices import choose_device
 from sharding import shard
 from task import batches, loss_of, make_optimizer, net
 
-dist.init_process_group("mpitrain")
-shard(net)
+device = choose_device()
+dist.init_process_group("nccl" if device.type == "cuda" else "mpitrain")
+shard(net, device)
 optimizer = make_optimizer()
 method = mt.register_compression(net, "int8")
 for x, y in batches("runs/fsdp", optimizer, method):

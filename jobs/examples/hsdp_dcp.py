@@ -2,8 +2,8 @@
 
     mpitrain launch -n 4 jobs/examples/hsdp_dcp.py
 
-Needs task.py, whose data is enough for 32 ranks, and sharding.py. A program with its own
-checkpoints, such as torchtitan, calls `method.synchronize()` before each save, and adds
+Needs task.py, whose data is enough for 32 ranks, devices.py and sharding.py. A program with its
+own checkpoints, such as torchtitan, calls `method.synchronize()` before each save, and adds
 `method.stateful()` to it. See docs/resume.md.
 """
 
@@ -16,11 +16,13 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 import mpitrain as mt
+from devices import choose_device
 from sharding import shard
 from task import dataset, loss_of, make_optimizer, net
 
-dist.init_process_group("mpitrain")
-shard(net)
+device = choose_device()
+dist.init_process_group("nccl" if device.type == "cuda" else "mpitrain")
+shard(net, device)
 optimizer = make_optimizer()
 method = mt.register_synchronizer(net, optimizer, "one_bit_diloco")
 
@@ -44,6 +46,8 @@ if step:
     dcp.load({"training": parts["training"]}, checkpoint_id=f"runs/dcp/{step}")
     method.stateful().load(f"runs/dcp/{step}", "method")  # also if the run began without it
 
+# `async_save` exchanges CPU tensors, which NCCL cannot carry.
+group = dist.new_group(backend="gloo") if device.type == "cuda" else None
 saving: Any = None  # the future of the last save
 stop = False
 while step < 16 and not stop:
@@ -51,7 +55,7 @@ while step < 16 and not stop:
     batches = torch.randperm(len(dataset), generator=generator).split(16)
     x, y = dataset[batches[dist.get_rank()]]
     optimizer.zero_grad()
-    loss_of(net(x), y).backward()
+    loss_of(net(x.to(device)), y.to(device)).backward()
     optimizer.step()
     step += 1
     stop = mt.should_stop()
@@ -59,7 +63,7 @@ while step < 16 and not stop:
         if saving:
             saving.result()
         method.synchronize()  # a stop may come within a round
-        saving = dcp.async_save(parts, checkpoint_id=f"runs/dcp/{step}")
+        saving = dcp.async_save(parts, checkpoint_id=f"runs/dcp/{step}", process_group=group)
 if saving:
     saving.result()
 if dist.get_rank() == 0:

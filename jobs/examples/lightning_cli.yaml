@@ -1,7 +1,6 @@
 # For lightning_cli.py: sets the strategy (docs/lightning.md) and the method (docs/local-sgd.md).
 seed_everything: 0
 trainer:
-  accelerator: cpu
   max_epochs: 2
   default_root_dir: runs/cli
   strategy:

@@ -3,18 +3,20 @@
     mpitrain launch -n 2 jobs/examples/lightning_hydra.py name=small batch_size=8
 
 Give each experiment its own name: the same name resumes. Needs lightning_hydra.yaml,
-lightning_module.py, task.py and `pip install lightning hydra-core`.
+lightning_module.py, task.py, devices.py and `pip install lightning hydra-core`.
 """
 
 import hydra
 from omegaconf import DictConfig, OmegaConf
 
+from devices import choose_device
 from lightning_module import Module
 
 
 @hydra.main(config_path=".", config_name="lightning_hydra", version_base="1.3")
 def main(config: DictConfig) -> None:
-    trainer = hydra.utils.instantiate(config.trainer, _convert_="all")
+    accelerator = config.trainer.accelerator or choose_device().type
+    trainer = hydra.utils.instantiate(config.trainer, accelerator=accelerator, _convert_="all")
     # A checkpoint that holds OmegaConf's classes would not load: see docs/lightning.md.
     settings = OmegaConf.to_container(config, resolve=True)
     trainer.fit(Module(config.batch_size, settings))

@@ -3,7 +3,7 @@ name: hydra
 batch_size: 16
 trainer:
   _target_: lightning.Trainer
-  accelerator: cpu
+  accelerator: null  # chosen by devices.py
   max_epochs: 2
   default_root_dir: ${hydra:runtime.output_dir}
   strategy:

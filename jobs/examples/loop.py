@@ -27,7 +27,7 @@ loss_of = torch.nn.functional.mse_loss
 optimizer: torch.optim.Optimizer
 
 comm = mt.init()
-model = Model()
+model = Model().to(comm.device)  # this rank's GPU, or else the CPU
 optimizer = torch.optim.AdamW(model.parameters())
 optimizer = mt.DistributedOptimizer(optimizer, model)
 sampler = mt.Sampler(len(dataset), batch_size=64 // comm.size)
@@ -39,6 +39,7 @@ if comm.rank == 0:
 
 for epoch in sampler.epochs(10):
     for i, (x, y) in sampler.batches(loader):
+        x, y = x.to(comm.device), y.to(comm.device)
         loss = loss_of(model(x), y)
         if comm.rank == 0 and i % 500 == 0:
             print(f"epoch {epoch}, step {step}: loss {loss.item():.6f}")

@@ -2,17 +2,19 @@
 
     mpitrain launch -n 2 jobs/examples/muon_diloco.py
 
-Needs task.py and torch 2.9 or later. Several optimizers are passed as a list (docs/ddp.md). Under
-FSDP2, use a 1-D mesh (docs/fsdp.md).
+Needs task.py, devices.py and torch 2.9 or later. Several optimizers are passed as a list
+(docs/ddp.md). Under FSDP2, use a 1-D mesh (docs/fsdp.md).
 """
 
 import torch
 
 import mpitrain as mt
+from devices import choose_device
 from task import batches, loss_of, net
 
-torch.distributed.init_process_group("mpitrain")
-model = torch.nn.parallel.DistributedDataParallel(net)
+device = choose_device()
+torch.distributed.init_process_group("nccl" if device.type == "cuda" else "mpitrain")
+model = torch.nn.parallel.DistributedDataParallel(net.to(device))
 # Muon takes only matrices, so AdamW gets the other parameters.
 optimizers = [
     torch.optim.Muon([p for p in net.parameters() if p.dim() == 2], lr=0.02),

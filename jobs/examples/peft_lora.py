@@ -3,13 +3,14 @@
     mpitrain launch -n 2 jobs/examples/peft_lora.py [notes.txt]
 
 notes.txt is your own text, with one sample per line; without it, a short built-in text is used.
-Delete runs/lora before you change the text. Needs text_data.py and `pip install peft datasets`,
-and downloads distilgpt2. See docs/transformers.md.
+Delete runs/lora before you change the text. Needs text_data.py, devices.py and
+`pip install peft datasets`, and downloads distilgpt2. See docs/transformers.md.
 """
 
 import transformers as hf
 from peft import LoraConfig, get_peft_model
 
+from devices import choose_device
 from mpitrain.transformers import train
 from text_data import load_lines
 
@@ -22,7 +23,8 @@ tokenizer = hf.AutoTokenizer.from_pretrained(name)
 tokenizer.pad_token = tokenizer.eos_token
 data = lines.map(lambda row: tokenizer(row["text"], truncation=True))
 collator = hf.DataCollatorForLanguageModeling(tokenizer, mlm=False)
-args = hf.TrainingArguments("runs/lora", use_cpu=True, save_strategy="epoch")
+use_cpu = choose_device().type == "cpu"
+args = hf.TrainingArguments("runs/lora", use_cpu=use_cpu, save_strategy="epoch")
 trainer = hf.Trainer(model, args, collator, train_dataset=data)
 train(trainer, compressor="int8")  # instead of trainer.train()
 trainer.save_model("runs/lora/model")

@@ -1,16 +1,17 @@
 """The (replicate, shard) mesh of the FSDP2 examples."""
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 
-def shard(model: nn.Module) -> None:
+def shard(model: nn.Module, device: torch.device) -> None:
     """Shard each replica over two ranks, or over one if the number of ranks is odd. Collective."""
     size = dist.get_world_size()
     shards = 2 if size % 2 == 0 else 1  # on a cluster, usually the ranks per node
     shape = (size // shards, shards)
-    mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
+    mesh = dist.init_device_mesh(device.type, shape, mesh_dim_names=("replicate", "shard"))
     if dist.get_rank() == 0:
         print(f"the (replicate, shard) mesh is {shape}")
     for layer in model.children():

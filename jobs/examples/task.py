@@ -25,11 +25,12 @@ def make_optimizer() -> Optimizer:
 def batches(
     directory: str, optimizer: Optimizer | Sequence[Optimizer], method: Any
 ) -> Iterator[list[torch.Tensor]]:
-    """Yield this rank's batches of two epochs. All ranks must call it.
+    """Yield this rank's batches of two epochs, on the device of `net`. All ranks must call it.
 
     It resumes from `directory`, saves there after each epoch, and saves and exits on request.
     `method` is what `register_compression` or `register_synchronizer` returned.
     """
+    device = next(net.parameters()).device
     sampler = mt.Sampler(len(dataset), 16, comm=dist.group.WORLD)
     loader = DataLoader(dataset, batch_sampler=sampler)
     checkpoints = mt.Checkpoints(directory)
@@ -40,7 +41,7 @@ def batches(
         print(f"resuming from step {step} in {directory}")
     for _ in sampler.epochs(2):
         for _, batch in sampler.batches(loader):
-            yield batch
+            yield [tensor.to(device) for tensor in batch]
             step += 1
             stop = mt.should_stop()
             if stop or step % len(sampler) == 0:

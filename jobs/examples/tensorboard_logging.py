@@ -14,6 +14,7 @@ import mpitrain as mt
 from task import dataset, loss_of, make_optimizer, net
 
 comm = mt.init()
+net.to(comm.device)
 optimizer = mt.DistributedOptimizer(make_optimizer(), net, compressor="int8")
 sampler = mt.Sampler(len(dataset), 16)
 loader = DataLoader(dataset, batch_sampler=sampler)
@@ -31,7 +32,7 @@ for _ in sampler.epochs(2):
         # With DDP it is `method.traffic`, and in Lightning `trainer.strategy.method.traffic`.
         sent = optimizer.traffic.sent
         optimizer.zero_grad()
-        loss = loss_of(net(x), y)
+        loss = loss_of(net(x.to(comm.device)), y.to(comm.device))
         loss.backward()
         optimizer.step()
         step += 1

@@ -2,7 +2,7 @@
 
     mpitrain launch -n 2 jobs/examples/three_ways.py
 
-It saves nothing; see loop.py for checkpoints. Needs task.py.
+It saves nothing; see loop.py for checkpoints. Needs task.py and devices.py.
 """
 
 from copy import deepcopy
@@ -14,7 +14,11 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import mpitrain as mt
 import mpitrain.horovod as hvd  # instead of horovod.torch
+from devices import choose_device
 from task import dataset, loss_of, net
+
+device = choose_device()
+net.to(device)
 
 
 def with_ddp(model: nn.Module) -> None:
@@ -25,7 +29,7 @@ def with_ddp(model: nn.Module) -> None:
     for epoch in range(3):
         sampler.set_epoch(epoch)
         for x, y in loader:
-            loss = loss_of(model(x), y)
+            loss = loss_of(model(x.to(device)), y.to(device))
             optimizer.zero_grad()
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -47,7 +51,7 @@ def with_horovod(model: nn.Module) -> None:
     for epoch in range(3):
         sampler.set_epoch(epoch)
         for x, y in loader:
-            loss = loss_of(model(x), y)
+            loss = loss_of(model(x.to(device)), y.to(device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.synchronize()
@@ -67,7 +71,7 @@ def with_mpitrain(model: nn.Module) -> None:
     loader = DataLoader(dataset, batch_sampler=sampler)
     for epoch in sampler.epochs(3):
         for _, (x, y) in sampler.batches(loader):
-            loss = loss_of(model(x), y)
+            loss = loss_of(model(x.to(device)), y.to(device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.clip_grad_norm_(0.1)

@@ -20,7 +20,7 @@ inputs = torch.randn(1000, 4)
 train, valid = random_split(TensorDataset(inputs, inputs.sum(1, keepdim=True)), [0.8, 0.2])
 shard = Subset(valid, range(comm.rank, len(valid), comm.size))
 
-model = torch.nn.Linear(4, 1)
+model = torch.nn.Linear(4, 1).to(comm.device)
 optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.02), model)
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
 sampler = mt.Sampler(len(train), batch_size=64 // comm.size)
@@ -45,9 +45,9 @@ step = checkpoints.load(**parts)
 def validate() -> float:
     """Return the mean loss of all ranks' shards. All ranks must call it."""
     model.eval()
-    total = torch.zeros(1)
+    total = torch.zeros(1, device=comm.device)
     for x, y in valid_loader:
-        total += mse_loss(model(x), y, reduction="sum")
+        total += mse_loss(model(x.to(comm.device)), y.to(comm.device), reduction="sum")
     model.train()
     return float(comm.all_reduce(total)) / len(valid)
 
@@ -55,7 +55,7 @@ def validate() -> float:
 for epoch in sampler.epochs(5):
     meter["total"] = 0.0  # a resume within the epoch undoes this
     for _, (x, y) in sampler.batches(loader):
-        loss = mse_loss(model(x), y)
+        loss = mse_loss(model(x.to(comm.device)), y.to(comm.device))
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

@@ -29,6 +29,7 @@ from mpitrain.runtime.launch import LAUNCHERS
 EXAMPLES = Path(__file__).resolve().parents[3] / "jobs" / "examples"
 PROGRAMS = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
 sys.path.insert(0, str(EXAMPLES))
+os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the references run on the CPU
 comm = mt.init()
 EPOCH = 512 // 16 // comm.size  # steps
 
@@ -71,6 +72,8 @@ def start(source, folder, crash_at=None, signal_at=None):
     source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
     with register_optimizer_step_post_hook(count), suppress(SystemExit if signal_at else Crash):
         exec(compile(source, file, "exec"), names)
+    if "accelerator" in names:  # `end_training` has destroyed its process group
+        names["accelerator"].state._reset_state(reset_partial_state=True)
     if "task" in sys.modules:
         names["net"] = sys.modules["task"].net
     if signal_at:
