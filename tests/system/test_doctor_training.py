@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 
 
 def test_each_fault_is_named_and_the_other_checks_still_run(environ, tmp_path):
+    environ["MASTER_ADDR"] = "127.0.0.9"
     done = mpitrain(*LAUNCH, "faults", "--json", "--directory", tmp_path, environ=environ, code=1)
 
     findings = json.loads(done.stdout)["findings"]

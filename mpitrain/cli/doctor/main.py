@@ -93,10 +93,11 @@ def gather():
     facts = {"python": tuple(sys.version_info[:2])}
     facts |= _probe()
     facts |= {"wheels": installation.wheels()} | installation.launcher() | installation.native()
-    if facts.get("gpus") and facts.get("mpiexec"):
+    job, launcher = launch.allocation(), facts.get("mpiexec", "")
+    needs_job = "/pals/" in launcher or launcher.endswith("/srun") and not job.job
+    if facts.get("gpus") and launcher and not needs_job:
         facts["pointers"] = pointers.answer(pointers.command())[1]
     facts |= installation.memory()
-    job = launch.allocation()
     facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
               "fork_hazard": rdma.fork_hazard(), "cores": launch.cores()}
     return Facts(**facts)

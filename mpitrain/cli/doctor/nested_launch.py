@@ -27,6 +27,7 @@ ENCLOSING_JOB = (
     *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_APP_", "OMPI_MCA_orte_", "OMPI_MCA_ess"),
     *("OMPI_MCA_pmix", "PRTE_LAUNCHED", "HYDI_", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME"),
     *("SLURM_STEP", "SLURM_CPU_BIND", "SLURM_DISTRIBUTION", "MPITRAIN_TRACE", "MPITRAIN_RUN_DIR"),
+    *("MPITRAIN_LAUNCH", "MASTER_PORT"),
     "SLURM_EXTERNAL_LAUNCHER",  # from mpiexec's own srun; it allows only one task per node
 )
 
@@ -82,6 +83,8 @@ def on_rank_zero(
     results = []
     if world.rank == 0:
         os.sched_setaffinity(0, {core for rank in local for core in rank.mask})
+        if launch.address_is_ours():
+            env.pop("MASTER_ADDR", None)
         results = run(launch.rank_environment({}, env))
     limit = (MAX_PLACEMENTS + launches) * (seconds + GRACE_SECONDS)
     barrier = world.Ibarrier()

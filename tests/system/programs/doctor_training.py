@@ -76,6 +76,7 @@ def prepare(setup):
 
 
 def trial(setup):
+    assert os.environ["MASTER_ADDR"] == "127.0.0.9", "the user's address is lost"
     prepare(setup)
     runpy.run_module("mpitrain.cli.doctor.training_trial", run_name="__main__")
 
