@@ -24,7 +24,7 @@ RESULT = """
 assert len(list(validation)) == 2
 if comm.rank == 0:
     weights = torch.nn.utils.parameters_to_vector(model.parameters())
-    pathlib.Path("result").write_bytes(weights.detach().numpy().tobytes())
+    pathlib.Path("result").write_bytes(weights.detach().cpu().numpy().tobytes())
 """
 
 

@@ -66,7 +66,7 @@ def validated_in_one_process(epochs):
     """Return the errors that the example has in plain torch, on the same samples."""
     told = {}
     start = VALIDATION.partition("optimizer = ")[0].replace("mt.init()", "alone")
-    exec(start, {"alone": SimpleNamespace(rank=0, size=1)}, told)
+    exec(start, {"alone": SimpleNamespace(rank=0, size=1, device="cpu")}, told)
     model, train, valid = told["model"], told["train"], told["valid"]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
