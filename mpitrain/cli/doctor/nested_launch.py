@@ -27,7 +27,7 @@ ENCLOSING_JOB = (
     *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_APP_", "OMPI_MCA_orte_", "OMPI_MCA_ess"),
     *("OMPI_MCA_pmix", "PRTE_LAUNCHED", "HYDI_", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME"),
     *("SLURM_STEP", "SLURM_CPU_BIND", "SLURM_DISTRIBUTION", "MPITRAIN_TRACE", "MPITRAIN_RUN_DIR"),
-    *("MPITRAIN_LAUNCH", "MASTER_PORT"),
+    *("MPITRAIN_LAUNCH", "MASTER_PORT"),  # with the first, a launcher drops MASTER_ADDR
     "SLURM_EXTERNAL_LAUNCHER",  # from mpiexec's own srun; it allows only one task per node
 )
 
@@ -74,6 +74,8 @@ def on_rank_zero(
     """Return rank 0's `run(environment)`, which takes at most so many launches. Collective."""
     world = launch.load_mpi().COMM_WORLD
     env = config.child_environment(ENCLOSING_JOB, SLURM_OVERLAP="1")
+    # `tree.is_member` finds this too, so the enclosing launcher still ends the trials.
+    env["OUTER_MPITRAIN_LAUNCH"] = launch.launch_name()
     # Rank 0 may be bound to its own GPU and cores; the trials need those of the whole node.
     local = [rank for rank in ranks if rank.host == ranks[0].host]
     for name in config.VISIBLE_DEVICES:

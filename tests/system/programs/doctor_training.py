@@ -12,6 +12,7 @@ import sys
 import threading
 from pathlib import Path
 
+from mpitrain.cli.launcher import tree
 from mpitrain.runtime import launch
 
 RANK = launch.identity().rank
@@ -30,6 +31,7 @@ def doctor(setup, *options):
         facts.torch_facts = dict  # saves importing torch
     training.TRIAL, os.environ["SETUP"] = Path(__file__).stem, setup
     os.environ["PYTHONPATH"] = f"{Path(__file__).parent}:{os.environ.get('PYTHONPATH', '')}"
+    os.environ["DOCTOR_ID"] = launch.launch_name()
     return main.main(["--train", *options])
 
 
@@ -76,6 +78,7 @@ def prepare(setup):
 
 
 def trial(setup):
+    assert tree.is_member(os.getpid(), os.environ["DOCTOR_ID"]), "it could outlive the doctor"
     assert os.environ["MASTER_ADDR"] == "127.0.0.9", "the user's address is lost"
     prepare(setup)
     runpy.run_module("mpitrain.cli.doctor.training_trial", run_name="__main__")
