@@ -69,6 +69,10 @@ def main(argv):
     atexit.register(lambda: launch.finalize_deferred(exit_code))  # the first registered runs last
     if run_dir:
         filesystem.revalidate(run_dir)  # the launcher has made it on another node
+        if me.local_rank == 0 and not os.path.isdir(run_dir):
+            print(f"mpitrain: warning: {os.uname().nodename} does not see the run directory "
+                  f"{run_dir!r}, so its ranks cannot report failures or get stop requests; give a "
+                  "--run-dir that all nodes share", file=sys.stderr, flush=True)
         records.hold(run_dir, me.rank)
         records.started(run_dir, me.rank)
         atexit.register(lambda: records.ended(run_dir, me.rank, _was_alone()))

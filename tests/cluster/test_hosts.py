@@ -52,6 +52,20 @@ def test_ranks_run_on_the_hosts_named_and_get_the_environment(cluster, tmp_path,
     assert (run_dir / "outcome").read_text().startswith("done")
 
 
+def test_ranks_of_another_launcher_see_the_run_directory_or_warn(cluster, tmp_path):
+    (tmp_path / "look.py").write_text(
+        "import os; print(f\"sees {os.path.isdir(os.environ['MPITRAIN_RUN_DIR'])}\")"
+    )
+    flags = "--allow-run-as-root -x MPITRAIN_RUN_DIR -H" if cluster.mpi == "openmpi" else "-hosts"
+    by = "-n", "2", "--by", f"{sys.prefix}/bin/mpiexec -n 2 {flags} node1,node2"
+
+    usual = launch(cluster, tmp_path, sys.executable, *by, "look.py")
+    local = launch(cluster, tmp_path, sys.executable, *by, "--run-dir=/tmp/run", "look.py")
+
+    assert usual.stdout.count("sees True") == 2 and "does not see" not in usual.stderr
+    assert re.findall(r"(\w+) does not see the run directory", local.stderr) == ["node2"]
+
+
 def test_the_lightning_recipe_trains_one_model_on_two_nodes(cluster, tmp_path):
     shutil.copytree(HERE.parents[1] / "jobs" / "examples", tmp_path, dirs_exist_ok=True)
     result = "print('result', trainer.num_nodes, trainer.global_step, net[0].weight.sum().item())"

@@ -42,7 +42,7 @@ def main(argv):
     variables = {"MPITRAIN_JOB_END": str(int(end)) if end else "",
                  "MPITRAIN_SHM_CHECKED": "1" if chosen.here else ""}  # else by each node's first
     with _run_dir(options.run_dir, allocation, options.keep_stop,
-                  placement.has_remote_hosts) as run_dir:
+                  placement.has_remote_hosts, options.by) as run_dir:
         return attempts.run(run_dir, variables, shortage)
 
 
@@ -170,7 +170,7 @@ def _started(words):
 
 
 @contextlib.contextmanager
-def _run_dir(wanted, allocation, keep_stop, remote=False):
+def _run_dir(wanted, allocation, keep_stop, remote=False, by=None):
     """Yield the run directory, without what an earlier launch left in it."""
     names = [wanted]
     if wanted is None and (remote or allocation.nodes > 1 or not allocation.here):
@@ -179,7 +179,11 @@ def _run_dir(wanted, allocation, keep_stop, remote=False):
                  else time.strftime("runs/launch-%Y%m%d-%H%M%S"))
         names = [usual, *(f"{usual}.{number}" for number in range(2, MOST_BESIDE + 1))]
     elif wanted is None:
-        with tempfile.TemporaryDirectory(prefix="mpitrain-", ignore_cleanup_errors=True) as folder:
+        # Another launcher, or mpiexec under PBS or LSF, may use nodes that have their own /tmp.
+        may_spread = by or launch.batch_job()[0] in ("pbs", "lsf")
+        parent = os.getcwd() if may_spread and os.access(".", os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="mpitrain-", dir=parent,
+                                         ignore_cleanup_errors=True) as folder:
             yield Path(folder)
         return
     try:
