@@ -11,7 +11,7 @@ Methods do not communicate unless they say so.
 
 import warnings
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -28,7 +28,8 @@ WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 
 WARN_RESETS = 20  # of in-place residuals; more than a GradScaler's first steps overflow
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
-ParamState = tuple[Tensor | None, dict[Key, Tensor]]  # one parameter's residual and other state
+ParamState = tuple[Tensor | None, dict[Key, Tensor], Tensor | None]  # residual, state, `_loaded`
+Shard = tuple[Any, tuple[int, ...], int]  # a bucket, the bounds of its shards, this rank's number
 _RELEASED = "drop=discard level=average named=state_dict load=load_state_dict"
 _released_keywords = renamed_arguments(chosen="selected", arena="layout", mean="all_reduce_mean")
 
@@ -58,7 +59,11 @@ class ErrorFeedback:
     ) -> ExchangeSteps:
         """Compress and average `values`. `spans` is the result of `ResidualBuffer.spans`."""
         (previous, residual), step = spans, context.turn
-        postponed = _add_residual(values, previous, segments, context.scale)
+        unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
+        postponed = [(where, previous[where].clone()) for where in unused]
+        values.add_(previous, alpha=context.scale)
+        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
+            values[where] = 0
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
         check = check and not traits_of(compressor).bounded_residual
         norm = torch.linalg.vector_norm(values) if check else None
@@ -86,29 +91,6 @@ class ErrorFeedback:
             )
 
 
-def flush_residual(
-    values: Tensor, spans: tuple[Tensor, Tensor], segments: Sequence[Segment], scale: float
-) -> None:
-    """Move the residual into `values`, which are about to be sent without compression."""
-    previous, residual = spans
-    postponed = _add_residual(values, previous, segments, scale)
-    residual.zero_()
-    for where, rest in postponed:
-        residual[where] = rest
-
-
-def _add_residual(
-    values: Tensor, previous: Tensor, segments: Sequence[Segment], scale: float
-) -> list[tuple[slice, Tensor]]:
-    """Add the residual to `values`, and return the parts of it that must wait."""
-    unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
-    postponed = [(where, previous[where].clone()) for where in unused]
-    values.add_(previous, alpha=scale)
-    for where in unused:  # the optimizer may skip this parameter, which would lose its residual
-        values[where] = 0
-    return postponed
-
-
 def has_feedback(kind: Kind) -> bool:
     return kind != "flags" and kind[2] is not None and kind[2].feedback
 
@@ -117,9 +99,11 @@ def has_feedback(kind: Kind) -> bool:
 class ResidualBuffer:
     """Holds one number per gradient element, initially zero: its residual.
 
-    Its flat tensors mirror the gradient buffers of the kinds that `selected(kind)` accepts, so a
-    bucket has the same span in both. Values follow their parameters when buckets are reassigned.
-    They are sums, so 16-bit gradients get 32 bits here.
+    Its flat tensors mirror the gradient buffers of the kinds that `selected(kind)` accepts. Values
+    follow their parameters when buckets are reassigned. They are sums, and have at least 32 bits.
+
+    Of the buckets that `assign_shards(layout)` yields, it holds only this rank's shards. Values
+    outside them, after a load, an average or a reassignment, wait on the host for the next pass.
 
     With `in_place`, passes overwrite the committed values. That halves the memory, but what would
     be rolled back becomes zero.
@@ -134,15 +118,22 @@ class ResidualBuffer:
         self._committed: dict[Kind, Tensor] = {}
         self._pending: dict[Kind, Tensor] = {}
         self._passes = 0  # since the last step
-        self._loaded: dict[int, Tensor] = {}  # from a checkpoint, until the layout is known
+        self._loaded: dict[int, Tensor] = {}  # committed, but without a place in the flat tensors
+        self.unsent: dict[int, Tensor] = {}  # the same, pending: a pass pops what it sends
+        self.assign_shards: Callable[[Any], Iterable[Shard]] = lambda layout: ()
+        self.shards: dict[tuple[Kind, int], tuple[Any, slice]] = {}  # bounds and place, by offset
+        self._pieces: dict[int, tuple[Any, int, slice]] = {}  # slot, start in it, place in the flat
 
     @_released_keywords
     def begin(self, layout: GradientLayout, adds: bool) -> None:
         """Start a pass. `adds` says whether it accumulates onto an earlier pass's gradients."""
-        if self._layout is None or self._layout.flats is not layout.flats:
+        old = self._layout
+        if old is None or old.flats is not layout.flats or self.shards and old is not layout:
             self._reallocate(layout)
         self._layout = layout
         self._passes = self._passes + 1 if adds else 1
+        if not self.accumulating:
+            self.unsent = self._loaded if self.in_place else dict(self._loaded)
         self.state.begin(adds)
 
     @property
@@ -150,8 +141,9 @@ class ResidualBuffer:
         return self._passes > 1
 
     def spans(self, kind: Kind, span: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the current residual of a gradient span, and where to write the next one."""
+        """Return the residual of a gradient span or of our shard, and where to write the next."""
         where = slice(span.storage_offset(), span.storage_offset() + span.numel())
+        _, where = self.shards.get((kind, int(where.start)), (None, where))
         committed, pending = self._committed[kind][where], self._pending[kind][where]
         if not self.accumulating:
             return committed, pending
@@ -165,6 +157,7 @@ class ResidualBuffer:
         """Keep what the passes have written, except for the parameters with these indices."""
         if self._passes:
             self._committed, self._pending = self._pending, self._committed
+            self._loaded, self.unsent = self.unsent, self._loaded
             self.steps += 1
             self.state.commit()
             if discarded:
@@ -174,6 +167,7 @@ class ResidualBuffer:
     def discard(self) -> None:
         if self.in_place and self._passes and self._pending:
             self._count_reset()
+            self.unsent.clear()
             for flat in self._pending.values():
                 flat.zero_()
         self._passes = 0
@@ -186,17 +180,20 @@ class ResidualBuffer:
             used = views.keys() & {slot.index for slot in self._layout.slots if slot.used}
             views = {index: views[index].new_zeros(()) for index in used}
         states = self.state.before_commit(indices)
-        return {i: (views[i].clone() if i in views else None, states[i]) for i in indices}
+        copies = {index: views[index].clone() for index in views.keys() & indices}
+        return {i: (copies.get(i), states[i], self.unsent.get(i)) for i in indices}
 
     def restore(self, states: dict[int, ParamState]) -> None:
         """Replace committed values by the result of `before_commit`."""
         views = self._views() if states else {}
-        if self.in_place and any(residual is not None for residual, _ in states.values()):
+        if self.in_place and any(residual is not None for residual, *_ in states.values()):
             self._count_reset()
-        for index, (residual, _) in states.items():
+        for index, (residual, _, loaded) in states.items():
             if residual is not None:
                 views[index].copy_(residual)
-        self.state.restore({index: state for index, (_, state) in states.items()})
+            if loaded is not None:
+                self._loaded[index] = loaded
+        self.state.restore({index: state for index, (_, state, _) in states.items()})
 
     def _count_reset(self) -> None:
         self._resets += 1
@@ -216,12 +213,16 @@ class ResidualBuffer:
     @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
-        for flat in self._committed.values():
+        for flat in () if self.shards else self._committed.values():
             all_reduce_mean(flat)
+        for index, view in self._views().items() if self.shards else ():
+            whole = self._read(index, view).contiguous()
+            all_reduce_mean(whole.view(-1))
+            self._write(index, view, whole)
         self.state.average(all_reduce_mean)
 
     def norm(self) -> float:
-        return flatten.norm(self._committed.values())
+        return flatten.norm([*self._committed.values(), *self._loaded.values()])
 
     def state_dict(self, names: Sequence[str]) -> dict[str, Tensor]:
         """Return the committed values by parameter name, the compressor state and `steps`."""
@@ -230,7 +231,7 @@ class ResidualBuffer:
             tensors |= {names[index]: tensor for index, tensor in self._loaded.items()}
             counts_steps = self.steps != 0
         else:
-            tensors |= {names[index]: view.contiguous() for index, view in self._views().items()}
+            tensors |= {names[i]: self._read(i, x).contiguous() for i, x in self._views().items()}
             counts_steps = any(k != "flags" and k[2] is not None for k in self._layout.flats)
         if tensors or counts_steps:
             tensors[STEPS_KEY] = torch.tensor(self.steps)
@@ -239,7 +240,7 @@ class ResidualBuffer:
     def load_state_dict(self, names: Sequence[str], tensors: dict[str, Tensor]) -> None:
         """Load the result of `state_dict`. Missing parameters get zeros."""
         self._loaded = {index: tensors[name] for index, name in enumerate(names) if name in tensors}
-        self._passes = 0
+        self._passes, self.unsent = 0, {}
         self.steps = int(tensors.get(STEPS_KEY, 0))
         self.state.load_state_dict(names, tensors)
         if self._layout is not None:
@@ -249,16 +250,18 @@ class ResidualBuffer:
 
     def release(self) -> dict[int, Tensor]:
         """Reset the buffer and return the residuals that it held, by parameter index."""
-        residuals = self._loaded if self._layout is None else self._views()
+        residuals = self._loaded | {i: self._read(i, view) for i, view in self._views().items()}
         self._layout, self._committed, self._pending = None, {}, {}
+        self.shards, self._pieces = {}, {}
         self.load_state_dict((), {})
         return residuals
 
     def _reallocate(self, layout: GradientLayout) -> None:
-        self._loaded |= self._views()
+        self._loaded |= {i: self._read(i, view, "cpu") for i, view in self._views().items()}
+        counts = self._place_shards(layout)
         self._committed = {
             kind: torch.zeros_like(
-                flat,
+                flat[: counts.get(kind)],
                 dtype=ACCUMULATION_DTYPES.get(flat.dtype, flat.dtype),
                 device=kind[1] if flat.is_meta else None,
             )
@@ -272,22 +275,60 @@ class ResidualBuffer:
         self._layout, self._passes = layout, 0
         self._copy_loaded()
 
+    def _place_shards(self, layout: GradientLayout) -> dict[Kind, int]:
+        """Put this rank's shards one after another, and return the elements of each kind."""
+        self.shards, self._pieces = {}, {}
+        counts: dict[Kind, int] = {}
+        for bucket, bounds, rank in self.assign_shards(layout):
+            offset, first = bucket.span.storage_offset(), counts.get(bucket.kind, 0)
+            last = counts[bucket.kind] = first + bounds[rank + 1] - bounds[rank]
+            self.shards[bucket.kind, offset] = bounds, slice(first, last)
+            for slot in bucket.slots:
+                start = first + slot.view.storage_offset() - offset - bounds[rank]
+                lo, hi = (min(max(x, first), last) for x in (start, start + slot.view.numel()))
+                self._pieces[slot.index] = slot, max(lo - start, 0), slice(lo, hi)
+        return counts
+
     def _copy_loaded(self) -> None:
+        loaded, self._loaded = self._loaded, {}
         for index, view in self._views().items():
-            if index in self._loaded and self._loaded[index].shape == view.shape:
-                view.copy_(self._loaded[index])
-        self._loaded = {}
+            shape = self._pieces[index][0].view.shape if index in self._pieces else view.shape
+            if index in loaded and loaded[index].shape == shape:
+                self._write(index, view, loaded.pop(index))
+
+    def _read(self, index: int, view: Tensor, device: str | None = None) -> Tensor:
+        """Return a parameter's whole residual: its `view`, or a new tensor if that is a piece."""
+        if index not in self._pieces:
+            return view
+        slot, start, _ = self._pieces[index]
+        flat = view.new_zeros(slot.view.numel(), device=device)
+        if index in self._loaded:
+            flat.copy_(self._loaded[index])
+        flat[start : start + len(view)].copy_(view)
+        return flat.as_strided(slot.view.size(), slot.view.stride())
+
+    def _write(self, index: int, view: Tensor, whole: Tensor) -> None:
+        if index not in self._pieces:
+            view.copy_(whole)
+            return
+        slot, start, _ = self._pieces[index]
+        flat = self._loaded[index] = torch.empty(whole.numel(), dtype=view.dtype, device="cpu")
+        flat.as_strided(slot.view.size(), slot.view.stride()).copy_(whole)
+        view.copy_(flat[start : start + len(view)])
+        flat[start : start + len(view)] = 0
+        if not flat.any():
+            del self._loaded[index]
 
     def _views(self, flats: dict[Kind, Tensor] | None = None) -> dict[int, Tensor]:
-        """Return each parameter's view of `flats`, by default of the committed values."""
+        """Return each parameter's view or piece of `flats`, by default of the committed values."""
         if self._layout is None:
             return {}
         return {
-            slot.index: (flats or self._committed)[kind].as_strided(
-                slot.view.size(), slot.view.stride(), slot.view.storage_offset()
-            )
+            slot.index: flat[self._pieces[slot.index][2]]
+            if slot.index in self._pieces
+            else flat.as_strided(slot.view.size(), slot.view.stride(), slot.view.storage_offset())
             for kind, slot in zip(self._layout.kinds, self._layout.slots, strict=True)
-            if kind in self._committed
+            if (flat := (flats or self._committed).get(kind)) is not None
         }
 
 

@@ -15,15 +15,16 @@ a new bucket assignment, reach the owner through step 1. So checkpoints do not d
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
+from itertools import accumulate, pairwise
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
-from mpitrain.compressors.error_feedback import ErrorFeedback, flush_residual
+from mpitrain.compressors.error_feedback import ErrorFeedback, Shard, has_feedback
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
 from mpitrain.compressors.pipeline import IDLE, CommPhase, phase_of
 from mpitrain.compressors.protocol import (
@@ -78,6 +79,20 @@ class Hierarchy:
             cross_channels=[channel and channel.direct for channel in self.cross_channels],
         )
 
+    def assign_shards(self, layout: Any) -> Iterator[Shard]:
+        """Split the buckets that have residuals among the ranks that hold the fewest so far."""
+        held: Counter[int] = Counter()
+        for bucket in sorted(layout.buckets, key=lambda bucket: -len(bucket.span)):
+            if bucket.kind and has_feedback(bucket.kind) and node_split(bucket.kind[2]):
+                first = bucket.span.storage_offset()
+                starts = (slot.view.storage_offset() - first for slot in bucket.slots)
+                bounds = self._bounds(bucket.kind[2], len(bucket.span), starts)
+                counts = [hi - lo for lo, hi in pairwise(bounds) if lo < hi]
+                owners = sorted(range(self.shards), key=lambda rank: held[rank])[: len(counts)]
+                held.update(added := dict(zip(sorted(owners), counts, strict=True)))
+                ends = accumulate(added.get(rank, 0) for rank in range(self.local_size))
+                yield bucket, (0, *ends), self.local_rank
+
     def exchange(
         self,
         compressor: Compressor,
@@ -85,25 +100,20 @@ class Hierarchy:
         spans: Spans | None,
         segments: Segments,
         ctx: RankContext,
+        bounds: tuple[int, ...] | None,
         feedback: ErrorFeedback,
     ) -> Phases:
-        """Average `values` over all ranks. `spans` is None without error feedback."""
-        bounds = self._bounds(compressor, values.numel(), segments)
-        count = values.numel()
+        """Average `values` over all ranks. `spans` and `bounds` are None without error feedback."""
+        bounds = bounds or self._bounds(compressor, len(values), (s.begin for s in segments))
         lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
-        for begin, end in (0, lo), (hi, count):
-            if spans is not None and begin < end:
-                outside = _slice(spans, begin, end), _clip(segments, begin, end)
-                flush_residual(values[begin:end], *outside, ctx.scale)
         shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
         scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
         sent = values.nbytes - shard.nbytes
         yield self._within_node(scatter, sent)._replace(blocking=self.blocking)
         steps = None
         if own_segments:
-            own_spans = spans and _slice(spans, lo, hi)
             ctx = ctx._replace(place=ctx.place + lo)
-            steps = self._between_nodes(compressor, shard, own_spans, own_segments, ctx, feedback)
+            steps = self._between_nodes(compressor, shard, spans, own_segments, ctx, feedback)
         yield from self._route(steps)
         gather = partial(self.gather_channel.all_gather, values, bounds=bounds)
         yield self._within_node(gather, shard.nbytes * (self.local_size - 1))
@@ -148,10 +158,9 @@ class Hierarchy:
         for _ in channels:
             yield IDLE
 
-    def _bounds(self, compressor: Compressor, count: int, segments: Segments) -> tuple[int, ...]:
+    def _bounds(self, compressor: Compressor, count: int, starts: Iterable[int]) -> tuple[int, ...]:
         if node_split(compressor) == "tensors":
-            starts = tuple(segment.begin for segment in segments)
-            return _tensor_bounds(count, starts, self.shards, self.local_size)
+            return _tensor_bounds(count, tuple(starts), self.shards, self.local_size)
         # A shard holds whole units for all nodes, so a short bucket has fewer shards, not padding.
         return _even_bounds(count, compressor.unit * self.node_count, self.shards, self.local_size)
 
@@ -195,14 +204,10 @@ def _tensor_bounds(
     edges, bounds = (*starts, count), [0]
     for shard in range(1, shards):
         target = count * shard / shards
-        above = max(1, bisect_left(edges, target))  # so the first rank always has a tensor
+        above = max(1, bisect_left(edges, target))  # so the first shard always has a tensor
         nearer = above > 1 and target - edges[above - 1] < edges[above] - target
         bounds.append(edges[above - nearer])
     return *bounds, *[count] * (local_size - shards + 1)
-
-
-def _slice(spans: Spans, begin: int, end: int) -> Spans:
-    return spans[0][begin:end], spans[1][begin:end]
 
 
 def _clip(segments: Segments, begin: int, end: int) -> list[Segment]:

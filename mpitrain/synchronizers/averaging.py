@@ -226,7 +226,8 @@ class Averaging(LocalMethod):
         """Give each fragment the parameters in `orders`, and only their residuals."""
         names = [str(index) for index in range(len(self._tools.params))]
         state: dict[str, torch.Tensor] = {}
-        for fragment in self._fragments:
+        changed = [fragment.replica.indices for fragment in self._fragments] != list(orders)
+        for fragment in self._fragments if changed else ():  # a state dict may be a copy
             state |= fragment.transport.residuals.state_dict(names)
         for fragment, order in zip(self._fragments, orders, strict=True):
             residuals = fragment.transport.residuals

@@ -54,6 +54,8 @@ class BucketState(NamedTuple):
     spans: Spans | None  # None without error feedback
     segments: Sequence[Segment]
     context: RankContext
+    bounds: tuple[int, ...] | None = None  # of the shards, if `spans` are those of one
+    unsent: Sequence[tuple[slice, torch.Tensor]] = ()  # see `ResidualBuffer.unsent`
 
 
 @renamed_members("kept=residuals turn=next_phase level=clear_rounding_errors")
@@ -82,6 +84,8 @@ class CompressedTransport:
         self._feedback = ErrorFeedback()
         self._chunks = ChunkGather(context)
         self._hierarchy = hierarchy
+        if hierarchy is not None:
+            self.residuals.assign_shards = hierarchy.assign_shards
 
     def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
@@ -196,13 +200,16 @@ class CompressedTransport:
         return channel.enqueue(exchange, [span, *(state.spans or ())], part.what)
 
     def _state(self, compressor: Compressor, part: Part) -> BucketState:
-        notes = self.residuals.state.for_param
+        notes, held = self.residuals.state.for_param, self.residuals.unsent
         segments = [
             Segment(lo, hi, _rows(slot.view), notes(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
         spans = self.residuals.spans(part.bucket.kind, part.span) if compressor.feedback else None
-        return BucketState(spans, segments, self._context_of(part))
+        shard = spans and self.residuals.shards.get((part.bucket.kind, part.span.storage_offset()))
+        used = ((slot.index, slice(lo, hi)) for slot, lo, hi in _slots(part) if slot.used)
+        unsent = [(where, held.pop(i)) for i, where in used if i in held] if held else []
+        return BucketState(spans, segments, self._context_of(part), shard and shard[0], unsent)
 
     def _reduce(
         self,
@@ -234,9 +241,11 @@ class CompressedTransport:
         talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
         """Return the exchange of `values`. `talk` replaces the compressor's own in a flat one."""
+        spans, segments, context, _, unsent = state
+        for where, residual in unsent:
+            values[where].add_(residual.to(values.device, non_blocking=True), alpha=context.scale)
         if hierarchy is not None and node_split(compressor):
-            return hierarchy.exchange(compressor, values, *state, self._feedback)
-        spans, segments, context = state
+            return hierarchy.exchange(compressor, values, *state[:4], self._feedback)
         talk = talk or compressor.talk
         if spans is None:
             return talk(compressor, values, None, segments, context)

@@ -41,8 +41,8 @@ def register_compression(
     """Compress the gradients of a DDP or FSDP2 model, and send them while backward runs.
 
     All ranks must call it before the first backward. It works over any process group, and needs no
-    MPI unless that is mpitrain's. Memory: one more copy of the gradients, and two for residuals.
-    With FSDP2: one shard for residuals.
+    MPI unless that is mpitrain's. Memory: one more copy of the gradients. Error feedback adds two
+    float32 copies of what this rank compresses. With FSDP2: only one such float32 copy.
 
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after

@@ -1,6 +1,8 @@
 """Compression between nodes, with threads as ranks, against one process in plain torch."""
 
+import copy
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.compressors.exchange import two_step
 from mpitrain.errors import UsageError
+from mpitrain.gradients.schedule import TABLE
 from tests.pure.compressors.test_compressed_training import each, in_pairs, largest, owing
 from tests.pure.optim.test_methods import CODES, averaged
 
@@ -194,12 +197,103 @@ def test_no_gradient_is_lost_across_resumes_on_other_layouts(compressor):
         assert (applied + left - total).norm() < 1e-4 * total.norm() < left.norm()
 
 
+def residual_bytes(opt):
+    """Return the size of all storages that the residual buffers hold in their dicts."""
+    parts = (part for _, part in opt._coordinator.strategy.state.parts)
+    buffers = (part for part in parts if isinstance(part, mt.compressors.ResidualBuffer))
+    dicts = (x for buffer in buffers for x in vars(buffer).values() if isinstance(x, dict))
+    storages = [x.untyped_storage() for each in dicts for x in each.values() if torch.is_tensor(x)]
+    return sum({x.data_ptr(): x.nbytes() for x in storages}.values())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"compressor": "int4"},
+        {"compressor": "top_k", "bucket_bytes": 1},  # no bucket can be split
+        {"compressor": "int4", "synchronizer": mt.LocalSGD(every=1)},
+    ],
+)
+def test_residuals_take_a_quarter_of_the_model_on_eight_ranks_per_node(options):
+    def program(comm):
+        net = torch.nn.ParameterList(torch.zeros(64, 64, dtype=torch.bfloat16) for _ in range(8))
+        opt, sizes = mt.DistributedOptimizer(slow_sgd(net.parameters()), net, comm, **options), []
+        for step in range(3):
+            opt.zero_grad()
+            (sum(net) * torch.arange(64)).sum().backward()
+            opt.step()
+            sizes.append(residual_bytes(opt))
+            if step == 0:
+                saved(net, opt)  # the averaged residuals are whole until they have been sent
+        return sizes[0], sizes[2]
+
+    quarter = 4 * 8 * 64 * 64 // 4
+    assert set(on((0,) * 8 + (1,) * 8, program)) == {(quarter, quarter)}
+
+
+MIXED = {"0.weight": "int4", "2.weight": mt.TopK(0.05)}
+
+
+@pytest.mark.parametrize("event", ["discarded", "cleared", "unused", "save", "twice", "buckets"])
+def test_no_gradient_is_lost_in_the_step_after_a_save(event):
+    def program(comm):
+        net, opt = train(comm, 1, optimizer=slow_sgd, compressor="int4")
+        saved(net, opt)
+        opt.zero_grad()
+        loss = loss_of(net, batch(comm.rank, 1))
+        (net[2].weight.sum() if event == "unused" else loss).backward(retain_graph=True)
+        if event == "cleared":
+            net[0].weight.grad = None
+        elif event == "save":
+            opt._coordinator.strategy.average()
+        elif event == "twice":
+            loss.backward()
+        if event != "discarded":
+            opt.step()
+        if event == "buckets":
+            opt._coordinator.gradients.recut(TABLE["wait_free"], [(i,) for i in range(4)])
+        opt.zero_grad()
+        loss_of(net, batch(comm.rank, 2)).backward()
+        opt.step()
+        return saved(net, opt)
+
+    steps = [0, 2] + [1] * {"save": 1, "twice": 2, "buckets": 1}.get(event, 0)
+    total = gradient_sum(loss_of, [batch(rank, step) for rank in range(4) for step in steps]) / 4
+    applied, left = applied_and_left(on(EVEN, program)[0])
+    assert (applied + left - total).norm() < 1e-4 * total.norm() < left.norm()
+
+
+def column_major_steps(comm, state=None):
+    """Return the parameters and the optimizer after two steps from `state`."""
+    net = network()
+    net[0].weight.data = net[0].weight.data.T.contiguous().T
+    plain = torch.optim.SGD(net.parameters(), 0.1)
+    opt = mt.DistributedOptimizer(plain, net, comm, compressor=MIXED)
+    if state is not None:
+        opt.load_state_dict(copy.deepcopy(state))
+    for step in range(2):
+        opt.zero_grad()
+        loss_of(net, batch(comm.rank, step)).backward()
+        opt.step()
+    return values(net), opt
+
+
+@pytest.mark.parametrize("kind", ["state_dict", "full_state_dict"])
+def test_a_released_state_continues_as_in_its_release(kind):
+    """ee8f207 has written the ranks' states after `column_major_steps`, and what follows them."""
+    path = Path(__file__).parents[1] / "released/hierarchical-ee8f207.pt"
+    states, expected = torch.load(path)[kind]
+    found = on(EVEN, lambda comm: column_major_steps(comm, states[comm.rank])[0])[0]
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
+
+
 def test_a_residual_is_fed_back_although_its_owner_has_no_gradient():
-    """The first rank of each node owns the first matrix, and never uses it."""
+    """The first rank of each node owns a matrix, and has no gradient for it."""
 
     def program(comm):
         def loss(net, data):
-            return loss_of(net, data) if comm.local_rank else 0 * net[2].weight.sum()
+            return loss_of(net, data) if comm.local_rank else 0 * net[2].bias.sum()
 
         return values(train(comm, 4, loss=loss, compressor=mt.TopK(0.05), bucket_bytes=1)[0])
 
