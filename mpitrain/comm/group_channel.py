@@ -32,6 +32,8 @@ class Channel:
     """The collectives of `utils.protocols.Channel`.
 
     group_of(x) returns the process group for a tensor. CPU tensors are sent from the device `host`.
+    With `ordered`, GPU collectives run one at a time on the side stream: the kernels of several
+    NCCL communicators can deadlock unless they have the same order on all GPUs.
     """
 
     def __init__(
@@ -41,14 +43,15 @@ class Channel:
         group_of: Callable[[Tensor], Any],
         host: str = "cpu",
         nccl: bool = False,
+        ordered: bool = False,
     ) -> None:
         self.lane = self.direct = self
-        self.waited, self._nccl = 0.0, nccl
+        self.waited, self._nccl, self._ordered = 0.0, nccl, ordered
         self._rank, self._size, self._group_of, self._host = rank, size, group_of, host
 
     def enqueue(self, function: Callable[[], None], tensors: Sequence[Tensor], what: str) -> Work:
         """See `utils.protocols.NcclChannel`. It calls `function` at once."""
-        stream = _side_stream(tensors[0].device)
+        stream = side_stream(tensors[0].device)
         stream.wait_stream(torch.cuda.current_stream(stream.device))
         for tensor in tensors:
             tensor.record_stream(stream)
@@ -58,6 +61,13 @@ class Channel:
         done = SimpleNamespace(wait=lambda: event.wait(torch.cuda.current_stream(stream.device)))
         return Work(self, done, tensors[0], tensors[0])
 
+    def _start(self, collective: Callable[..., Any], x: Tensor, *others: Tensor) -> Any:
+        """Start `collective`, which uses these tensors, and return an object with `wait()`."""
+        start = partial(collective, group=self._group_of(x), async_op=True)
+        if self._ordered and x.is_cuda and torch.cuda.current_stream() != side_stream(x.device):
+            return self.enqueue(lambda: start().wait(), [x, *others], "")._work
+        return start()  # an exchange on the side stream completes each collective at once
+
     def bind(self, collective: str, flat: Tensor, *args: Any, **options: Any) -> SimpleNamespace:
         return SimpleNamespace(start=partial(getattr(self, collective), flat, *args, **options))
 
@@ -65,35 +75,43 @@ class Channel:
         x = self._stage(flat := torch.as_tensor(flat, device=getattr(flat, "device", "cpu")))
         if op == "mean":
             x.div_(self._size)  # before the sum, as DDP does: 16-bit sums could overflow
-        work = dist.all_reduce(x, getattr(dist.ReduceOp, OPS[op]), self._group_of(x), async_op=True)
+        work = self._start(partial(dist.all_reduce, x, getattr(dist.ReduceOp, OPS[op])), x)
         return Work(self, work, x, flat)
 
     def broadcast(self, flat: Tensor, root: int = 0, *_: Any, **__: Any) -> Work:
         x = self._stage(flat)
-        work = dist.broadcast(_bytes(x), None, self._group_of(x), async_op=True, group_src=root)
+        work = self._start(partial(dist.broadcast, _bytes(x), group_src=root), x)
         return Work(self, work, x, flat)
 
     def reduce_scatter(
         self, flat: Tensor, op: str = "mean", what: str | None = None, bounds: Bounds = None
     ) -> Work:
-        """It is an all-to-all and a local sum, because gloo's own is an all-reduce."""
+        """A mean may divide after the sum, so `flat` should have at least 32 bits."""
         own, sizes = self._chunks(flat, bounds)
         size = self._size
         if bounds and _is_unbalanced(sizes):
             work = self._for_each_chunk(dist.reduce, "group_dst", flat, bounds)
-            work.finish = lambda: own.div_({"sum": 1, "mean": size}[op])
+        elif flat.is_cpu or not self._nccl:  # gloo's own reduce-scatter is an all-reduce
+            rows = flat.new_empty(size, own.numel())
+            work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
+            work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
+            work.value = flat
             return work
-        rows = flat.new_empty(size, own.numel())
-        work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
-        work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
-        work.value = flat
+        elif len(set(sizes)) == 1:  # NCCL's all-to-all would allocate buffers for each pair of GPUs
+            scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+            work = Work(self, self._start(partial(scatter, own, flat), flat), flat, flat)
+        else:
+            terms = [chunk.view(flat.dtype) for chunk in _bytes(flat).split(sizes)]
+            uneven = partial(dist.reduce_scatter, own, terms)
+            work = Work(self, self._start(uneven, flat), flat, flat)
+        work.finish = lambda: own.div_({"sum": 1, "mean": size}[op])
         return work
 
     def _for_each_chunk(self, call: Any, root: str, flat: Tensor, bounds: Sequence[int]) -> Work:
         """Start `call` in place on each chunk, with the chunk's rank as the argument `root`."""
         x = self._stage(flat)
         works = [
-            call(x[lo:hi], group=self._group_of(x), async_op=True, **{root: rank})
+            self._start(partial(call, x[lo:hi], **{root: rank}), x)
             for rank, (lo, hi) in enumerate(pairwise(bounds))
             if lo < hi
         ]
@@ -117,15 +135,14 @@ class Channel:
         if flat.is_cpu or not self._nccl:  # only NCCL gathers chunks of several lengths
             return self.all_to_all_into(flat, own.repeat(size), sizes, [own.nbytes] * size)
         chunks = list(_bytes(flat).split(sizes))
-        work = dist.all_gather(chunks, chunks[self._rank], self._group_of(flat), async_op=True)
+        work = self._start(partial(dist.all_gather, chunks, chunks[self._rank]), flat)
         return Work(self, work, flat, flat)
 
     def _all_gather_even(self, flat: Tensor) -> Work:
         x = self._stage(flat)
         own = _bytes(x).view(self._size, -1)[self._rank]
         gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-        work = gather(_bytes(x), own, self._group_of(x), async_op=True)
-        return Work(self, work, x, flat)
+        return Work(self, self._start(partial(gather, _bytes(x), own), x), x, flat)
 
     def all_to_all(self, flat: Tensor, what: str | None = None) -> Work:
         out = torch.empty_like(flat)
@@ -148,9 +165,8 @@ class Channel:
     ) -> Work:
         x = self._stage(out)
         sent = _bytes(self._stage(flat))
-        group = self._group_of(x)
-        work = dist.all_to_all_single(_bytes(x), sent, out_sizes, sizes, group, async_op=True)
-        return Work(self, work, x, out)
+        all_to_all = partial(dist.all_to_all_single, _bytes(x), sent, out_sizes, sizes)
+        return Work(self, self._start(all_to_all, x, sent), x, out)
 
     def _stage(self, x: Tensor) -> Tensor:
         """Return `x`, or a copy on the current GPU if the backend (NCCL) takes no CPU tensors."""
@@ -163,7 +179,7 @@ def _is_unbalanced(sizes: list[int]) -> bool:
 
 
 @cache
-def _side_stream(device: torch.device) -> torch.cuda.Stream:
+def side_stream(device: torch.device) -> torch.cuda.Stream:
     """Return one stream for all channels, because the allocator keeps memory for each stream."""
     return torch.cuda.Stream(device, priority=-1)  # the link waits for these short kernels
 

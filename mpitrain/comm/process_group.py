@@ -15,7 +15,7 @@ from torch import Tensor
 
 from mpitrain import config
 from mpitrain.comm import world
-from mpitrain.comm.group_channel import Channel
+from mpitrain.comm.group_channel import Channel, side_stream
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
 from mpitrain.runtime import launch
@@ -70,8 +70,9 @@ class ProcessGroupComm:
         if backends == "cuda:nccl" and self.size > 1 and try_gloo:
             self._connect_gloo()
         host = "cpu" if self._gloo or "cpu:" in backends else backends.partition(":")[0]
-        self._channel = Channel(self.rank, self.size, self._group_of, host, "nccl" in backends)
-        self.device_backend = "nccl" if "nccl" in backends else backends
+        nccl = "nccl" in backends
+        self._channel = Channel(self.rank, self.size, self._group_of, host, nccl, ordered=nccl)
+        self.device_backend = "nccl" if nccl else backends
         self._thread_safe = "cpu:gloo" in backends  # another thread may use a `split` of it
         # torch's MPI backend creates a group only if all ranks of the job ask for it.
         self.can_split = "cpu:mpi" not in backends.split(",") or self.size == dist.get_world_size()
@@ -97,6 +98,13 @@ class ProcessGroupComm:
 
     def _group_of(self, x: Tensor) -> Any:
         return self._gloo if x.is_cpu and self._gloo is not None else self.group
+
+    def _group_for_objects(self) -> Any:
+        """Return the group. NCCL sends objects on the current stream, which must keep our order."""
+        if dist.get_backend_config(self.group) == "cuda:nccl":
+            stream = torch.cuda.current_stream()
+            stream.wait_stream(side_stream(stream.device))
+        return self.group
 
     @property
     def group(self) -> Any:
@@ -124,12 +132,12 @@ class ProcessGroupComm:
 
     def all_gather_object(self, o: T) -> list[T]:
         objects: list[Any] = [None] * self.size
-        dist.all_gather_object(objects, o, self.group)
+        dist.all_gather_object(objects, o, self._group_for_objects())
         return objects
 
     def broadcast_object(self, o: T, root: int = 0) -> T:
         objects = [o]
-        dist.broadcast_object_list(objects, group=self.group, group_src=root)
+        dist.broadcast_object_list(objects, group=self._group_for_objects(), group_src=root)
         return objects[0]
 
     def barrier(self) -> None:

@@ -165,10 +165,16 @@ def methods_for_several_nodes_match_the_cpu():
                 optimizer.zero_grad()
                 model(batch).square().mean().backward()
                 optimizer.step()
+                if options.get("compressor") == "int4":
+                    optimizer.full_state_dict()
         return model.weight.detach().cpu()
 
     for options in {"compressor": "int8"}, {"synchronizer": mt.DiLoCo(2, between="nodes")}:
         torch.testing.assert_close(train("cuda", **options), train("cpu", **options))
+    with overlap.gpu_collectives() as calls:  # one rank has no shard, and so no residuals
+        result = train("cuda", compressor="int4")
+    torch.testing.assert_close(result, train("cpu", compressor="int4"))
+    assert len({stream for *_, stream in calls}) == 1
 
 
 if __name__ == "__main__":

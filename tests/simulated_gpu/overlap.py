@@ -1,11 +1,13 @@
-"""Checks which all-gathers the simulated GPU runs during backward while the host is ahead of it."""
+"""Checks which collectives the simulated GPU runs, and when, while the host is ahead of it."""
 
 import ctypes
 import threading
 import time
+from contextlib import contextmanager
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 
 from mpitrain.comm.group_channel import Channel
 
@@ -26,6 +28,31 @@ class Gate(threading.Event):
         self._callback = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: self.wait(2 * SECONDS))
         stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
         assert ctypes.CDLL(None).cudaLaunchHostFunc(stream, self._callback, None) == 0
+
+
+@contextmanager
+def gpu_collectives():
+    """Yield a list that gets the name, the group and the current stream of each one."""
+    calls = []
+
+    def watched(name, original):
+        def call(*args, **kwargs):
+            if any(torch.is_tensor(x) and x.is_cuda for x in args):
+                group = kwargs.get("group") or args[-1]
+                calls.append((name, group, torch.cuda.current_stream()))
+            return original(*args, **kwargs)
+
+        return call
+
+    names = (x for x in dir(dist) if x.startswith(("all_", "reduce", "broadcast")))
+    with mock.patch.multiple(dist, **{x: watched(x, getattr(dist, x)) for x in names}):
+        yield calls
+
+
+def assert_ordered_with_reduce_scatter(calls):
+    within = {group for name, group, _ in calls if name.startswith("reduce_scatter")}
+    assert within and not any("all_to_all" in name for name, group, _ in calls if group in within)
+    assert len({stream for *_, stream in calls}) == 1
 
 
 def assert_only_the_last_bucket_waits_for_backward(model):

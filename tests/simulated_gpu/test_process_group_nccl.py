@@ -15,6 +15,7 @@ WRONG = "ranks_that_differ_in_count"
 LAUNCHES = {  # by number of ranks
     2: [
         "int8_matches_gloo",
+        "a_second_communicator_waits_for_the_first",
         "all_phases_overlap_backward",
         "the_hooks_future_makes_another_stream_wait",
         "flags_use_nccl_if_gloo_cannot_connect",
@@ -41,6 +42,7 @@ LAUNCHES = {  # by number of ranks
         "hsdp_methods_resume_and_match_gloo",
         "all_phases_overlap_backward",
         "shards_may_be_uneven_or_empty",
+        "nodes_reduce_scatter_and_save_as_over_gloo",
         "unequal_nodes_of_a_subgroup_match_gloo",
     ],
 }

@@ -143,6 +143,39 @@ def shards_may_be_uneven_or_empty():
         assert channel.all_gather(x, bounds=bounds).result().cpu().equal(1.5 * values)
 
 
+def nodes_reduce_scatter_and_save_as_over_gloo():
+    nccl, gloo = dist.new_group(), dist.new_group(backend="gloo")
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
+        for method in ("int4", None, 2), ("top_k", mt.DiLoCo(every=2, delay=1), 2):
+            with overlap.gpu_collectives() as calls:
+                result = train_ddp("cuda", *method, group=nccl)
+            overlap.assert_ordered_with_reduce_scatter(calls)
+            assert_close(result, train_ddp("cpu", *method, group=gloo))
+    model = DistributedDataParallel(torch.nn.Linear(51, 35).bfloat16().cuda(), process_group=nccl)
+    mt.register_compression(model, "int8")
+    with overlap.gpu_collectives() as calls:  # the shards differ in length
+        model(torch.full((51,), RANK).bfloat16().cuda()).sum().backward()
+    overlap.assert_ordered_with_reduce_scatter(calls)
+    assert (model.module.weight.grad == 1.5).all()
+
+
+def a_second_communicator_waits_for_the_first():
+    first, second = comm_of(), comm_of(dist.new_group())
+    x, y, other = torch.ones(2).cuda(), torch.ones(2).cuda(), torch.cuda.Stream()
+    for follow in lambda: second.all_reduce(y), lambda: second.all_gather_object(0):
+        torch.cuda.synchronize()
+        before = host_waits()
+        with torch.cuda.stream(other):
+            torch.cuda._sleep(1_000_000_000)
+            slept = other.record_event()
+            work = first.lane("first").all_reduce(x)
+        assert host_waits() == before
+        follow()
+        torch.cuda.current_stream().synchronize()
+        assert slept.query()
+        work.wait()
+
+
 def all_phases_overlap_backward():
     """Flat on 2 ranks, and between two nodes on 4."""
     group = dist.new_group()
