@@ -27,6 +27,7 @@ LAUNCHES = {  # by number of ranks
         "torchs_checkpoints_hold_the_state",
         "lightning_stops_resumes_and_matches_gloo",
         "transformers_stops_resumes_and_matches_gloo",
+        "the_doctor_passes_the_adapters",
         "the_python_reducer_is_refused",  # late, because DDP then changes torch's settings
         WRONG,
     ],

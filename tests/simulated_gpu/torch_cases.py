@@ -418,6 +418,15 @@ def transformers_stops_resumes_and_matches_gloo():
     assert_stops_and_resumes(fit, steps)
 
 
+def the_doctor_passes_the_adapters():
+    from mpitrain.cli.doctor import training_loops
+
+    for loop in "lightning", "transformers":
+        verdict, reason = training_loops.check(mt.init(), loop, "dense", FOLDER / "doctor" / loop)
+        assert verdict == "PASS", reason
+    mt.shutdown()
+
+
 def assert_stops_and_resumes(fit, steps):
     before = nccl_calls()
     with pytest.raises(SystemExit):
