@@ -68,14 +68,7 @@ def main(argv):
     launch.defer_finalize()
     atexit.register(lambda: launch.finalize_deferred(exit_code))  # the first registered runs last
     if run_dir:
-        filesystem.revalidate(run_dir)  # the launcher has made it on another node
-        if me.local_rank == 0 and not os.path.isdir(run_dir):
-            print(f"mpitrain: warning: {os.uname().nodename} does not see the run directory "
-                  f"{run_dir!r}, so its ranks cannot report failures or get stop requests; give a "
-                  "--run-dir that all nodes share", file=sys.stderr, flush=True)
-        records.hold(run_dir, me.rank)
-        records.started(run_dir, me.rank)
-        atexit.register(lambda: records.ended(run_dir, me.rank, _was_alone()))
+        _record_start(run_dir, me)
     atexit.register(exit_hooks.run_last_hooks)
     faulthandler.enable()
     sys.stdout.reconfigure(line_buffering=True)
@@ -115,6 +108,17 @@ def main(argv):
             print(_trace(error), end="", file=sys.stderr)
     finally:
         atexit.register(_finished, run_dir, me, forwarder)  # the last registered runs first
+
+
+def _record_start(run_dir, me):
+    filesystem.revalidate(run_dir)  # the launcher has made it on another node
+    if me.local_rank == 0 and not os.path.isdir(run_dir):
+        print(f"mpitrain: warning: {os.uname().nodename} does not see the run directory "
+              f"{run_dir!r}, so its ranks cannot report failures or get stop requests; give a "
+              "--run-dir that all nodes share", file=sys.stderr, flush=True)
+    records.hold(run_dir, me.rank)
+    records.started(run_dir, me.rank)
+    atexit.register(lambda: records.ended(run_dir, me.rank, _was_alone()))
 
 
 def _execute(me, argv):
