@@ -8,13 +8,14 @@ import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 from mpitrain.cli.doctor import checks, facts, nested_launch, pointers, training_trial
 from mpitrain.cli.doctor.facts import Facts
 from mpitrain.cli.doctor.finding import Finding
-from mpitrain.errors import Timeout
+from mpitrain.errors import Error, Timeout
 from mpitrain.runtime import exit_hooks, launch
 from mpitrain.utils import filesystem
 
@@ -37,12 +38,14 @@ Show = Callable[[list[Finding]], list[Finding]]  # prints findings as they come,
 
 @contextlib.contextmanager
 def deadline(check: str, seconds: int) -> Iterator[None]:
-    """End the job if a check in the doctor's own ranks hangs."""
+    """End the job and name the check if it hangs or raises in the doctor's own ranks."""
     error = Timeout(f"FAIL  {check}: {HANGS.format(seconds)}")
     timer = threading.Timer(seconds, exit_hooks.fail, (error, launch.identity().rank))
     timer.start()
     try:
         yield
+    except Exception as cause:
+        raise Error(f"FAIL  {check}: {cause}") from cause
     finally:
         timer.cancel()
 
@@ -61,7 +64,7 @@ def gather(ranks: list[Facts], seconds: int, show: Show) -> list[Finding]:
     folder = Path(ranks[0].directory, world.bcast(f"mpitrain-doctor-{os.urandom(4).hex()}"))
     run = partial(run_nested, ranks, folder, seconds, show)
     findings = nested_launch.on_rank_zero(ranks, run, len(CHECKS), launch_seconds(seconds))
-    findings = findings or run_in_place(folder, seconds, show)
+    findings = findings or run_in_place(ranks, folder, seconds, show)
     if world.rank == 0:
         findings += show([nccl_network(ranks, folder)])
         if any(finding.verdict == "FAIL" for finding in findings):
@@ -88,7 +91,7 @@ def settings(folder: Path) -> dict[str, str]:
     }
 
 
-def run_in_place(folder: Path, seconds: int, show: Show) -> list[Finding]:
+def run_in_place(ranks: list[Facts], folder: Path, seconds: int, show: Show) -> list[Finding]:
     """Run the checks in the doctor's own ranks, as in a container without srun. Collective."""
     cause = "new ranks do not start on all nodes, so a crash or hang ends this report"
     findings = show([Finding("nested launch", "SKIP", cause)])
@@ -97,7 +100,7 @@ def run_in_place(folder: Path, seconds: int, show: Show) -> list[Finding]:
         os.putenv(name, value)
     for name in CHECKS:
         with deadline(name, seconds), contextlib.redirect_stdout(sys.stderr):
-            finding = training_trial.run_check(name, folder, seconds)
+            finding = training_trial.run_check(name, folder, seconds, len(ranks[0].gpus))
         findings += show([finding])
     with deadline("exit", seconds):
         training_trial.finish()
@@ -114,28 +117,47 @@ def run_nested(
         return []
     findings: list[Finding] = []
     while pending := [check for check in CHECKS if all(check != x.check for x in findings)]:
-        findings += show(run_launch(launcher, pending, folder / f"from-{len(findings)}", seconds))
+        (part := folder / f"from-{len(findings)}").mkdir()
+        arguments = ["training", str(part), str(seconds), str(len(ranks[0].gpus)), *pending]
+        with follow(part / "findings.jsonl", show) as finished:
+            passed, cause = launcher.run(TRIAL, arguments, launch_seconds(seconds), part / "log")
+        findings += finished
+        if not passed:
+            cause = HANGS.format(seconds) if any(read_files(part, "stack.*")) else cause
+            findings += show(blame(pending[len(finished) :] or ["exit"], cause))
     return findings
 
 
-def run_launch(
-    launcher: nested_launch.TrialLauncher, pending: list[str], folder: Path, seconds: int
-) -> list[Finding]:
-    """Return the findings up to the first crash or hang, and skip the checks that depend on it."""
-    folder.mkdir()
-    (results := folder / "findings.jsonl").touch()
-    arguments = ["training", str(folder), str(seconds), *pending]
-    passed, cause = launcher.run(TRIAL, arguments, launch_seconds(seconds), folder / "output.log")
-    findings = [Finding(*json.loads(line)) for line in results.read_text().splitlines()]
-    if passed:
-        return findings
-    if any(read_files(folder, "stack.*")):
-        cause = HANGS.format(seconds)
+@contextlib.contextmanager
+def follow(path: Path, show: Show) -> Iterator[list[Finding]]:
+    """Show and collect the findings that a trial appends to `path`."""
+    findings: list[Finding] = []
+    done = threading.Event()
+
+    def read() -> None:
+        last = False
+        while not last:
+            last = done.wait(1)
+            lines = path.read_text().split("\n")[len(findings) : -1]
+            findings.extend(show([Finding(*json.loads(line)) for line in lines]))
+
+    path.touch()
+    with ThreadPoolExecutor(1) as pool:
+        reader = pool.submit(read)
+        try:
+            yield findings
+        finally:
+            done.set()
+        reader.result()
+
+
+def blame(unfinished: list[str], cause: str) -> list[Finding]:
+    """Fail the first of these checks, and skip those that depend on it."""
+    failed, *rest = unfinished
     cause = re.sub(r"^crashes: exit code \d+: (?=.*Timeout: )", "hangs: ", cause)
-    failed, *rest = pending[len(findings) :] or ["exit"]
     dependents = DEPENDENTS.get(failed, failed.partition(",")[0] if "dense" in failed else ())
     skipped = skip((name for name in rest if name.startswith(dependents)), failed)
-    return [*findings, Finding(failed, "FAIL", cause), *skipped]
+    return [Finding(failed, "FAIL", cause), *skipped]
 
 
 def read_files(folder: Path, pattern: str) -> Iterator[str]:

@@ -82,11 +82,9 @@ def own_loop(stage: Stage, model: TrialModel) -> None:
 
 def hook_loop(wrap: Callable[[TrialModel], nn.Module], stage: Stage, model: TrialModel) -> None:
     wrapped = wrap(model)
-    optimizer, state = model.configure_optimizers(), {}
-    if "compressor" in stage.method:
-        state["method"] = mt.register_compression(wrapped, **stage.method)
-    elif stage.method:
-        state["method"] = mt.register_synchronizer(wrapped, optimizer, **stage.method)
+    optimizer = model.configure_optimizers()
+    options = {"synchronizer": "bsp", **stage.method}  # dense gradients pass the hook too
+    state = {"method": mt.register_synchronizer(wrapped, optimizer, **options)}
     run_steps(stage, dist.group.WORLD, model=wrapped, optimizer=optimizer, state=state)
 
 

@@ -18,6 +18,7 @@ from mpitrain.cli.bench import peers, step
 from mpitrain.cli.common.statistics import median, quartiles, ratios
 from mpitrain.cli.doctor import pointers
 from mpitrain.cli.doctor.finding import Finding
+from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 
@@ -60,7 +61,6 @@ def check_step_time(comm: Any) -> Result:
         backend, options = "gloo", "--peers ddp:4M"
     _, _, *timed = ways.made(step.check(f"{BENCH} {options}".split()), comm)
     dense, int8, peer = step.measured(comm, timed, ROUNDS, 1).values()
-    step.compare([timed[0], timed[2]])
     found = f"DDP over {backend} {1e3 * median(peer):.1f} ms"
     for name, seconds in ("own loop", dense), ("with int8", int8):
         low, high = quartiles(factors := ratios(seconds, peer))
@@ -107,12 +107,14 @@ OTHER_CHECKS = {
 }
 
 
-def run_check(name: str, folder: Path, seconds: int) -> Finding:
+def run_check(name: str, folder: Path, seconds: int, gpus: int) -> Finding:
     """Run one of `training.CHECKS`. Collective."""
     from mpitrain.cli.doctor import training_loops
 
     launch.load_mpi().COMM_WORLD.Barrier()  # all have imported torch, and the last finding is out
-    comm = mpitrain.init(timeout=0.8 * seconds)  # expires first, and names the missing rank
+    comm = mpitrain.init(timeout=seconds / 2)  # its Timeout can name the missing rank
+    if gpus and comm.device.type == "cpu":
+        raise UsageError("this rank cannot use the job's GPU; look for other processes on it")
     if name in OTHER_CHECKS:
         result = OTHER_CHECKS[name](comm)
     else:
@@ -129,7 +131,7 @@ def finish() -> None:
     mpitrain.shutdown()
 
 
-def main(folder: Path, seconds: int, names: list[str]) -> None:
+def main(folder: Path, seconds: int, gpus: int, names: list[str]) -> None:
     """Append each check's finding to a file. At a deadline, write the stack and exit."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     filesystem.revalidate(folder)
@@ -137,7 +139,7 @@ def main(folder: Path, seconds: int, names: list[str]) -> None:
     stack = os.open(folder / f"stack.{rank}", os.O_WRONLY | os.O_CREAT, 0o666)
     for name in names:
         faulthandler.dump_traceback_later(seconds, file=stack, exit=True)
-        finding = run_check(name, folder, seconds)
+        finding = run_check(name, folder, seconds, gpus)
         if rank == 0:
             with (folder / "findings.jsonl").open("a") as file:
                 print(json.dumps(finding), file=file)
@@ -146,4 +148,4 @@ def main(folder: Path, seconds: int, names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4:])
+    main(Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), sys.argv[5:])

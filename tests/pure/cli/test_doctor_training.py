@@ -4,6 +4,7 @@ import json
 import queue
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ import torch
 from mpitrain.cli.bench import step
 from mpitrain.cli.doctor import main, training, training_loops, training_trial
 from mpitrain.cli.doctor.facts import Facts
-from mpitrain.errors import UsageError
+from mpitrain.errors import Error, UsageError
 
 
 def two_nodes(**facts):
@@ -27,7 +28,7 @@ def run_checks(monkeypatch, ranks, crash=None, network=None):
             line = f"b:7:9 [0] NCCL INFO Using network {network}\n"
             Path(launcher.env["NCCL_DEBUG_FILE"]).write_text(line)
         with Path(arguments[1], "findings.jsonl").open("a") as file:
-            for name in arguments[3:]:
+            for name in arguments[4:]:
                 if name == crash:
                     return False, "crashes: rank 1"
                 print(json.dumps([name, "PASS", ""]), file=file)
@@ -105,3 +106,25 @@ def test_bad_options_are_refused():
         main.main(["--train", "--check-timeout", "0"])
     with pytest.raises(UsageError, match="add --device gpu"):
         step.check(["step", "--peers", "ddp_nccl"])
+
+
+def test_an_error_in_the_doctors_own_ranks_names_its_check():
+    with pytest.raises(Error, match="FAIL  ddp, int8: why"), training.deadline("ddp, int8", 60):
+        raise RuntimeError("why")
+
+
+def test_a_trial_that_falls_back_to_the_cpu_does_not_pass(monkeypatch, tmp_path):
+    comm = mock.MagicMock(device=torch.device("cpu"))
+    monkeypatch.setattr(training_trial.launch, "load_mpi", mock.Mock())
+    monkeypatch.setattr(training_trial.mpitrain, "init", lambda timeout: comm)
+    with pytest.raises(UsageError, match="cannot use the job's GPU"):
+        training_trial.run_check("init", tmp_path, 1, gpus=1)
+
+
+@pytest.mark.long
+def test_findings_are_shown_while_the_trial_runs(tmp_path):
+    shown, path = queue.Queue(), tmp_path / "findings"
+    path.write_text('["init", "PASS", ""]\n["half a li')
+    with training.follow(path, lambda new: shown.put(new) or new) as findings:
+        assert shown.get(timeout=60) == [("init", "PASS", "", "")]
+    assert len(findings) == 1

@@ -205,3 +205,9 @@ def test_ctrl_c_ends_the_trial(monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         pointers.answer(["sleep", "60"])
     assert children[0].poll() == -signal.SIGTERM
+
+
+def test_a_cause_of_several_lines_is_given_whole():
+    script = "echo trace; echo 'mpitrain launch: rank 1: CUDA error'; echo 'a hint'; exit 1"
+    _, cause = pointers.answer(["sh", "-c", script])
+    assert cause == "crashes: exit code 1: rank 1: CUDA error a hint"
