@@ -91,7 +91,8 @@ class Channel:
         size = self._size
         if bounds and _is_unbalanced(sizes):
             work = self._for_each_chunk(dist.reduce, "group_dst", flat, bounds)
-        elif flat.is_cpu or not self._nccl:  # gloo's own reduce-scatter is an all-reduce
+        elif flat.is_cpu or not self._nccl or flat.is_complex():
+            # gloo's reduce-scatter is an all-reduce, and NCCL's takes no complex numbers.
             rows = flat.new_empty(size, own.numel())
             work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
             work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)

@@ -141,6 +141,8 @@ def shards_may_be_uneven_or_empty():
         x = (values * RANK).cuda()
         channel.reduce_scatter(x, bounds=bounds).wait()
         assert channel.all_gather(x, bounds=bounds).result().cpu().equal(1.5 * values)
+    channel.reduce_scatter(x := (1j * values * RANK).cuda()).wait()  # as DiLoCo's shard_state does
+    assert channel.all_gather(x).result().cpu().equal(1.5j * values)
 
 
 def nodes_reduce_scatter_and_save_as_over_gloo():
