@@ -213,12 +213,18 @@ class ResidualBuffer:
     @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
-        for flat in () if self.shards else self._committed.values():
-            all_reduce_mean(flat)
-        for index, view in self._views().items() if self.shards else ():
-            whole = self._read(index, view).contiguous()
-            all_reduce_mean(whole.view(-1))
-            self._write(index, view, whole)
+        views, layout = self._views(), self._layout
+        for kind, flat in self._committed.items():
+            if layout is None or not self.shards:
+                all_reduce_mean(flat)
+                continue
+            slots = zip(layout.kinds, layout.slots, strict=True)
+            indices = {slot.view: slot.index for its_kind, slot in slots if its_kind == kind}
+            for bucket in flatten.buckets(indices):
+                mean = flatten.join(self._read(indices[x], views[indices[x]]) for x in bucket)
+                all_reduce_mean(mean)
+                for x, whole in zip(bucket, mean.split([x.numel() for x in bucket]), strict=True):
+                    self._write(indices[x], views[indices[x]], whole.view(x.shape))
         self.state.average(all_reduce_mean)
 
     def norm(self) -> float:

@@ -232,6 +232,15 @@ def test_residuals_take_a_quarter_of_the_model_on_eight_ranks_per_node(options):
     assert set(on((0,) * 8 + (1,) * 8, program)) == {(quarter, quarter)}
 
 
+def test_a_save_averages_small_residuals_in_one_all_reduce():
+    def program(comm):
+        _, opt = train(comm, 1, compressor="int4")
+        opt._coordinator.strategy.transport.residuals.average((flats := []).append)
+        return [len(flat) for flat in flats]
+
+    assert on(EVEN, program) == [[24 * 32 + 32 * 16]] * 4
+
+
 MIXED = {"0.weight": "int4", "2.weight": mt.TopK(0.05)}
 
 
