@@ -202,7 +202,8 @@ class Joining:
         behind = last = None
         while self._known_leaders():
             leads = self._leaders[0] == self._comm.rank
-            leader, action, payload = self._hear("leave", self._companions.state()
+            cleared = self.cleared or all(param.grad is None for param in self._gradients.params)
+            leader, action, payload = self._hear("leave", (self._companions.state(), cleared)
                                                  if leads else None)
             if action == "pass":
                 self._pass(payload, actions)
@@ -216,7 +217,10 @@ class Joining:
             else:
                 actions[action](*payload)
         if behind:
-            self._companions.load(*last)
+            state, cleared = last
+            self._companions.load(*state)
+            if cleared:  # or the next backward would add to the gradients of the last step
+                actions["zero_grad"]()
 
     def _pass(self, keeps, actions):
         if not keeps:

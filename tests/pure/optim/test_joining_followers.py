@@ -198,3 +198,19 @@ def test_ranks_whose_programs_differ_are_told(monkeypatch):
         "rank 2 is at 'step' while rank 1 is at 'synchronize'",
     ):
         joined("wait_free", (2, 6, 6), one_step)
+
+
+@pytest.mark.parametrize("by_model", [False, True])
+def test_a_zero_grad_after_the_last_step_reaches_finished_ranks(by_model):
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(1)])
+        opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net, comm)
+        for _ in range(2):
+            with opt.join():
+                for _ in range(1 + comm.rank):
+                    net[0].sum().backward()
+                    opt.step()
+                    (net if by_model else opt).zero_grad()
+        return net[0].item()
+
+    assert run(2, program) == [-4, -4]
