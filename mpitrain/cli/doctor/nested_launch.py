@@ -54,7 +54,7 @@ class TrialLauncher(NamedTuple):
             passed, line = pointers.answer(argv, seconds + GRACE_SECONDS, name, self.env, log)
         if line.startswith(f"crashes: exit code {job.TIMED_OUT}:"):
             line = f"hangs: no answer after {seconds} s"
-        return passed, line.removeprefix(f"{name}: ")
+        return passed, line.removeprefix(f"{name}: ").replace("mpitrain launch: ", "")
 
 
 def find_launcher(ranks: list[Facts], env: dict[str, str], seconds: int) -> TrialLauncher | str:

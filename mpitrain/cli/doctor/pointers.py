@@ -48,7 +48,7 @@ def answer(command, seconds=SECONDS, what=WHAT, env=None, log=None):
         return False, wrong
     if child.returncode:
         if "mpitrain launch: " in told:  # CUDA's and NCCL's errors have several lines
-            lines.append(" ".join(told.rpartition("mpitrain launch: ")[2].split())[:600])
+            lines.append(" ".join(told[told.rindex("mpitrain launch: "):].split())[:600])
         if "no rank left a cause" in lines[-1]:  # with --by, the launcher does not parse the output
             lines += [line for line in lines if line.startswith(("Fatal Python", "srun: err"))][:1]
         return False, f"crashes: exit code {child.returncode}: {lines[-1]}"

@@ -210,4 +210,4 @@ def test_ctrl_c_ends_the_trial(monkeypatch):
 def test_a_cause_of_several_lines_is_given_whole():
     script = "echo trace; echo 'mpitrain launch: rank 1: CUDA error'; echo 'a hint'; exit 1"
     _, cause = pointers.answer(["sh", "-c", script])
-    assert cause == "crashes: exit code 1: rank 1: CUDA error a hint"
+    assert cause == "crashes: exit code 1: mpitrain launch: rank 1: CUDA error a hint"
