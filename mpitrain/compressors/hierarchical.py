@@ -81,9 +81,10 @@ class Hierarchy:
 
     def assign_shards(self, layout: Any) -> Iterator[Shard]:
         """Split the buckets that have residuals among the ranks that hold the fewest so far."""
-        held: Counter[int] = Counter()
+        held_by_sharding: dict[Any, Counter[int]] = {}
         for bucket in sorted(layout.buckets, key=lambda bucket: -len(bucket.span)):
             if bucket.kind and has_feedback(bucket.kind) and node_split(bucket.kind[2]):
+                held = held_by_sharding.setdefault(bucket.kind[3:], Counter())
                 first = bucket.span.storage_offset()
                 starts = (slot.view.storage_offset() - first for slot in bucket.slots)
                 bounds = self._bounds(bucket.kind[2], len(bucket.span), starts)

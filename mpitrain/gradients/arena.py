@@ -178,14 +178,15 @@ class Arena:
     bucket; part: bytes of a part. groups: the positions in `order` of each bucket, if they are
     known. flags: elements to add behind the last dense bucket, or `apart`, as a bucket of theirs.
     codes: {index: the compressor of a parameter}; what has another one lies elsewhere.
+    shardings: the `sharding_ids` of the parameters, which keep them apart in the same way.
     mapped: whether the node's other ranks may map it, which pays only if it is used many times.
     Memory: that of the gradients; with `layout_only` none, and its tensors are on the meta device.
     """
 
     def __init__(self, params, order, limit=BUCKET_BYTES, *, groups=None, part=inf, flags=0,
-                 apart=False, codes=None, mapped=True, layout_only=False):
+                 apart=False, codes=None, mapped=True, layout_only=False, shardings=()):
         self.order = order = list(order)
-        self.kinds = kinds = kinds_of(params, order, codes)
+        self.kinds = kinds = kinds_of(params, order, codes, shardings)
         self._counts = counts = [_aligned(params[i], kind[2])
                                  for i, kind in zip(order, kinds, strict=True)]
         self.sizes = [count * params[i].element_size()
@@ -304,9 +305,11 @@ def _zeros(count, dtype, device, mapped):
     return torch.frombuffer(pages, dtype=dtype)
 
 
-def kinds_of(params, order, codes=None):
+def kinds_of(params, order, codes=None, shardings=()):
     """Return what may not share a bucket, for each of `order`: dtype, device, and compressor."""
     codes = codes or {}
+    if any(shardings):
+        return [(params[i].dtype, params[i].device, codes.get(i), shardings[i]) for i in order]
     return [(params[i].dtype, params[i].device, codes.get(i)) for i in order]
 
 

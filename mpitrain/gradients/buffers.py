@@ -8,6 +8,7 @@ Writes go through `.data`, or autograd would refuse a backward through an unchan
 import torch
 
 from mpitrain.utils import flatten, torch_compat
+from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.protocols import Channel, Work
 
 
@@ -72,5 +73,5 @@ class Buffers:
         for module, name in self._names:
             buffer = getattr(module, name, None)
             if buffer is not None and (self._mode != "mean" or buffer.is_floating_point()):
-                unique[id(buffer)] = buffer
+                unique[id(buffer)] = shard_of(buffer)
         return list(unique.values())

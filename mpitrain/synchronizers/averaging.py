@@ -33,6 +33,7 @@ from mpitrain.synchronizers.replica import (
     wait,
 )
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import norm
 from mpitrain.utils.user_code import warn
 
@@ -204,7 +205,7 @@ class Averaging(LocalMethod):
         tools, params = self._tools, self._tools.params
         orders = [fragment.replica.indices for fragment in self._fragments]
         if not orders or self._outer.repartitions:
-            orders = partition(params, self._trainable(), self._parts)
+            orders = partition(params, self._trainable(), self._parts, tools.shardings)
         self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
             pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
@@ -332,7 +333,8 @@ class Averaging(LocalMethod):
         self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
 
     def _new_replica(self, order: Sequence[int]) -> Replica:
-        return Replica(self._tools.params, self._tools.codecs, order, self._in_place)
+        tools = self._tools
+        return Replica(tools.params, tools.codecs, order, self._in_place, shardings=tools.shardings)
 
     def _in_flight(self) -> list[Fragment]:
         return [fragment for fragment in self._fragments if fragment.countdown]
@@ -347,7 +349,8 @@ class Averaging(LocalMethod):
         regroups = bool(new) and not self._in_flight()
         self._outer.before_exchange(regroups)
         if regroups:
-            tools.meter.send(average_tensors([tools.params[i] for i in new], tools.comm), 2)
+            for group in by_sharding(new, tools.shardings):
+                tools.meter.send(average_tensors([tools.params[i] for i in group], tools.comm), 2)
             replica = self._new_replica(replicas[-1].indices + new)
             replica.load_anchors(replicas[-1].anchors_by_index())
             replicas[-1].release()

@@ -89,8 +89,7 @@ class GossipMixing(LocalMethod):
 
     def snapshot(self) -> None:
         if not hasattr(self, "_replica"):
-            params = self._tools.params
-            self._replica = Replica(params, self._tools.codecs, trainable(params))
+            self._replica = self._new_replica(trainable(self._tools.params))
         replica = self._replica
         self._weights.fill_(1.0)
         self._excess = replica.zeros() if self._push_sum else {}
@@ -176,12 +175,16 @@ class GossipMixing(LocalMethod):
             message.work.wait(block=True)
         self._in_flight.clear()
 
+    def _new_replica(self, order: list[int]) -> Replica:
+        tools = self._tools
+        return Replica(tools.params, tools.codecs, order, shardings=tools.shardings)
+
     def _add_new_params(self) -> bool:
         """Extend the replica to unfrozen parameters; return whether there were any."""
         old, params = self._replica, self._tools.params
         if not (new := trainable(params, old.indices)):
             return False
-        self._replica = replica = Replica(params, self._tools.codecs, sorted(old.indices + new))
+        self._replica = replica = self._new_replica(sorted(old.indices + new))
         if self._excess:
             excess = dict(zip(old.indices, old.views_of(self._excess), strict=True))
             self._excess = replica.zeros()

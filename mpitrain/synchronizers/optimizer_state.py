@@ -13,7 +13,7 @@ from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import digest, has_mean
-from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
+from mpitrain.utils.dtensors import by_sharding, is_dtensor, shard_of, sharded_like, sharding_ids
 from mpitrain.utils.optimizer_list import (
     OptimizerList,
     has_known_step,
@@ -46,8 +46,11 @@ def _average_state(optimizer: Optimizer, comm: Comm) -> int:
         )
         for i, state in received.items() if comm.rank != root else ():
             optimizer.state[params[i]] = tree_map(partial(_to_device, params[i]), state)
-    values = [states[i][key] for i in sorted(common) for key in sorted(states[i], key=str)]
-    return average_tensors([value for value in values if _has_mean(value)], comm)
+    nbytes = 0
+    for group in by_sharding(sorted(common), sharding_ids(params)):
+        values = [states[i][key] for i in group for key in sorted(states[i], key=str)]
+        nbytes += average_tensors([value for value in values if _has_mean(value)], comm)
+    return nbytes
 
 
 def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:

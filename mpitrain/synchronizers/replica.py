@@ -21,6 +21,7 @@ from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.protocols import Comm
 
 PART_BYTES = 25 << 20  # the most that is sent at once
@@ -42,9 +43,10 @@ class Replica:
         order: Sequence[int],
         in_place: bool = False,
         part_bytes: int = PART_BYTES,
+        shardings: Sequence[int] = (),
     ) -> None:
         self.indices = list(order)
-        self.all_params = params
+        self.all_params, self._shardings = params, shardings
         self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
         self._allocate()
 
@@ -59,7 +61,9 @@ class Replica:
 
     def _allocate(self) -> None:
         templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
-        self.arena: Any = Arena(templates, self.indices, self._part_bytes, codes=self._codes)
+        self.arena: Any = Arena(
+            templates, self.indices, self._part_bytes, codes=self._codes, shardings=self._shardings
+        )
         self.flats: Flats = self.arena.flats
         self.anchors: Flats = {}
         self._views = [slot.view for slot in self.arena.slots]
@@ -275,17 +279,20 @@ def aliases(params: Sequence[torch.Tensor]) -> set[int]:
     return set(indices) - set(first.values())
 
 
-def partition(params: Sequence[torch.Tensor], order: Sequence[int], count: int) -> list[list[int]]:
+def partition(
+    params: Sequence[torch.Tensor], order: Sequence[int], count: int, shardings: Sequence[int] = ()
+) -> list[list[int]]:
     """Split `order` into `count` lists of about equal bytes, each in the given order.
 
     The largest parameter goes first, to the smallest list. That separates neighbouring layers, as
     Streaming DiLoCo recommends.
     """
     groups: list[list[int]] = [[] for _ in range(count)]
-    nbytes = [0] * count
-    for index in sorted(order, key=lambda i: -params[i].nbytes):
-        smallest = nbytes.index(min(nbytes))
-        groups[smallest].append(index)
-        nbytes[smallest] += params[index].nbytes
+    for indices in by_sharding(order, shardings):
+        nbytes = [0] * count
+        for index in sorted(indices, key=lambda i: -params[i].nbytes):
+            smallest = nbytes.index(min(nbytes))
+            groups[smallest].append(index)
+            nbytes[smallest] += params[index].nbytes
     places = {index: place for place, index in enumerate(order)}
     return [sorted(group, key=places.__getitem__) for group in groups]

@@ -47,6 +47,7 @@ class Tools(NamedTuple):
     companions: SchedulerSync  # the schedulers and the GradScaler
     # Writes what `averaged_model()` shows to `params`, and returns the bytes averaged; collective.
     average_model: Callable[[Sequence[torch.Tensor]], int] = lambda params: 0
+    shardings: Sequence[int] = ()  # under FSDP2, by parameter index; see `sharding_ids`
 
     @property
     def codecs(self) -> dict[int, Compressor]:

@@ -15,6 +15,7 @@ import torch
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.synchronizers.replica import PART_BYTES, Flats, flat_offsets
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import norm
 
 
@@ -23,13 +24,15 @@ class Shards:
 
     def __init__(self, tools: Tools) -> None:
         self._params, self._meter, self._rank = tools.params, tools.meter, tools.comm.rank
+        self._shardings = tools.shardings
         self._channel = tools.open_channel("shards")
         self._bounds = cache(partial(chunk_bounds, chunks=tools.comm.size))
 
     def slices(self, order: Sequence[int]) -> dict[int, list[slice]]:
         """Return the elements that this rank owns of each parameter, in their order in memory."""
         slices: dict[int, list[slice]] = {index: [] for index in order}
-        for (dtype, _), (offsets, total) in flat_offsets(self._params, order).items():
+        layouts = (flat_offsets(self._params, each) for each in by_sharding(order, self._shardings))
+        for (dtype, _), (offsets, total) in (item for each in layouts for item in each.items()):
             length = PART_BYTES // dtype.itemsize
             for index, offset in offsets.items():
                 count = self._params[index].numel()

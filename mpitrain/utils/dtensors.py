@@ -1,6 +1,7 @@
 """Converts between DTensors and their shards, and imports torch's modules only for real ones."""
 
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -30,6 +31,33 @@ def sharded_like(param: Any, shard: Tensor) -> Tensor:
         return tensor
     mesh, placements = param.device_mesh, param.placements
     return DTensor.from_local(shard, mesh, placements, shape=param.shape, stride=param.stride())
+
+
+def shard_position(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the index of this rank's shard and the number of shards, by mesh dimension."""
+    mesh = tensor.device_mesh
+    counts = [1 if x.is_replicate() else mesh.size(i) for i, x in enumerate(tensor.placements)]
+    pairs = zip(mesh.get_coordinate(), counts, strict=True)
+    return tuple(index % count for index, count in pairs), tuple(counts)
+
+
+def sharding_ids(tensors: Iterable[Any]) -> list[int]:
+    """Return a number for each tensor, from 0, which is equal if the same ranks divide them.
+
+    Only such tensors may share a message. Scales, random rounding and the order of sums depend on
+    the rest of a message, so the copies of a shard on tensor-parallel ranks would drift apart.
+    """
+    ids: dict[Any, int] = {}
+    keys = ((x.device_mesh, shard_position(x)[1]) if is_dtensor(x) else None for x in tensors)
+    return [ids.setdefault(key, len(ids)) for key in keys]
+
+
+def by_sharding(keys: Iterable[Any], ids: Any) -> list[list[Any]]:
+    """Group `keys` by ids[key], their `sharding_ids`. With empty `ids` they form one group."""
+    groups: dict[int, list[Any]] = {}
+    for key in keys:
+        groups.setdefault(ids[key] if ids else 0, []).append(key)
+    return list(groups.values())
 
 
 def fsdp_modules(model: object) -> list[Any]:

@@ -21,6 +21,7 @@ from mpitrain.checkpoint.format.layout import BLOCK, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
+from mpitrain.utils.dtensors import shard_position
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
@@ -49,11 +50,8 @@ def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
         elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
             place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
-        elif entry.held == "shards" and mesh.ndim == 2 and tensor.placements[0].is_replicate():
-            place = (
-                REPLICAS,
-                f"{first_paths.setdefault(mesh, entry.path)} {mesh.get_coordinate()[1]}",
-            )
+        elif entry.held == "shards" and mesh.ndim > 1:
+            place = REPLICAS, f"{first_paths.setdefault(mesh, entry.path)} {shard_position(tensor)}"
             groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
     return {group: _sample(values, weights, whole) for group, values in groups.items()}
 

@@ -31,7 +31,7 @@ from mpitrain.utils.dtensors import fsdp_modules
 
 
 def register_compression(
-    model: torch.nn.Module,
+    model: torch.nn.Module | Sequence[torch.nn.Module],
     compressor: Any,
     *,
     optimizer: Optimizer | Sequence[Optimizer] | None = None,
@@ -47,7 +47,7 @@ def register_compression(
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
-            any model.
+            any model. In an FSDP2 pipeline, this rank's stage module, or a list of them.
         compressor: A name such as "int8", an object such as `TopK(0.05)`, or a dict by parameter
             name, as for `DistributedOptimizer`. Small tensors are sent dense.
         optimizer: If given, residuals are updated when it steps. By default, and for a list of
@@ -73,13 +73,14 @@ def register_compression(
 
 
 def register_synchronizer(
-    model: torch.nn.Module,
+    model: torch.nn.Module | Sequence[torch.nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
     synchronizer: Any,
     *,
     compressor: Any = None,
     scaler: torch.amp.GradScaler | None = None,
     replicas: dist.ProcessGroup | None = None,
+    buffers: str | None = None,
 ) -> RegisteredMethod:
     """Let a DDP or FSDP2 model take local steps: its replicas are averaged once per round.
 
@@ -90,7 +91,7 @@ def register_synchronizer(
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
-            any model.
+            any model. In an FSDP2 pipeline, this rank's stage module, or a list of them.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
             such as of Muon and AdamW, a step is complete when each of them has stepped.
         synchronizer: "one_bit_diloco", "local_sgd", "diloco", "sparse_loco", "cocod", "easgd",
@@ -99,6 +100,8 @@ def register_synchronizer(
         scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
             one all-reduce of 4 bytes per step.
         replicas: For FSDP2 on a 1-D mesh; see `register_compression`.
+        buffers: For FSDP2, "mean" or "broadcast" makes persistent buffers, such as a router's bias,
+            equal on all replicas after each round and in `averaged_model()`. Default: "local".
 
     Returns:
         A `DDPState` or an `FSDPState`, to save in checkpoints.
@@ -112,15 +115,21 @@ def register_synchronizer(
         state = mt.register_synchronizer(ddp_model, optimizer, "one_bit_diloco")
         ```
     """
-    method = {"compressor": compressor, "synchronizer": synchronizer}
+    method = {"compressor": compressor, "synchronizer": synchronizer, "buffers": buffers}
     return _register(model, replicas, optimizer=torch_optimizer(optimizer), scaler=scaler, **method)
 
 
-def _register(model: Any, replicas: Any, **arguments: Any) -> RegisteredMethod:
-    if modules := fsdp_modules(model):
-        return FSDPState(_unwrap(model, modules), replicas=replicas, **arguments)
-    if replicas is not None:
-        raise UsageError(f"replicas={replicas!r:.60} is for FSDP2 models: leave it out")
+def _register(model: Any, replicas: Any, buffers: Any = None, **arguments: Any) -> RegisteredMethod:
+    stages = model if isinstance(model, list | tuple) else [model]
+    if any(map(fsdp_modules, stages)):
+        if others := [stage for stage in stages if not fsdp_modules(stage)]:
+            raise UsageError(f"model has the stage {others[0]!r:.60}: apply fully_shard to each")
+        roots = [_unwrap(stage, fsdp_modules(stage)) for stage in stages]
+        model = roots if len(roots) > 1 else roots[0]
+        return FSDPState(model, replicas=replicas, buffers=buffers or "local", **arguments)
+    for name, value in {"replicas": replicas, "buffers": buffers}.items():
+        if value is not None:
+            raise UsageError(f"{name}={value!r:.60} is for FSDP2 models: leave it out")
     if isinstance(model, torch.nn.Module) and in_job()[1] == 1 and not _ddp_modules(model):
         return SingleProcessState(model, **arguments)
     return DDPState(model, **arguments)

@@ -15,10 +15,12 @@ from torch import Tensor
 from mpitrain import compressors, synchronizers
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
+from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.optim.hooks import fsdp_checkpoint
 from mpitrain.optim.hooks.fsdp_hook import ShardReducer
 from mpitrain.optim.hooks.fsdp_internals import checked_units, count_hooks
+from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_group
 from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
 from mpitrain.optim.method.dcp_state import under_own_key, unpack, unpack_shard
 from mpitrain.optim.method.strategy import Strategy
@@ -34,7 +36,7 @@ class FSDPState(RegisteredMethod):
     """The state of an FSDP2 model's compressor and synchronizer, with the methods of `DDPState`.
 
     `register_compression` and `register_synchronizer` create it from their model, optimizer,
-    compressor, synchronizer, scaler and replicas.
+    compressor, synchronizer, scaler, replicas and buffers.
 
     Attributes:
         comm: The ranks that hold the same shard, one of each replica.
@@ -42,31 +44,31 @@ class FSDPState(RegisteredMethod):
 
     def __init__(
         self,
-        model: torch.nn.Module,
+        model: torch.nn.Module | list[torch.nn.Module],
         *,
         optimizer: Any,
         compressor: Any,
         synchronizer: Any,
         scaler: Any,
         replicas: Any,
+        buffers: str = "local",
     ) -> None:
+        stages = model if isinstance(model, list) else []
+        model = torch.nn.ModuleList(model) if isinstance(model, list) else model
         reshard(model)
         self._model, self._is_averaged = model, False
-        self._dtensors = {
-            name.replace(RECOMPUTED_PREFIX, ""): param
-            for name, param in model.named_parameters()
-            if is_dtensor(param)
-        }
+        self._dtensors = _named_dtensors(model, is_list=bool(stages))
         _check_parameters(self._dtensors)
         super().__init__(self._dtensors, optimizer, compressor, synchronizer, scaler)
+        self._options["buffers"] = check_choice("buffers", buffers, ("local", "mean", "broadcast"))
+        self._owns_buffers = buffers != "local"
         _check_supported(self._options["compressor"], self._options["synchronizer"])
         units = checked_units(fsdp_modules(model))
         _check_managed(self._dtensors, {id(param) for unit in units for param in unit.params})
-        self._mesh = mesh = units[0].mesh
-        group = _replica_group(mesh, replicas)
-        if mesh.ndim == 2 and group.size() > 1 and self._options["synchronizer"] is not None:
+        group = replica_group(units, replicas)
+        if replicas is None and group.size() > 1 and self._options["synchronizer"] is not None:
             _check_local_step(self._optimizer)
-        self._shard_comm = comm_of(mesh.get_group(mesh.ndim - 1))
+        self._shard_comm = ShardComm(units)
         self._place = [self._shard_comm.rank, self._shard_comm.size]
         self._compare_options(self._shard_comm)
         self._shards = {
@@ -75,18 +77,22 @@ class FSDPState(RegisteredMethod):
         }
         # Our backend's own channels advance by polling, so that backward never waits for the link.
         comm = group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
+        trained = dict(zip(self._names, self._params, strict=True))
+        check_copies(trained, self._options["compressor"], comm, self._shard_comm)
         self._equalize_replicas(comm)
-        self._create_strategy(model, comm, self._shards, dtensors=self._params)
+        self._create_strategy(model, comm, self._shards, dtensors=self._dtensors)
         self._strategy.checks.warns &= self._shard_comm.rank == 0
         reducer = ShardReducer(
             units=units,
+            roots={x: root for root in reversed(fsdp_modules(model)) for x in fsdp_modules(root)},
             params=self._params,
             strategy=self._strategy,
             begin=self._before_gradient,
             finish=self._end_backward,
         )
         self._attach(model, reducer)
-        self._set_all_reduce_hook(None)
+        for stage in stages[:1]:  # the list itself is never called
+            self._strategy.watch_model(stage, "state")
 
     def _equalize_replicas(self, comm: Any) -> None:
         """Start from the weights of the first replica, as DDP does."""
@@ -97,11 +103,6 @@ class FSDPState(RegisteredMethod):
         compare(facts, comm, "; a group of replicas has the ranks with the same shard of one model")
         names = differing({name: digest(shard) for name, shard in self._shards.items()}, comm)
         broadcast_named([(name, self._shards[name]) for name in names], comm, 0)
-
-    def _set_all_reduce_hook(self, hook: Any) -> None:
-        """On a 1-D mesh, this hook is the only way for FSDP2 to average over replicas."""
-        for module in fsdp_modules(self._model) if self._mesh.ndim == 1 else ():
-            module.set_all_reduce_hook(hook)
 
     def _follow_shards(self) -> None:
         """FSDP2 may move a shard to pad it, and the program may freeze a parameter."""
@@ -121,17 +122,12 @@ class FSDPState(RegisteredMethod):
 
     def _finite_on_all_ranks(self, gradients: list[Tensor]) -> bool:
         finite = torch.tensor([float(super()._finite_on_all_ranks(gradients))], device="cpu")
-        return bool(self._shard_comm.all_reduce(finite, "min"))
+        return bool(self._shard_comm.minimum(finite))
 
     def _open(self) -> Strategy:
         reshard(self._model)  # or the next forward would use parameters that were gathered before
         self._follow_shards()
         return super()._open()
-
-    def _detach(self) -> None:
-        super()._detach()
-        comm = self.comm
-        self._set_all_reduce_hook(lambda flat: comm.all_reduce(flat, "mean"))
 
     @contextmanager
     def averaged_model(self) -> Iterator[None]:
@@ -171,7 +167,7 @@ class FSDPState(RegisteredMethod):
         state_dict = unpack_shard(state_dict, self._place, warns)
         self._check_state_dict(state_dict)
         if "shard" not in state_dict:
-            state_dict = unpack(state_dict, warns)
+            state_dict = unpack(fsdp_checkpoint.own_stages(state_dict, self._names, warns), warns)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         self._is_averaged = False
         super().load_state_dict(state_dict)
@@ -196,18 +192,18 @@ class FSDPState(RegisteredMethod):
         return self._dtensors | dict(zip(state_dict["names"], self._params, strict=False))
 
 
+def _named_dtensors(model: torch.nn.Module, is_list: bool) -> Parameters:
+    """The stages of a list keep their own names, those in the whole model, unless these repeat."""
+    named = ((name, param) for name, param in model.named_parameters() if is_dtensor(param))
+    params = {name.replace(RECOMPUTED_PREFIX, ""): param for name, param in named}
+    in_stage = {name.partition(".")[2]: param for name, param in params.items()}
+    return in_stage if is_list and len(in_stage) == len(params) else params
+
+
 def _check_parameters(params: dict[str, Any]) -> None:
     if not any(param.requires_grad for param in params.values()):
         raise UsageError("the model has no trainable parameter that FSDP2 shards: unfreeze first")
-    mesh = next(iter(params.values())).device_mesh
     for name, param in params.items():
-        *others, last = param.placements
-        usual = last.is_shard() and len(others) < 2 and all(x.is_replicate() for x in others)
-        if param.device_mesh != mesh or not usual:
-            raise UsageError(
-                f"parameter {name!r} has the placements {param.placements} on {param.device_mesh}: "
-                "a method needs one (replicate, shard) mesh, without tensor or expert parallelism"
-            )
         if shard_of(param).is_meta:
             raise UsageError(f"parameter {name!r} is on the meta device: call to_empty() first")
         if count_hooks(param):
@@ -223,18 +219,6 @@ def _check_managed(params: Parameters, managed: set[int]) -> None:
             f"parameter {names[0]!r} is a DTensor of no fully_shard module in this model: pass the "
             "root module, and tie or replace weights before you call fully_shard"
         )
-
-
-def _replica_group(mesh: Any, replicas: Any) -> Any:
-    if mesh.ndim == 2 and replicas is None:
-        return mesh.get_group(0)
-    if mesh.ndim == 1 and isinstance(replicas, dist.ProcessGroup):
-        return replicas
-    raise UsageError(
-        f"replicas={replicas!r:.60} with a mesh of shape {mesh.shape}: a method works between "
-        "replicas, so either shard on a 2-D (replicate, shard) mesh and leave out replicas, or "
-        "with a 1-D mesh pass the process group of the ranks that hold the same shard"
-    )
 
 
 def _check_local_step(optimizer: Any) -> None:

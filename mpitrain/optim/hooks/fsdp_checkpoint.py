@@ -2,7 +2,7 @@
 
 The joined state dict has the keys that `method_state` describes, with a DTensor for each tensor
 that has a value per element of its parameter. "per_shard" lists the rest for each shard, such as
-PowerSGD's factors. That part is used only with the same number of shards.
+PowerSGD's factors. That part is used only with the same shards.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,18 +11,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.optim.hooks.fsdp_mesh import ShardComm
 from mpitrain.optim.hooks.registered import Parameters
 from mpitrain.optim.method.residual_carryover import split_key
-from mpitrain.utils.dtensors import is_dtensor, shard_of, sharded_like
-from mpitrain.utils.protocols import Group
-from mpitrain.utils.torch_compat import tree_map
+from mpitrain.utils.dtensors import is_dtensor, shard_of, shard_position, sharded_like
+from mpitrain.utils.torch_compat import tree_map, unwrapped_name
 from mpitrain.utils.user_code import warn
 
 StateDict = dict[str, Any]
 REPLICA = "replica weights"  # the kind under which those of `model_average` are stored
 
 
-def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
+def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDict:
     """Return the state dict of all shards. Collective."""
     replica = state.get("replica", {})
     own = {**state["kept"], REPLICA: {name: each["values"] for name, each in replica.items()}}
@@ -34,8 +35,8 @@ def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
     gathered = shard_comm.all_gather_object(dtypes)  # an empty shard may lack keys
     kept: StateDict = {}
     for (kind, key), dtype in sorted({k: v for each in gathered for k, v in each.items()}.items()):
-        if all(each.get((kind, key), dtype) for each in gathered):
-            param = params[split_key(key)[1]]
+        param = params.get(split_key(key)[1])  # None for another rank's expert
+        if param is not None and all(each.get((kind, key), dtype) for each in gathered):
             tensor = own.get(kind, {}).pop(key, None)
             if tensor is None or not tensor.numel():  # empty views would look like tied weights
                 tensor = torch.zeros_like(shard_of(param), dtype=dtype)
@@ -45,6 +46,8 @@ def join(state: StateDict, params: Parameters, shard_comm: Group) -> StateDict:
             kept.setdefault(kind, {})[key] = sharded_like(param, shard)
     digests = {name: each["replaces"] for name, each in replica.items()}
     rest = {"kept": own, "rounds": state["rounds"], "digests": digests}
+    if layout := _layout(params, shard_comm.size):
+        rest["layout"] = layout
     on_cpu = tree_map(lambda x: x.to("cpu", copy=True) if torch.is_tensor(x) else x, rest)
     per_shard = shard_comm.all_gather_object(on_cpu)
     for kind, tensors in per_shard[0]["kept"].items():
@@ -73,21 +76,49 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
     per_shard = state.get("per_shard", [])
     rank, size = place
     own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
-    if len(per_shard) == size:
+    if len(per_shard) == size and per_shard[rank].get("layout", "") == _layout(params, size):
         own |= per_shard[rank]  # torch.distributed.checkpoint omits empty dicts
     elif rank == 0 and (
         weights or any(any(_entries(x.get("kept", {}), params)) for x in per_shard)
     ):
         warn(
-            f"the state was saved on {len(per_shard)} shards and loads on {size}: low-rank factors "
-            "start anew, and a save inside averaged_model() continues from the evaluated weights"
+            f"the state was saved on {len(per_shard)} shards and loads on {size} others: low-rank "
+            "factors start anew, and a save inside averaged_model() continues from the evaluated "
+            "weights"
         )
     for kind in kept.keys() | own["kept"].keys() - {REPLICA}:
         kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))
+    weights |= own["kept"].get(REPLICA, {})  # buffers
     names = own["digests"].keys() & weights.keys()  # torch.distributed.checkpoint reads no weights
     replica = {name: {"replaces": own["digests"][name], "values": weights[name]} for name in names}
     common = {"names": state["names"], "owner": state["owner"], "rounds": own["rounds"]}
     return {**common, "kept": kept, "replica": replica}
+
+
+def _layout(params: Parameters, size: int) -> str:
+    """Describe how the parameters are divided among `size` ranks; "" for plain FSDP2."""
+    counts = {shard_position(param)[1] for param in params.values()}
+    return "".join(sorted({str([n for n in x if n > 1]) for x in counts if size not in x}))
+
+
+def own_stages(state: StateDict, names: Sequence[str], warns: bool) -> StateDict:
+    """Return the part of a result of `pack` that belongs to the parameters `names`.
+
+    If all ranks of a pipeline save under one key, DCP stores the tensors of all stages, but the
+    list of names of only one rank.
+    """
+    if not state["names"] or isinstance(state["names"][-1], str):
+        return state
+    *saved, (record,) = state["names"]
+    owners = {(kind, key): split_key(key)[1] for kind, x in state["kept"].items() for key in x}
+    own = list(map(unwrapped_name, names))
+    if not set(own).intersection(owners.values()).difference(map(unwrapped_name, saved)):
+        return state
+    rest = (x for shard in record["entries"].get("per_shard", ()) for x in shard["kept"].values())
+    if warns and any(tensors.keys() - {STEPS_KEY} for tensors in rest):
+        warn("low-rank factors start anew: give each pipeline rank's stateful() a key of its own")
+    keys = [key for key, name in owners.items() if name in own or key[1] == STEPS_KEY]
+    return {**state, "names": [*own, (record | {"keys": keys},)]}
 
 
 def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:

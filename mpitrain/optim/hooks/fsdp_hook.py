@@ -8,11 +8,14 @@ the gradients, so they exist once, and only until `zero_grad`.
 Replicas may use different parameters, yet must launch the same buckets in the same order. During
 backward they follow a plan: the buckets of the last two passes, in the order of the last. At its
 end they all-reduce which gradients they have, and launch the other buckets that any of them needs.
+
+A pipeline schedule reduces each stage after its last backward, outside autograd. The gradients of
+a rank's stages stay in `param.grad` until the last of them is reduced, and are sent as one pass.
 """
 
 import dataclasses
 import weakref
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import compress, takewhile
@@ -39,12 +42,14 @@ class ShardReducer:
     """Averages the gradients of the DTensors `params` over the replicas, except in local steps.
 
     Each backward calls `begin()`, and at its end `finish(gradient shards)` if it has reduced any.
+    `roots` gives the outermost FSDP2 module around each one, which in a pipeline is its stage.
     """
 
     def __init__(
         self,
         *,
         units: Sequence[Unit],
+        roots: Mapping[Any, Any],
         params: Sequence[Tensor],
         strategy: Strategy,
         begin: Callable[[], None],
@@ -64,6 +69,9 @@ class ShardReducer:
         self._in_flight: dict[Bucket, tuple[Work, dict[Slot, Tensor]]] = {}
         self._missing: dict[Bucket, set[Slot]] = {}  # of the buckets that are due in this backward
         self._in_backward = False
+        self._stage_of = {id(x): roots[unit.modules[0]] for unit in units for x in unit.params}
+        self._running: set[Any] = set()  # stages between a forward and their reduction
+        self._waiting: list[Tensor] = []  # reduced parameters, while other stages are running
         # In FSDP2's stream, a wait for the link would hold up the next reduce-scatter.
         self._stream = torch.cuda.Stream(params[0].device) if params[0].is_cuda else None
         self._writers = SharedStreams()  # FSDP2's, which may differ between units
@@ -74,16 +82,17 @@ class ShardReducer:
         self._handles = [param.register_post_accumulate_grad_hook(hook) for param in params]
         for unit in units:
             unit.stop_all_reduce()
-            self._handles += [x.register_forward_hook(self._after_forward) for x in unit.modules]
+            hook = partial(self._after_forward, unit)
+            self._handles += [module.register_forward_hook(hook) for module in unit.modules]
 
     def release(self) -> None:
         while self._handles:
             self._handles.pop().remove()
         for unit in self._units:
-            unit.restore_all_reduce()
+            unit.restore_all_reduce(partial(self._strategy.gradient_comm.all_reduce, op="mean"))
 
     @torch_compat.disable_dynamo
-    def _after_forward(self, module: object, args: object, output: object) -> None:
+    def _after_forward(self, unit: Unit, module: object, args: object, output: object) -> None:
         """Watch for the outermost backward; with reentrant checkpoints, hooks run in inner ones."""
         if self._in_backward and torch_compat.current_graph_task_id() == -1:  # it has raised
             self._wait()
@@ -91,6 +100,13 @@ class ShardReducer:
             self._strategy.zero_grad()
         for tensor in _computed_tensors(output):
             tensor.register_hook(self._begin)
+            if any(param.requires_grad for param in unit.params):
+                self._running.add(self._stage_of[id(unit.params[0])])
+        if self._waiting and self._stage_of[id(self._waiting[0])] in self._running:
+            raise UsageError(
+                "a pipeline stage runs again before the rank's other stages have had gradients, "
+                "so none were averaged: freeze those stages, or register a method for each"
+            )
 
     @torch_compat.disable_dynamo
     def _begin(self, *_: object) -> None:
@@ -103,12 +119,25 @@ class ShardReducer:
             )
         self._in_backward = True
         self._on_begin()
-        # Queued twice, to run after the callbacks in which FSDP2 reduces its last units.
-        torch_compat.queue_callback(partial(torch_compat.queue_callback, self._end))
+        if torch_compat.current_graph_task_id() != -1:
+            # Queued twice, to run after the callbacks in which FSDP2 reduces its last units.
+            torch_compat.queue_callback(partial(torch_compat.queue_callback, self._end))
 
     @torch_compat.disable_dynamo
     @torch.no_grad()
     def _after_reduce_scatter(self, param: Tensor) -> None:
+        if torch_compat.current_graph_task_id() != -1:
+            self._take(param)
+            return
+        self._running.discard(self._stage_of[id(param)])
+        self._waiting.append(param)
+        if not self._running:
+            if not self._in_backward:
+                self._unit_of[id(param)].call_after_reduction(self._end)
+            while self._waiting:
+                self._take(self._waiting.pop(0))
+
+    def _take(self, param: Tensor) -> None:
         self._begin()
         unit, slot = self._unit_of[id(param)], self._slots[id(param)]
         strategy = self._strategy
@@ -137,7 +166,7 @@ class ShardReducer:
                 self._launch(planned)
 
     def _launch(self, bucket: Bucket) -> None:
-        strategy, (dtype, device, compressor) = self._strategy, bucket.kind
+        strategy, (dtype, device, compressor, *_) = self._strategy, bucket.kind
         self._writers.wait()
         with self._own_stream():
             if not self._in_flight:
@@ -256,10 +285,11 @@ def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strate
     by_unit = [[large[id(param)] for param in unit.params if id(param) in large] for unit in units]
     order: list[int] = []
     groups = []
+    apart: dict[str, Any] = {"codes": strategy.codecs, "shardings": strategy.shardings}
     for own in *by_unit, small:
-        kinds = kinds_of(shards, own, strategy.codecs)
+        kinds = kinds_of(shards, own, **apart)
         nbytes = [shards[i].nbytes for i in own]
         for group in cut(kinds, nbytes, BUCKET_BYTES, BUCKET_BYTES):
             groups.append(range(len(order), len(order) + len(group)))
             order += [own[position] for position in group]
-    return Arena(shards, order, groups=groups, codes=strategy.codecs, layout_only=True)
+    return Arena(shards, order, groups=groups, layout_only=True, **apart)

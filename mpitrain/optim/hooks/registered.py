@@ -96,7 +96,7 @@ class RegisteredMethod:
         model: torch.nn.Module,
         comm: Any,
         params: Parameters,
-        dtensors: Sequence[torch.Tensor] = (),
+        dtensors: Parameters | None = None,
     ) -> None:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
         self.comm, options, optimizer = comm, self._options, self._optimizer

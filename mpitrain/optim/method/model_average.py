@@ -24,6 +24,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, has_mean, sketch
+from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
@@ -45,9 +46,10 @@ class ModelAverage:
         trained: Named,
         others: Named,
         buffers: Buffers,
+        shardings: Mapping[str, int],
     ) -> None:
         self._comm, self._rounds, self._buffers = comm, rounds, buffers
-        self._model, self._trained = model, trained
+        self._model, self._trained, self._shardings = model, trained, shardings
         self._params = {name: p for name, p in {**others, **trained}.items() if has_mean(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
         self._warned = False
@@ -124,8 +126,11 @@ class ModelAverage:
 
         `stand_ins`, such as master weights, are averaged in place of their parameters.
         """
-        tensors = [stand_ins.get(name, param) for name, param in self._apart().items()]
-        return average_tensors(tensors, self._comm)
+        return self._average({name: stand_ins.get(name, x) for name, x in self._apart().items()})
+
+    def _average(self, tensors: Named) -> int:
+        groups = by_sharding(tensors, self._shardings)
+        return sum(average_tensors([tensors[n] for n in names], self._comm) for names in groups)
 
     @contextmanager
     def on_replica(self) -> Iterator[None]:
@@ -172,7 +177,7 @@ class ModelAverage:
         else:
             tensors = {**trainable, **apart, **self._named_buffers()}
             self._replica = _copies(tensors)
-            average_tensors([param.data for param in apart.values()], self._comm)
+            self._average({name: param.data for name, param in apart.items()})
             self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors

@@ -41,6 +41,7 @@ from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn
@@ -53,7 +54,7 @@ class Strategy:
 
     set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
     `others` are the model's parameters that all ranks share, whether trained or not. Under FSDP2,
-    `params` are the shards of `dtensors`.
+    `params` and `others` are the shards of `dtensors`.
     """
 
     def __init__(
@@ -69,11 +70,14 @@ class Strategy:
         set_hooks: Callable[[bool], None],
         cleanup: ExitStack,
         others: Named,
-        dtensors: Sequence[torch.Tensor] = (),
+        dtensors: Named | None = None,
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
-        self._options, self._sync, self._dtensors = options, sync, dtensors
+        self._options, self._sync, dtensors = options, sync, dtensors or {}
+        shardings = dict(zip(dtensors, sharding_ids(dtensors.values()), strict=True))
+        self._dtensors = [dtensors[name] for name in names if dtensors]
+        self.shardings = [shardings[name] for name in names if dtensors]
         self._set_hooks, self._cleanup = set_hooks, cleanup
         self._before_retire = ExitStack()  # closed before any channel is released
         self._traits = traits = traits_of(synchronizer)
@@ -107,15 +111,15 @@ class Strategy:
         self._tuner: CompressionBenchmark | CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
-            self.state.set_template(dtensors or params, compressor_of(options))
+            self.state.set_template(self._dtensors or params, compressor_of(options))
         self._configure_compression(dense)
-        self._add_model_average(model, others)
+        self._add_model_average(model, others, shardings)
         self._add_checks(others)
 
-    def _add_model_average(self, model: torch.nn.Module, others: Named) -> None:
+    def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
         self.model_average = ModelAverage(
-            self._comm, self.rounds, model, trained, others, self._model_buffers
+            self._comm, self.rounds, model, trained, others, self._model_buffers, shardings
         )
         self.state.attach(
             optimizer=self._optimizer,
@@ -205,6 +209,7 @@ class Strategy:
                 lane=self._open_channel,
                 companions=self._sync,
                 average_model=self._average_model,
+                shardings=self.shardings,
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)
