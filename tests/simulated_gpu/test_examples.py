@@ -25,6 +25,7 @@ BACKENDS = {  # of torch.distributed. The programs that do not start MPI come fi
     "lightning_trainer": "nccl",
     "lightning_cli": "nccl",
     "lightning_hydra": "nccl",
+    "lightning_hsdp": "nccl",
     "accelerate_loop": "nccl",
     "peft_lora": "nccl",
     "trl_sft": "nccl",
@@ -36,7 +37,7 @@ BACKENDS = {  # of torch.distributed. The programs that do not start MPI come fi
     "custom_compressor": None,
     "tensorboard_logging": None,
 }
-SHARDED = {"fsdp2", "hsdp_dcp"}
+SHARDED = {"fsdp2", "hsdp_dcp", "lightning_hsdp"}
 ARGUMENTS = {
     "peft_lora": "notes.txt",
     "trl_sft": "notes.txt",

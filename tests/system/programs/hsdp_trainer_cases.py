@@ -211,6 +211,7 @@ def the_fsdp2_recipes_and_the_program_of_the_manual():  # last: they make their 
     recipe_cases.check("fsdp2")
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the stop would apply to all later runs
     recipe_cases.check("hsdp_dcp")
+    recipe_cases.check("lightning_hsdp")
 
 
 if __name__ == "__main__":

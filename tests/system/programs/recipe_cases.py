@@ -100,6 +100,10 @@ def weights(names):
     return flat(p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
 
 
+def full_weights(names):
+    return flat(p.full_tensor() for p in names["net"].parameters())
+
+
 def check_restarts(source, epoch=EPOCH, shards=1):
     """Check that replicas agree, a crash changes no bit, and a finished run stays as it is."""
     whole = start(source, "whole")
@@ -304,6 +308,14 @@ def muon_diloco(source):
     assert error < 4 * torch.finfo(torch.bfloat16).eps, "in which Muon orthogonalizes"
 
 
+def lightning_batches():
+    sampler, order = torch.utils.data.DistributedSampler(range(512)), []
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        order += torch.utils.data.BatchSampler(sampler, 16, drop_last=False)
+    return order
+
+
 def lightning_trainer(source):
     """Each rank poses as a node, by its host name and the launcher's variables."""
     alone = {}
@@ -315,11 +327,37 @@ def lightning_trainer(source):
         trainer, dense = check_restarts(source)["trainer"], start_dense(source)
     assert (trainer.num_nodes, trainer.num_devices, trainer.node_rank) == (comm.size, 1, comm.rank)
     check_compressed(trainer.strategy.method)
-    sampler, order = torch.utils.data.DistributedSampler(range(512)), []
-    for epoch in range(2):
-        sampler.set_epoch(epoch)
-        order += torch.utils.data.BatchSampler(sampler, 16, drop_last=False)
-    assert_close(weights(dense), plain_torch(order=order))
+    assert_close(weights(dense), plain_torch(order=lightning_batches()))
+
+
+def lightning_hsdp(source):
+    """Resume after a crash between the two parts of a save, and compare with plain torch."""
+    from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+
+    _clear_sharding_prop_cache()  # it holds the meshes of earlier programs, whose groups are gone
+    whole = start(source, "whole")
+    check_compressed(whole["trainer"].strategy.method)
+    dcp = whole["dcp"]
+    with mock.patch.object(dcp, "save", wraps=dcp.save, side_effect=[mock.DEFAULT] * 3 + [Crash]):
+        start(source, "resumed")
+    assert len(list(Path("resumed/lightning_hsdp").glob("*.ckpt"))) == 2
+    for updates in EPOCH, 0:
+        again = start(source, "resumed")
+        assert again["updates"] == updates
+        assert_close(full_weights(again), full_weights(whole), rtol=0, atol=0)
+
+    source = source.replace('"one_bit_diloco"', "mt.LocalSGD(every=4)")
+    source = source.replace("max_epochs=2", "max_epochs=2, val_check_interval=3")
+    first = start(source, "dense", crash_at=4)["trainer"].callback_metrics["val_loss"]
+    start(source, "dense", crash_at=EPOCH + 2)
+    # Both ranks of a replica train on the batches of both.
+    orders = comm.all_gather_object(lightning_batches())
+    order = [a + b for a, b in zip(orders[comm.rank], orders[comm.rank ^ 1], strict=True)]
+    assert_close(full_weights(start(source, "dense")), plain_torch(every=4, order=order))
+    task = new_task()
+    vector_to_parameters(plain_torch(every=3, order=order[:3]), task.net.parameters())
+    x, y = task.dataset[:64]
+    assert_close(first, task.loss_of(task.net(-x), -y))
 
 
 def lightning_cli(source):
