@@ -370,6 +370,36 @@ def test_a_divide_factor_and_offloading_keep_their_meaning_until_after_close(mes
     assert_close(weights(train(model, sgd(model), range(2, STEPS))), simulate(mesh))
 
 
+@pytest.mark.parametrize("force_sum", [False, True])
+def test_a_divide_factor_is_applied_once_with_one_shard(meshes, force_sum):
+    mesh, seen = meshes(shards=1), []
+    model = fully_shard(Net(), mesh=mesh)
+    model.set_gradient_divide_factor(3 * mesh.size())
+    model.set_force_sum_reduction_for_comms(force_sum)
+    model.set_all_reduce_hook(seen.append)
+    mt.register_compression(model, None)
+    train(model, sgd(model), backward=lambda model, x: (3 * model(x)).backward())
+    assert_close(weights(model), simulate(mesh))
+    assert len(seen) == STEPS
+    model.set_all_reduce_hook(print)
+    with pytest.raises(UsageError, match="set_all_reduce_hook"):
+        once(model, batch(0))
+
+
+def test_a_loss_with_its_own_backward_leaves_the_overlap(mesh):
+    model, sent = Net(), []
+    model.forward = lambda x: model.block(model.first(x))
+    state = mt.register_compression(shard(model, mesh), "int8")
+    model.first.register_full_backward_pre_hook(lambda *_: sent.append(state.traffic.sent))
+    for step in range(3):
+        model.zero_grad()
+        hidden = model(batch(step))
+        model.head(leaf := hidden.detach().requires_grad_()).sum().backward()
+        before = state.traffic.sent
+        hidden.backward(leaf.grad)
+    assert sent[-1] > before
+
+
 def test_int8_in_mixed_precision_is_sent_during_backward(mesh):
     model = shard(Net(), mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
     state, sent = mt.register_compression(model, "int8"), []
@@ -570,9 +600,7 @@ class WholeMatrices(mt.PowerSGD):
     supports_shards = False
 
 
-def test_mistakes_are_refused(mesh, meshes):
-    divided = shard(Net(), meshes(shards=1))
-    divided.set_gradient_divide_factor(1)
+def test_mistakes_are_refused(mesh):
     frozen = shard(Net().requires_grad_(False), mesh)
     with torch.device("meta"):
         empty = Net()
@@ -587,7 +615,6 @@ def test_mistakes_are_refused(mesh, meshes):
         (lambda: build(mesh, None, mt.DiLoCo(between=mt.SharedRun("x", 1))), "work with FSDP2"),
         (lambda: mt.register_compression(shard(empty, mesh), "int8"), "to_empty"),
         (lambda: mt.register_compression(frozen, "int8"), "unfreeze first"),
-        (lambda: mt.register_compression(divided, "int8"), "scale the loss instead"),
         (lambda: mt.register_compression(model, "int8"), "has a method already"),
         (lambda: state.load_state_dict(foreign), "shard 7 of 8"),
     ]:

@@ -101,7 +101,7 @@ def register_synchronizer(
             one all-reduce of 4 bytes per step.
         replicas: For FSDP2 on a 1-D mesh; see `register_compression`.
         buffers: For FSDP2, "mean" or "broadcast" makes persistent buffers, such as a router's bias,
-            equal on all replicas after each round and in `averaged_model()`. Default: "local".
+            equal on all replicas whenever their weights are averaged. Default: "local".
 
     Returns:
         A `DDPState` or an `FSDPState`, to save in checkpoints.

@@ -130,6 +130,14 @@ class FSDPState(RegisteredMethod):
         return super()._open()
 
     @contextmanager
+    def _between_steps(self) -> Iterator[Strategy]:
+        with super()._between_steps() as strategy:
+            if self._owns_buffers:  # the program may have updated them after the round's last step
+                with strategy.model_average.on_replica():
+                    strategy.buffers.synchronize()
+            yield strategy
+
+    @contextmanager
     def averaged_model(self) -> Iterator[None]:
         """Return a context for evaluation, which all ranks must enter. See `DDPState`."""
         with super().averaged_model():

@@ -65,13 +65,13 @@ class ShardReducer:
         self._full: dict[Bucket, int] = {}  # numbered from 1, in the order of this backward
         backwards = reversed(self._layout.buckets)  # the usual order, until one has been seen
         self._plan = [bucket for bucket in backwards if bucket.slots[0].view.nbytes >= SMALL_BYTES]
-        self._needed = set(self._layout.buckets)  # in the last pass
+        self._passes: Any = [], self._layout.buckets  # the buckets of the last two, in order
         self._in_flight: dict[Bucket, tuple[Work, dict[Slot, Tensor]]] = {}
         self._missing: dict[Bucket, set[Slot]] = {}  # of the buckets that are due in this backward
         self._in_backward = False
         self._stage_of = {id(x): roots[unit.modules[0]] for unit in units for x in unit.params}
         self._running: set[Any] = set()  # stages between a forward and their reduction
-        self._waiting: list[Tensor] = []  # reduced parameters, while other stages are running
+        self._waiting: dict[Any, list[Tensor]] = {}  # by stage: its reduced parameters
         # In FSDP2's stream, a wait for the link would hold up the next reduce-scatter.
         self._stream = torch.cuda.Stream(params[0].device) if params[0].is_cuda else None
         self._writers = SharedStreams()  # FSDP2's, which may differ between units
@@ -97,12 +97,14 @@ class ShardReducer:
         if self._in_backward and torch_compat.current_graph_task_id() == -1:  # it has raised
             self._wait()
             self._clear()
+            self._waiting.clear()
             self._strategy.zero_grad()
+        stage = self._stage_of[id(unit.params[0])]
         for tensor in _computed_tensors(output):
             tensor.register_hook(self._begin)
             if any(param.requires_grad for param in unit.params):
-                self._running.add(self._stage_of[id(unit.params[0])])
-        if self._waiting and self._stage_of[id(self._waiting[0])] in self._running:
+                self._running.add(stage)
+        if stage in self._waiting:
             raise UsageError(
                 "a pipeline stage runs again before the rank's other stages have had gradients, "
                 "so none were averaged: freeze those stages, or register a method for each"
@@ -126,16 +128,25 @@ class ShardReducer:
     @torch_compat.disable_dynamo
     @torch.no_grad()
     def _after_reduce_scatter(self, param: Tensor) -> None:
-        if torch_compat.current_graph_task_id() != -1:
-            self._take(param)
-            return
-        self._running.discard(self._stage_of[id(param)])
-        self._waiting.append(param)
+        stage = self._stage_of[id(param)]
+        if torch_compat.current_graph_task_id() == -1:
+            if stage not in self._waiting:
+                self._waiting[stage] = []
+                self._unit_of[id(param)].call_after_reduction(partial(self._end_stage, stage))
+            if self._running - {stage}:
+                self._waiting[stage].append(param)
+                return
+        self._take(param)
+
+    @torch.no_grad()
+    def _end_stage(self, stage: Any) -> None:
+        """The schedule scales a stage's gradients right after this, so they must be in place."""
+        self._running.discard(stage)
         if not self._running:
-            if not self._in_backward:
-                self._unit_of[id(param)].call_after_reduction(self._end)
             while self._waiting:
-                self._take(self._waiting.pop(0))
+                for param in self._waiting.popitem()[1]:
+                    self._take(param)
+            self._end()
 
     def _take(self, param: Tensor) -> None:
         self._begin()
@@ -249,8 +260,11 @@ class ShardReducer:
         if sample is not None and sum(checksums):
             sample.report()
         used, late, earlier = (set(compress(slots, mask)) for mask in masks)
-        before, self._needed = self._needed, {slot.bucket for slot in used}
-        self._plan = sorted(before & self._needed, key=lambda b: (order[b.index], b.index))
+        last = sorted({slot.bucket for slot in used}, key=lambda b: (order[b.index], b.index))
+        older, before = map(set, self._passes)
+        alternate = older == set(last) != before  # as when the loss has a backward of its own
+        self._plan = self._passes[1] if alternate else [x for x in last if x in before]
+        self._passes = self._passes[1], last
         return used, late | used & earlier
 
     def _reduce(self, slots: Collection[Slot], again: Collection[Slot] = ()) -> None:
