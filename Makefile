@@ -36,7 +36,7 @@ endif
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
 	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test \
-	recipes figures coverage test-beds test-newest
+	recipes figures coverage test-beds test-newest test-torchtitan
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -56,11 +56,13 @@ coverage: $(INSTALLED) recipes $(VENV)/.coverage  ## branch coverage of the quic
 	@COVERAGE_PROCESS_START=$(CURDIR)/setup.cfg $(BIN)/python tests/run.py coverage; code=$$?; \
 		$(BIN)/coverage combine --quiet && $(BIN)/coverage report $(ARGS) && exit $$code
 
-test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest test-newest: $(INSTALLED)
+test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest test-newest \
+		test-torchtitan: $(INSTALLED)
 	@$(BIN)/python tests/run.py $(@:test-%=%) $(ARGS)
 test-2 test-3 test-4 test-5:  ## the multi-rank tests on so many ranks; ARGS="-- -k name"
 test-lowest:  ## training, checkpoints and the Trainers with the lowest versions of setup.cfg; 7 GB
 test-newest:  ## the same, and more of the backend and FSDP2, with the newest versions; 7 GB
+test-torchtitan:  ## torchtitan from its package, with methods, stops and resumes; Python 3.11, 6 GB
 test-pure:  ## the tests that need no MPI
 test-system:  ## the tests of the commands, which start their own ranks
 test-cuda:  ## the tests that need a GPU, on 2 ranks; TORCH_ARGS must have given a torch for CUDA
@@ -132,11 +134,11 @@ help:  ## this list
 		awk -F '\t' '{printf "%-28s %s\n", $$1, $$2}'
 
 clean:  ## remove the environments and what was built
-	rm -rf .venv .venv-openmpi .venv-cuda .venv-docs .venv-lowest .venv-newest \
+	rm -rf .venv .venv-openmpi .venv-cuda .venv-docs .venv-lowest .venv-newest .venv-torchtitan \
 		build mpitrain.egg-info mpitrain/_native/*.so
 
 # Stamps: a step runs again only when what it depends on has changed.
-$(VENV)/.created .venv-docs/.created:
+$(VENV)/.created .venv-docs/.created .venv-torchtitan/.created:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
 		{ echo "$(PYTHON) is older than Python 3.10; set PYTHON=python3.11"; exit 1; }
 	@$(PYTHON) -m venv $(@D) || \
@@ -175,6 +177,17 @@ build/rdma/release: tests/rdma/bed.sh
 .venv-docs/.packages: .venv-docs/.created constraints.txt
 	@$(@D)/bin/python -m pip --disable-pip-version-check --quiet install --no-compile \
 		-c constraints.txt mkdocs mkdocs-material mkdocstrings-python ruff
+	@touch $@
+
+# torchtitan needs Triton, and an older `datasets` than constraints.txt names. mpitrain is installed
+# without a compiler, because all environments share the native library.
+.venv-torchtitan/.packages: .venv-torchtitan/.created constraints.txt tests/torchtitan/packages.txt
+	@sed -n 's/^\([^#]*==\).*/^\1/p' tests/torchtitan/packages.txt | \
+		grep -v -f - constraints.txt >$(@D)/constraints.txt
+	@$(@D)/bin/pip --disable-pip-version-check --quiet install --no-compile \
+		-c $(@D)/constraints.txt -r tests/torchtitan/packages.txt
+	@CC=false $(@D)/bin/pip --disable-pip-version-check --quiet install \
+		--no-deps --no-build-isolation -e .
 	@touch $@
 
 $(INSTALLED): $(VENV)/.packages setup.cfg setup.py pyproject.toml $(wildcard native/*.[ch] native/*.cu native/*.py)

@@ -77,6 +77,7 @@ nav:
       - from-ddp-and-horovod.md
       - ddp.md
       - fsdp.md
+      - torchtitan.md
       - torch-distributed.md
       - transformers.md
       - lightning.md

@@ -58,6 +58,7 @@ COMMANDS = {
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
     "ucc": Command(900, 3, f"python {PYTEST} tests/ucc"),
+    "torchtitan": Command(3600, 4, "python -m pytest tests/torchtitan -o faulthandler_timeout=0"),
     "check": Command(1500, 0, "make --keep-going check docs"),
     "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
     **{end: Command(3600, 4, f"tests/versions.sh {end}") for end in ("lowest", "newest")},
@@ -197,6 +198,7 @@ PARTS = {  # of `make test-all`
     "all-versions": [
         Stage(*map(Suite, ["site-mpich", "site-openmpi", "intel", "lowest", "newest"]), ranks=1),
         Stage(Suite("ucc", mpi="mpich")),
+        Stage(Suite("torchtitan", mpi="mpich")),
     ],
     "all-faults": [Stage(Suite("torture"))],
 }

@@ -103,6 +103,7 @@ def load_records(launch, name):
 def test_every_example_is_run_or_imported_by_one_that_is():
     sources = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
     imported = re.findall(r"(?m)^from (\w+) import", "".join(sources.get(x, "") for x in BACKENDS))
+    del sources["torchtitan_method"]  # needs its own environment; tests/torchtitan runs it on CPUs
     assert not set(sources) - set(BACKENDS) - set(imported)
 
 

@@ -49,6 +49,7 @@ def test_every_example_is_run_or_imported_by_one_that_is():
     sharded = re.findall(r'recipe_cases.check\("(\w+)"\)', cases)
     run = {*sharded, *RECIPES}
     run |= {"loop", "three_ways", "validation"}  # by test_readme.py and test_docs.py
+    run |= {"torchtitan_method"}  # by tests/torchtitan
     imported = {name.partition(".")[0] for stem in run for name in used_names(SOURCES[stem])}
     assert not set(SOURCES) - run - imported
 

@@ -1,0 +1,193 @@
+"""torchtitan_method.py with torchtitan from its package, in .venv-torchtitan, on two replicas.
+
+The oracles are `torchtitan.train` for dense gradients, and an uninterrupted run for a resume.
+"""
+
+import json
+import os
+import random
+import string
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+from launched import execute
+from plans import ROOT
+
+pytestmark = pytest.mark.rare
+PYTHON = ROOT / ".venv-torchtitan" / "bin" / "python"
+EXAMPLE = ROOT / "jobs" / "examples" / "torchtitan_method.py"
+STEPS = list(range(1, 8))
+COMMON = (
+    "--module debug_models --hf_assets_path tokenizer --dataloader.dataset_path data "
+    f"--parallelism.data_parallel_replicate_degree 2 --training.steps {len(STEPS)}"
+)
+EXPERTS = "--config deepseek --parallelism.expert_parallel_degree 2"
+TENSOR = "--parallelism.tensor_parallel_degree 2"
+ONE_BIT = "--synchronizer one_bit_diloco"
+TOP_K = "--compressor top_k"
+STOPPED = 76  # the exit code
+
+
+class Case(NamedTuple):
+    options: str
+    method: str
+    ranks: int = 4
+    stages: int = 1  # on each rank
+    has_microbatches: bool = False
+
+
+CASES = {
+    "replicas": Case(
+        "--config llama --training.mixed_precision_param bfloat16 --training.global_batch_size 8",
+        TOP_K,
+        ranks=2,
+        has_microbatches=True,
+    ),
+    "experts": Case(f"{EXPERTS} --checkpoint.async_mode async", ONE_BIT),
+    "tensor": Case(f"{EXPERTS} {TENSOR}", TOP_K),
+    "pipeline": Case(
+        "--config llama --parallelism.pipeline_parallel_degree 2",
+        f"--synchronizer diloco {TOP_K}",
+        stages=2,
+        has_microbatches=True,
+    ),
+}
+
+
+def write_inputs(folder):
+    """Write a tokenizer of single letters, and random documents."""
+    letters, generator = string.ascii_lowercase, random.Random(0)
+    documents = [{"text": "".join(generator.choices(letters, k=40))} for _ in range(200)]
+    files = {
+        "tokenizer/vocab.txt": "\n".join(["<s>", "</s>", *letters]),
+        "tokenizer/merges.txt": "",
+        "tokenizer/tokenizer_config.json": json.dumps({"bos_token": "<s>", "eos_token": "</s>"}),
+        "data/train.jsonl": "\n".join(map(json.dumps, documents)),
+    }
+    for name, text in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def launch(case, folder, code, **runs):
+    """Run each (program, options) in one launch. Return the records by run, step and rank."""
+    commands = {
+        name: [str(program), *f"{COMMON} {case.options} {options}".split()]
+        for name, (program, options) in runs.items()
+    }
+    environ = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(folder / "cache")}
+    environ.pop("PYTHONDONTWRITEBYTECODE", None)  # pip compiled nothing
+    launcher = PYTHON, "-m", "mpitrain", "launch", "-n", case.ranks
+    arguments = Path(__file__).with_name("on_cpus.py"), json.dumps(commands)
+    ended = execute(*launcher, *arguments, environ=environ, cwd=folder, timeout=600)
+    (folder / f"{'-'.join(runs)}.log").write_text(ended.stdout + ended.stderr)
+    assert ended.returncode == code, ended.stderr
+    return {name: read_steps(folder, name, case.ranks) for name in runs}
+
+
+def read_steps(folder, name, ranks):
+    steps = {}
+    for rank in range(ranks):
+        for record in map(json.loads, (folder / f"{name}-{rank}.jsonl").read_text().splitlines()):
+            steps.setdefault(record["step"], []).append(record)
+    return steps
+
+
+def steps_with_equal_replicas(steps, key):
+    return [
+        step
+        for step, ranks in steps.items()
+        if all(record[key] == ranks[record["replicas"][0]][key] for record in ranks)
+    ]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def packages():
+    execute("make", ".venv-torchtitan/.packages", cwd=ROOT, code=0, timeout=1500)
+
+
+@pytest.fixture(scope="module", params=CASES)
+def case(request):
+    return CASES[request.param]
+
+
+@pytest.fixture(scope="module")
+def folder(case, tmp_path_factory):
+    return tmp_path_factory.mktemp("torchtitan")
+
+
+@pytest.fixture(scope="module")
+def runs(case, folder):
+    write_inputs(folder)
+    first = launch(
+        case,
+        folder,
+        STOPPED,
+        plain=("torchtitan.train", "--dump_folder plain --training.steps 3"),
+        dense=(EXAMPLE, "--dump_folder dense --training.steps 3"),
+        stopped=(EXAMPLE, f"{case.method} --checkpoint.interval 100"),
+    )
+    # A save ends a round, so the uninterrupted run saves where the other one has stopped.
+    saving = f"{case.method} --checkpoint.interval {max(first['stopped'])}"
+    uninterrupted = EXAMPLE, f"{saving} --dump_folder uninterrupted"
+    return first | launch(case, folder, 0, resumed=(EXAMPLE, saving), uninterrupted=uninterrupted)
+
+
+def test_a_dense_method_matches_plain_torchtitan(case, runs, folder):
+    assert {record["stages"] for record in runs["dense"][3]} == {case.stages}
+    for rank in range(case.ranks):
+        dense, plain = (dict(np.load(folder / f"{name}-{rank}.npz")) for name in ("dense", "plain"))
+        for key, expected in plain.items():
+            # Two microbatches on two replicas: each run rounds three sums, in its own order.
+            tolerance = 6 * np.finfo(np.float32).eps * np.linalg.norm(expected)
+            assert np.linalg.norm(dense[key] - expected) <= tolerance, (rank, key)
+    if not case.has_microbatches:
+        assert runs["dense"] == runs["plain"]
+
+
+def test_the_method_changes_the_updates_on_every_rank(runs):
+    for dense, record in zip(runs["dense"][1], runs["uninterrupted"][1], strict=True):
+        assert record["before"] == dense["before"]
+        assert record["after"] not in (dense["before"], dense["after"])
+
+
+def test_replicas_differ_only_within_a_round(case, runs):
+    round_length = max(runs["stopped"]) if "--synchronizer" in case.method else 1
+
+    assert steps_with_equal_replicas(runs["uninterrupted"], "before") == STEPS[::round_length]
+
+
+def test_router_biases_move_and_stay_equal_between_replicas(case, runs):
+    steps = runs["uninterrupted"]
+
+    assert steps_with_equal_replicas(steps, "biases") == STEPS
+    assert (steps[1][0]["biases"] != steps[5][0]["biases"]) == (EXPERTS in case.options)
+
+
+def test_a_signal_to_one_rank_stops_all_and_the_resume_is_exact(runs):
+    assert max(runs["stopped"]) in (2, 3)  # should_stop is one call late, unless steps are slow
+    assert [*runs["stopped"], *runs["resumed"]] == STEPS
+    assert runs["stopped"] | runs["resumed"] == runs["uninterrupted"]
+
+
+def test_local_steps_start_from_the_weights_of_a_plain_checkpoint(tmp_path):
+    """torchtitan loads after registration, so the method must not keep the initial weights."""
+    write_inputs(tmp_path)
+    common = f"{ONE_BIT} --checkpoint.interval 2 --training.steps 3"
+    common += f" --checkpoint.initial_load_path {tmp_path}/outputs/checkpoint/step-1"
+    whole = "--checkpoint.no_initial_load_model_only --checkpoint.exclude_from_loading method_0"
+    loads = {
+        f"{name}{seed}": (EXAMPLE, f"{common} {way} --debug.seed {seed} --dump_folder {name}{seed}")
+        for name, way in {"model": "", "whole": whole}.items()
+        for seed in (1, 2)
+    }
+    plain = "torchtitan.train", "--checkpoint.enable --training.steps 1"
+
+    runs = launch(Case("--config llama", ONE_BIT, ranks=2), tmp_path, 0, plain=plain, **loads)
+
+    saved = runs["plain"][1][0]["after"]
+    assert runs["model1"][1][0]["before"] == runs["whole1"][2][0]["before"] == saved
+    assert runs["model1"] == runs["model2"]
+    assert runs["whole1"] == runs["whole2"]
