@@ -45,6 +45,7 @@ COMMANDS = {
     "system": Command(3000, 2, f"python {PYTEST} tests/system"),
     **{str(n): on_ranks(n, "tests/mpi") for n in range(1, 9)},
     **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
+    "meshes": on_ranks(8, "tests/mpi/test_fsdp_meshes.py"),
     "cluster": Command(900, 4, f"python {PYTEST} tests/cluster"),
     # Leaves room for one process: on a busy machine, Slurm gives up nodes and grace times end.
     "slurm": Command(3000, MAX_RANKS - 1, f"python {PYTEST} tests/slurm"),
@@ -113,6 +114,7 @@ CI = [  # after TEST
         Suite("3", "many_ranks and not rare", "openmpi"),
         Suite("3", "odd_ranks and not long", variable=PYTHON),
         Suite("4", "four_ranks and (fsdp or not long) and not rare"),
+        Suite("meshes"),
         Suite("cluster", "not rare"),
         Suite("rdma", "not rare"),
         seconds=1050,
@@ -167,6 +169,7 @@ PARTS = {  # of `make test-all`
             *(Suite(ranks, mpi=mpi) for mpi in ENVIRONMENTS for ranks in "2345"),
             *(Suite("3", mpi=mpi, variable=PYTHON) for mpi in ENVIRONMENTS),
             Suite("6", "fsdp"),
+            *(Suite("meshes", mpi=mpi) for mpi in ENVIRONMENTS),
             *(Suite(f"torch-{ranks}", mpi="mpich") for ranks in (3, 4)),
             ranks=1,
         )

@@ -41,6 +41,7 @@ LAUNCHES = {  # by number of ranks
     4: [
         "hsdp_resumes_and_matches_one_process",
         "hsdp_methods_resume_and_match_gloo",
+        "tensor_and_pipeline_parallelism_match_one_process",
         "all_phases_overlap_backward",
         "shards_may_be_uneven_or_empty",
         "nodes_reduce_scatter_and_save_as_over_gloo",

@@ -502,6 +502,20 @@ def hsdp_methods_resume_and_match_gloo():
         assert_close(train(nccl, *method), train(gloo, *method))
 
 
+def tensor_and_pipeline_parallelism_match_one_process():
+    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    from parallel_model import OUTER, Run
+
+    mesh = dist.init_device_mesh("cuda", (2, 1, 2), mesh_dim_names=("replicate", "shard", "inner"))
+    for layout, method, every in [
+        ("tensor", mt.DiLoCo(every=2, **OUTER), 2),
+        ("ScheduleLoopedBFS", "bsp", 0),
+    ]:
+        run = Run(layout, mesh).register(method, mt.TopK(1.0))
+        run.train(range(steps := every or 1), clip=True).method.close()
+        run.assert_matches_one_process(steps, every)
+
+
 if __name__ == "__main__":
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later cases
     torch.cuda.set_device(RANK)
