@@ -149,6 +149,7 @@ COVERAGE = [  # the quick and long tests that need no root, with this environmen
         Suite("2", "not (rare or fsdp)"),
         Suite("3", "many_ranks and not rare"),
         Suite("4", "four_ranks and not rare"),
+        Suite("meshes"),
         ranks=1,
     ),
 ]

@@ -4,6 +4,7 @@ import copy
 import functools
 import math
 import runpy
+from collections import OrderedDict
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ from mpitrain.optim.hooks import fsdp_hook
 pytestmark = [
     pytest.mark.mpi(min_size=8),
     pytest.mark.long,
+    pytest.mark.fsdp,
     pytest.mark.filterwarnings("ignore::FutureWarning"),
 ]
 NAMES = "replicate", "shard", "inner"
@@ -115,6 +117,33 @@ def test_the_stages_may_share_a_key_in_torchs_checkpoint(build, shared_path):
         run.train([1]).method.close()
     for run in runs[1:]:
         assert_equal(run.weights(), runs[0].weights())
+
+
+def test_the_state_of_other_layers_is_not_loaded_silently(mesh_of, recwarn, comm):
+    def register(*names):
+        model = nn.Sequential(OrderedDict({name: nn.Linear(2, 2, bias=False) for name in names}))
+        fsdp.fully_shard(model, mesh=mesh_of(2, 2, 2)["replicate", "shard"])
+        optimizer = torch.optim.SGD(model.parameters(), 1)
+        method = mt.register_synchronizer(model, optimizer, mt.DiLoCo(every=1))
+        for number, param in enumerate(model.parameters()):
+            param.grad = torch.full_like(param, number)
+        optimizer.step()
+        return method.stateful()
+
+    def warns(method, state):
+        recwarn.clear()
+        method.load_state_dict(state)
+        return any("assigned by position" in str(x.message) for x in recwarn)
+
+    both, last = register("a", "b"), register("b")
+    state = both.state_dict()
+    assert not warns(last, state)
+    assert_close(
+        last.state_dict()["kept"]["outer momentum"]["b.weight"].to_local(), -torch.ones(1, 2)
+    )
+    assert warns(register("b", "c"), state) == (comm.rank < 2)
+    one_key = state | {"names": comm.broadcast_object(state["names"])}
+    assert warns(both, one_key) == (comm.rank == 1)
 
 
 def test_a_checkpoint_loads_in_another_layout_without_its_factors(build, shared_path, recwarn):

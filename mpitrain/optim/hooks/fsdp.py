@@ -70,6 +70,8 @@ class FSDPState(RegisteredMethod):
             _check_local_step(self._optimizer)
         self._shard_comm = ShardComm(units)
         self._place = [self._shard_comm.rank, self._shard_comm.size]
+        first = self._shard_comm.broadcast_object(dist.get_global_rank(group, 0))
+        self._origin = [dist.get_world_size(), first]
         self._compare_options(self._shard_comm)
         self._shards = {
             name: torch.nn.Parameter(shard_of(param).detach(), param.requires_grad)
@@ -175,7 +177,10 @@ class FSDPState(RegisteredMethod):
         state_dict = unpack_shard(state_dict, self._place, warns)
         self._check_state_dict(state_dict)
         if "shard" not in state_dict:
-            state_dict = unpack(fsdp_checkpoint.own_stages(state_dict, self._names, warns), warns)
+            state_dict, problem = fsdp_checkpoint.own_stages(state_dict, self._names, self._origin)
+            if problem and warns:
+                warn(problem)
+            state_dict = unpack(state_dict, warns)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         self._is_averaged = False
         super().load_state_dict(state_dict)
@@ -210,7 +215,7 @@ def _named_dtensors(model: torch.nn.Module, is_list: bool) -> Parameters:
 
 def _check_parameters(params: dict[str, Any]) -> None:
     if not any(param.requires_grad for param in params.values()):
-        raise UsageError("the model has no trainable parameter that FSDP2 shards: unfreeze first")
+        raise UsageError("FSDP2 shards no trainable parameter: unfreeze first, or add no method")
     for name, param in params.items():
         if shard_of(param).is_meta:
             raise UsageError(f"parameter {name!r} is on the meta device: call to_empty() first")

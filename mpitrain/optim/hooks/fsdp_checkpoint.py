@@ -21,6 +21,11 @@ from mpitrain.utils.user_code import warn
 
 StateDict = dict[str, Any]
 REPLICA = "replica weights"  # the kind under which those of `model_average` are stored
+OWN_KEY = "in a pipeline, give each pipeline rank's stateful() a key of its own"
+OTHER_STAGES = (
+    "the method's state was saved by other ranks or for other parameters, and is assigned by "
+    f"position: {OWN_KEY}, or to change the stages use one key and unique parameter names"
+)
 
 
 def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDict:
@@ -101,24 +106,29 @@ def _layout(params: Parameters, size: int) -> str:
     return "".join(sorted({str([n for n in x if n > 1]) for x in counts if size not in x}))
 
 
-def own_stages(state: StateDict, names: Sequence[str], warns: bool) -> StateDict:
-    """Return the part of a result of `pack` that belongs to the parameters `names`.
+def own_stages(state: StateDict, names: Sequence[str], origin: Any) -> tuple[StateDict, str]:
+    """Return the part of a result of `pack` that belongs to `names`, and a warning or "".
 
     If all ranks of a pipeline save under one key, DCP stores the tensors of all stages, but the
-    list of names of only one rank.
+    record of only one rank. `origin` is the size of the job and the first rank with these stages.
     """
     if not state["names"] or isinstance(state["names"][-1], str):
-        return state
+        return state, ""
     *saved, (record,) = state["names"]
-    owners = {(kind, key): split_key(key)[1] for kind, x in state["kept"].items() for key in x}
-    own = list(map(unwrapped_name, names))
-    if not set(own).intersection(owners.values()).difference(map(unwrapped_name, saved)):
-        return state
-    rest = (x for shard in record["entries"].get("per_shard", ()) for x in shard["kept"].values())
-    if warns and any(tensors.keys() - {STEPS_KEY} for tensors in rest):
-        warn("low-rank factors start anew: give each pipeline rank's stateful() a key of its own")
-    keys = [key for key, name in owners.items() if name in own or key[1] == STEPS_KEY]
-    return {**state, "names": [*own, (record | {"keys": keys},)]}
+    own, known = list(map(unwrapped_name, names)), set(map(unwrapped_name, saved))
+    read = [(kind, key) for kind, tensors in state["kept"].items() for key in tensors]
+    owner = {key: unwrapped_name(split_key(key[1])[1]) for key in (*record["keys"], *read)}
+    added = [key for key in read if owner[key] in own and owner[key] not in known]
+    if added or set(own) < known:
+        keys = [key for key in record["keys"] if owner[key] not in known or owner[key] in own]
+        rest = (x for each in record["entries"].get("per_shard", ()) for x in each["kept"].values())
+        lost = added and any(tensors.keys() - {STEPS_KEY} for tensors in rest)
+        state = {**state, "names": [*own, (record | {"keys": keys + added},)]}
+        return state, f"low-rank factors start anew: {OWN_KEY}" if lost else ""
+    size, first = record["entries"].get("origin") or origin
+    moved = size == origin[0] and first != origin[1]
+    differs = len(own) != len(known) or 0 < len(known.intersection(own)) < len(own)
+    return state, OTHER_STAGES if (moved or differs) and known & set(owner.values()) else ""
 
 
 def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:

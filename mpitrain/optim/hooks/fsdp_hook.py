@@ -107,7 +107,8 @@ class ShardReducer:
         if stage in self._waiting:
             raise UsageError(
                 "a pipeline stage runs again before the rank's other stages have had gradients, "
-                "so none were averaged: freeze those stages, or register a method for each"
+                "so none were averaged: freeze unused stages, and with a zero-bubble schedule "
+                "pass reshard_after_forward=False to fully_shard"
             )
 
     @torch_compat.disable_dynamo

@@ -62,6 +62,7 @@ class RegisteredMethod:
 
     collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
     _place: Sequence[int] = ()  # under FSDP2, the number of this rank's shard, and their count
+    _origin: Sequence[int] = ()  # see `fsdp_checkpoint.own_stages`
 
     def __init__(
         self, params: Parameters, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
@@ -378,7 +379,7 @@ class RegisteredMethod:
 
         def state_dict() -> dict[str, Any]:
             self._strategy.check_round_ended("stateful()", bool(self._stepped))
-            return pack(self.full_state_dict(), self._strategy.state.template)
+            return pack(self.full_state_dict(), self._strategy.state.template, origin=self._origin)
 
         def load_entry(directory: Any, key: str) -> None:
             if state := self._read_entry(directory, key):
