@@ -4,6 +4,7 @@ import copy
 import functools
 import math
 import runpy
+import warnings
 from collections import OrderedDict
 from pathlib import Path
 
@@ -132,6 +133,7 @@ def test_the_state_of_other_layers_is_not_loaded_silently(mesh_of, recwarn, comm
 
     def warns(method, state):
         recwarn.clear()
+        warnings.simplefilter("always")
         method.load_state_dict(state)
         return any("assigned by position" in str(x.message) for x in recwarn)
 
