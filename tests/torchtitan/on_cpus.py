@@ -1,7 +1,8 @@
 """Run torchtitan programs on CPUs, one after the other, and record their steps: on_cpus.py RUNS
 
-RUNS is JSON, and maps a name to a file or module and its options. Each rank writes a line for each
-step to NAME-RANK.jsonl. In the run "stopped", the last rank gets SIGTERM during step 2.
+RUNS is JSON, and maps a name to a command (a file or module, and its options) and the settings for
+debug_models.py. Each rank writes a line for each step to NAME-RANK.jsonl. In the run "stopped", the
+last rank gets SIGTERM during step 2.
 """
 
 import hashlib
@@ -37,16 +38,17 @@ def use_cpus():
 
 def share_meshes():
     """Give all runs the meshes of the first: DTensor caches them, and FSDP2 compares identities."""
-    from torchtitan.trainer import Trainer
+    from torchtitan.distributed import ParallelismContext
 
-    init_distributed = Trainer.init_distributed
+    from_config = ParallelismContext.from_config
 
-    def init_once(trainer):
-        parallel_dims = init_distributed(trainer)
-        Trainer.init_distributed = lambda trainer: parallel_dims
-        return parallel_dims
+    def build_once(*args, **kwargs):
+        dist.config.pipeline_per_edge_p2p = False  # mpitrain's backend has no split_group
+        context = from_config(*args, **kwargs)
+        ParallelismContext.from_config = lambda *args, **kwargs: context
+        return context
 
-    Trainer.init_distributed = init_once
+    ParallelismContext.from_config = build_once
 
 
 def digest(tensors):
@@ -64,15 +66,17 @@ def record_steps(name):
     train_step = Trainer.train_step
 
     def recorded_step(trainer, data_iterator):
-        stages = torch.nn.ModuleList(trainer.model_parts)
+        engine = trainer.engine
+        step = engine.num_completed_steps + 1
+        stages = torch.nn.ModuleList(engine.model_parts)
         before = digest(stages.parameters())
-        if (name, trainer.step, dist.get_rank()) == ("stopped", 2, dist.get_world_size() - 1):
+        if (name, step, dist.get_rank()) == ("stopped", 2, dist.get_world_size() - 1):
             os.kill(os.getpid(), signal.SIGTERM)
         train_step(trainer, data_iterator)
         record = {
-            "step": trainer.step,
+            "step": step,
             "stages": len(stages),
-            "replicas": trainer.parallel_dims.get_mesh("dp_replicate").mesh.tolist(),
+            "replicas": engine.parallelism_context.get_mesh("dp_replicate").mesh.tolist(),
             "before": before,
             "after": digest(stages.parameters()),
             "biases": [x.tolist() for key, x in stages.named_buffers() if "expert_bias" in key],
@@ -96,7 +100,9 @@ def record_gradients(name):
     return patch("torchtitan.distributed.utils.clip_grad_norm_", recorded_clip)
 
 
-def run(name, command):
+def run(name, arguments):
+    command, settings = arguments
+    os.environ["RECIPE_SETTINGS"] = json.dumps(settings)
     execute = runpy.run_path if command[0].endswith(".py") else runpy.run_module
     with record_steps(name), record_gradients(name), patch.object(sys, "argv", command):
         execute(command[0], run_name="__main__")

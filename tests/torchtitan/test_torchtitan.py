@@ -17,65 +17,64 @@ from plans import ROOT
 
 pytestmark = pytest.mark.rare
 PYTHON = ROOT / ".venv-torchtitan" / "bin" / "python"
-EXAMPLE = ROOT / "jobs" / "examples" / "torchtitan_method.py"
+EXAMPLE = str(ROOT / "jobs" / "examples" / "torchtitan_method.py")
 STEPS = list(range(1, 8))
-COMMON = (
-    "--module debug_models --hf_assets_path tokenizer --dataloader.dataset_path data "
-    f"--parallelism.data_parallel_replicate_degree 2 --training.steps {len(STEPS)}"
-)
-EXPERTS = "--config deepseek --parallelism.expert_parallel_degree 2"
-TENSOR = "--parallelism.tensor_parallel_degree 2"
-ONE_BIT = "--synchronizer one_bit_diloco"
-TOP_K = "--compressor top_k"
+PLAIN = ["torchtitan.train"]
+ONE_BIT = [EXAMPLE, "--synchronizer", "one_bit_diloco"]
+TOP_K = [EXAMPLE, "--compressor", "top_k"]
 STOPPED = 76  # the exit code
 
 
 class Case(NamedTuple):
-    options: str
-    method: str
+    model: str
+    command: list
+    parallelism: dict
+    settings: dict
     ranks: int = 4
     stages: int = 1  # on each rank
     has_microbatches: bool = False
 
 
+EXPERTS = {"expert_parallel_degree": 2}
+PIPELINE = {
+    "pipeline_parallel_degree": 2,
+    "pipeline_parallel_schedule": "Interleaved1F1B",
+    "num_pp_microbatches": 2,
+}
+ACCUMULATION = {"training.num_tokens_per_train_step": 64}
 CASES = {
-    "replicas": Case(
-        "--config llama --training.mixed_precision_param bfloat16 --training.global_batch_size 8",
-        TOP_K,
-        ranks=2,
-        has_microbatches=True,
-    ),
-    "experts": Case(f"{EXPERTS} --checkpoint.async_mode async", ONE_BIT),
-    "tensor": Case(f"{EXPERTS} {TENSOR}", TOP_K),
+    "replicas": Case("llama", TOP_K, {}, ACCUMULATION, ranks=2, has_microbatches=True),
+    "experts": Case("deepseek", ONE_BIT, EXPERTS, {"checkpointer.async_mode": "async"}),
+    "tensor": Case("deepseek", TOP_K, EXPERTS | {"tensor_parallel_degree": 2}, {}),
     "pipeline": Case(
-        "--config llama --parallelism.pipeline_parallel_degree 2",
-        f"--synchronizer diloco {TOP_K}",
-        stages=2,
-        has_microbatches=True,
+        "llama", [*TOP_K, "--synchronizer", "diloco"], PIPELINE, {}, stages=2, has_microbatches=True
     ),
 }
 
 
 def write_inputs(folder):
-    """Write a tokenizer of single letters, and random documents."""
+    """Write a tokenizer of single letters, and random documents, where the recipes look."""
     letters, generator = string.ascii_lowercase, random.Random(0)
     documents = [{"text": "".join(generator.choices(letters, k=40))} for _ in range(200)]
     files = {
         "tokenizer/vocab.txt": "\n".join(["<s>", "</s>", *letters]),
         "tokenizer/merges.txt": "",
         "tokenizer/tokenizer_config.json": json.dumps({"bos_token": "<s>", "eos_token": "</s>"}),
-        "data/train.jsonl": "\n".join(map(json.dumps, documents)),
+        "c4_test/data.json": "\n".join(map(json.dumps, documents)),
     }
     for name, text in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text)
+        path = folder / "tests" / "assets" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
 
 
 def launch(case, folder, code, **runs):
-    """Run each (program, options) in one launch. Return the records by run, step and rank."""
+    """Run each (command, settings) in one launch. Return the records by run, step and rank."""
+    recipe = ["--module", "debug_models", "--config", case.model]
+    common = {"parallelism": case.parallelism, "training.steps": len(STEPS), **case.settings}
     commands = {
-        name: [str(program), *f"{COMMON} {case.options} {options}".split()]
-        for name, (program, options) in runs.items()
+        name: (command + recipe, {"dump_folder": name, **common, **settings})
+        for name, (command, settings) in runs.items()
     }
     environ = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(folder / "cache")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # pip compiled nothing
@@ -125,14 +124,14 @@ def runs(case, folder):
         case,
         folder,
         STOPPED,
-        plain=("torchtitan.train", "--dump_folder plain --training.steps 3"),
-        dense=(EXAMPLE, "--dump_folder dense --training.steps 3"),
-        stopped=(EXAMPLE, f"{case.method} --checkpoint.interval 100"),
+        plain=(PLAIN, {"training.steps": 3}),
+        dense=([EXAMPLE], {"training.steps": 3}),
+        stopped=(case.command, {"checkpointer.interval": 100}),
     )
     # A save ends a round, so the uninterrupted run saves where the other one has stopped.
-    saving = f"{case.method} --checkpoint.interval {max(first['stopped'])}"
-    uninterrupted = EXAMPLE, f"{saving} --dump_folder uninterrupted"
-    return first | launch(case, folder, 0, resumed=(EXAMPLE, saving), uninterrupted=uninterrupted)
+    saving = {"checkpointer.interval": max(first["stopped"])}
+    resumed = case.command, saving | {"dump_folder": "stopped"}
+    return first | launch(case, folder, 0, resumed=resumed, uninterrupted=(case.command, saving))
 
 
 def test_a_dense_method_matches_plain_torchtitan(case, runs, folder):
@@ -154,7 +153,7 @@ def test_the_method_changes_the_updates_on_every_rank(runs):
 
 
 def test_replicas_differ_only_within_a_round(case, runs):
-    round_length = max(runs["stopped"]) if "--synchronizer" in case.method else 1
+    round_length = max(runs["stopped"]) if "--synchronizer" in case.command else 1
 
     assert steps_with_equal_replicas(runs["uninterrupted"], "before") == STEPS[::round_length]
 
@@ -163,7 +162,7 @@ def test_router_biases_move_and_stay_equal_between_replicas(case, runs):
     steps = runs["uninterrupted"]
 
     assert steps_with_equal_replicas(steps, "biases") == STEPS
-    assert (steps[1][0]["biases"] != steps[5][0]["biases"]) == (EXPERTS in case.options)
+    assert (steps[1][0]["biases"] != steps[5][0]["biases"]) == (case.model == "deepseek")
 
 
 def test_a_signal_to_one_rank_stops_all_and_the_resume_is_exact(runs):
@@ -175,17 +174,23 @@ def test_a_signal_to_one_rank_stops_all_and_the_resume_is_exact(runs):
 def test_local_steps_start_from_the_weights_of_a_plain_checkpoint(tmp_path):
     """torchtitan loads after registration, so the method must not keep the initial weights."""
     write_inputs(tmp_path)
-    common = f"{ONE_BIT} --checkpoint.interval 2 --training.steps 3"
-    common += f" --checkpoint.initial_load_path {tmp_path}/outputs/checkpoint/step-1"
-    whole = "--checkpoint.no_initial_load_model_only --checkpoint.exclude_from_loading method_0"
+    model = {
+        "training.steps": 3,
+        "checkpointer.interval": 2,
+        "checkpointer.initial_load_path": f"{tmp_path}/plain/checkpoint/step-1",
+    }
+    whole = model | {
+        "checkpointer.initial_load_model_only": False,
+        "checkpointer.exclude_from_loading": ["method_0"],
+    }
     loads = {
-        f"{name}{seed}": (EXAMPLE, f"{common} {way} --debug.seed {seed} --dump_folder {name}{seed}")
-        for name, way in {"model": "", "whole": whole}.items()
+        f"{name}{seed}": (ONE_BIT, settings | {"debug.seed": seed})
+        for name, settings in {"model": model, "whole": whole}.items()
         for seed in (1, 2)
     }
-    plain = "torchtitan.train", "--checkpoint.enable --training.steps 1"
+    case = Case("llama", ONE_BIT, {}, {}, ranks=2)
 
-    runs = launch(Case("--config llama", ONE_BIT, ranks=2), tmp_path, 0, plain=plain, **loads)
+    runs = launch(case, tmp_path, 0, plain=(PLAIN, {"training.steps": 1}), **loads)
 
     saved = runs["plain"][1][0]["after"]
     assert runs["model1"][1][0]["before"] == runs["whole1"][2][0]["before"] == saved
