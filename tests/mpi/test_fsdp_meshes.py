@@ -172,7 +172,7 @@ def over_gloo(mesh_of):
 @pytest.mark.parametrize(
     ("synchronizer", "compressor"),
     [
-        ("bsp", "one scale"),
+        ("bsp", "qsgd"),
         (mt.DiLoCo(every=2, fragments=2), "qsgd"),
         (mt.DiLoCo(every=1, shard_state=True), None),
         ("gossip", "one scale"),

@@ -17,7 +17,7 @@ from torch.nn.functional import mse_loss
 
 import mpitrain as mt
 
-WIDTH, HIDDEN = 64, 67  # tensor-parallel ranks get shards of different sizes
+WIDTH, HIDDEN = 64, 65  # tensor-parallel ranks get shards of different sizes
 LR, MAX_NORM = 0.2, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 STAGES = {  # those of each pipeline rank
