@@ -7,6 +7,7 @@ import launched
 import pytest
 import small_venv
 
+from mpitrain.cli.launcher import command
 from mpitrain.cli.launcher.stage_env import copies
 
 pytestmark = pytest.mark.exits
@@ -48,6 +49,20 @@ def test_a_restart_runs_from_its_copy_while_later_jobs_get_a_new_one(start_launc
     assert second.stdout == third.stdout == f"[0] 2 {new}\n"
     assert "100%" in second.stderr and "in place: the base interpreter" in second.stderr
     assert "100%" not in third.stderr and "reusing the copy on 1 of 1" in third.stderr
+
+
+@pytest.mark.each_mpi
+@pytest.mark.long
+def test_staging_and_ranks_start_with_the_pid_of_a_killed_mpiexec(
+    run_launch, tmp_path, monkeypatch
+):
+    program = str(launched.PROGRAMS / "stale_sessions.py")
+    monkeypatch.setattr(launched, "COMMAND", [launched.COMMAND[0], program])
+    variables = {"TMPDIR": str(tmp_path)}
+    ended = run_launch(1, ["--", "env/bin/where"], options=[OPTION], variables=variables)
+    assert ended.code == 0 and "it's local" in ended.output[0], ended
+    is_open_mpi = command.find_mpi().vendor == "Open MPI"
+    assert len(list(tmp_path.glob("ompi.*/pmix.*"))) == (0 if is_open_mpi else 2)
 
 
 @pytest.mark.long

@@ -77,8 +77,11 @@ def test_a_second_ctrl_c_ends_a_save_in_an_interactive_job(start_launch, environ
 
 @pytest.mark.each_mpi
 @pytest.mark.parametrize("name, code", [("SIGCONT", 0), ("SIGKILL", -9)])
-def test_the_ranks_follow_when_pbs_suspends_the_session(start_launch, environ, name, code):
+def test_the_ranks_follow_when_pbs_suspends_the_session(
+    start_launch, environ, tmp_path_factory, name, code
+):
     environ["PBS_JOBID"] = "7"
+    environ["TMPDIR"] = str(tmp_path_factory.mktemp("pbs"))  # a killed mpiexec leaves its files
     launched = start_launch(2, "scheduled.py", "all_reduce")
     ranks, launcher = rank_pids(launched), launched.process.pid
     session = [pid for pid in launched.processes() if os.getsid(pid) == os.getsid(launcher)]

@@ -100,7 +100,7 @@ class Job:
         self.process = subprocess.Popen(
             self.command.words(self.environ), env=self.environ, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=scheduler != "pbs",
-            preexec_fn=tree.end_with_parent(self.end_signal, scheduler))
+            preexec_fn=tree.end_with_parent(self.end_signal, scheduler, self.command.is_open_mpi))
         for pipe in (self.process.stdout, self.process.stderr):
             os.set_blocking(pipe.fileno(), False)
 

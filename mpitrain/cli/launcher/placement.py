@@ -225,7 +225,7 @@ class Placement:
 def _step(chosen: Command, nodes: dict[str, str], without: Sequence[str] = ()) -> remote.JobStep:
     inherited = config.child_environment(without)
     environ = launch.rank_environment(chosen.settings | {"SLURM_OVERLAP": "1"}, inherited)
-    return remote.JobStep(chosen.words(environ), environ, nodes)
+    return remote.JobStep(chosen.words(environ), environ, nodes, chosen.is_open_mpi)
 
 
 def _problems(names: Sequence[str], result: remote.Result) -> dict[str, list[str]]:

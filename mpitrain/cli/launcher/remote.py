@@ -25,6 +25,7 @@ RETRY_SECONDS = 2.0  # of silence until nodes are tried separately
 EXIT_SECONDS = 1.0  # that an srun or mpiexec gets to exit
 MAX_ROUNDS = 4
 MAX_GROUPS = 32  # commands in one round
+MAX_MESSAGE = 300  # characters of a message of several lines
 TICK = 0.05
 _ANSWER = re.compile(r"mpitrain-node (\S+) (?:started|exit (\d+))")
 _ERROR = re.compile(r"error\b|signal \d", re.IGNORECASE)  # mpiexec's last line is general advice
@@ -43,12 +44,13 @@ class JobStep(NamedTuple):
     argv: Sequence[str]
     environ: dict[str, str]
     nodes: dict[str, str]  # by the name under which each answers
+    is_open_mpi: bool = False
 
 
 class Result(NamedTuple):
     codes: dict[str, int]  # the program's exit code on the nodes where it has ended
     started: set[str]
-    message: str  # the last line of other output, such as srun's error
+    message: str  # the last message in other output, such as srun's error
     succeeded: bool  # every command has exited with code 0
 
 
@@ -122,6 +124,7 @@ class _Steps:
         self.codes: dict[str, int] = {}
         self.started: set[str] = set()
         self.message = self.first_error = ""
+        self._block: list[str] | None = None  # Open MPI wraps a message between lines of dashes
         self.quiet = 0.0  # seconds since the last news
         self._processes: dict[subprocess.Popen[bytes], JobStep] = {}
         self._partial_lines: dict[int, bytes] = {}
@@ -136,7 +139,7 @@ class _Steps:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                preexec_fn=tree.end_with_parent(),
+                preexec_fn=tree.end_with_parent(is_open_mpi=step.is_open_mpi),
             )
         except OSError as error:
             self.message = f"{step.argv[0]}: {error.strerror}"
@@ -166,7 +169,12 @@ class _Steps:
         match = _ANSWER.search(line)
         if self._is_news(line):
             self.quiet = 0.0
+        elif set(line) == {"-"}:
+            self.message = " ".join(self._block or [self.message])[:MAX_MESSAGE]
+            self._block = [] if self._block is None else None
         elif not match:
+            if self._block is not None:
+                self._block += line.split()
             if not self.first_error and _ERROR.search(line):
                 self.first_error = line
             self.message = line if re.search(r"\w", line) else self.message

@@ -13,6 +13,7 @@ import sys
 import time
 from pathlib import Path
 
+from mpitrain.runtime import cleanup
 from mpitrain.utils import run_clock
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -89,11 +90,12 @@ def kill_all(launch_id, seconds):
     return True
 
 
-def end_with_parent(number=signal.SIGTERM, scheduler=""):
+def end_with_parent(number=signal.SIGTERM, scheduler="", is_open_mpi=False):
     """Return what mpiexec's process does first: ask for that signal when this process dies.
 
     With any other than SIGTERM, it also blocks SIGINT and SIGTERM.
     scheduler: see `launch.unattended_scheduler`.
+    is_open_mpi: also remove the session directory of an earlier mpiexec with the same pid.
     """
     if sys.platform != "linux":
         return None
@@ -101,6 +103,8 @@ def end_with_parent(number=signal.SIGTERM, scheduler=""):
 
     def prepare():
         prctl(PR_SET_PDEATHSIG, number)
+        if is_open_mpi:
+            cleanup.remove_mpiexec_session(os.getpid())
         if scheduler == "pbs":  # in place of a session, by which PBS finds a job's processes
             os.setpgid(0, 0)
         if scheduler == "lsf":  # its signal at the time limit would kill MPICH's mpiexec

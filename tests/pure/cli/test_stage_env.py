@@ -153,7 +153,12 @@ def test_a_rank_whose_copy_is_lost_says_so_and_runs_with_its_variables(tmp_path,
 
 @pytest.mark.parametrize(
     "script, seconds, cause",
-    [("exec sleep 60", 0.1, "no progress"), ("echo error: x; echo see the FAQ", 60, "error: x")],
+    [
+        ("exec sleep 60", 0.1, "no progress"),
+        ("echo error: x; echo see the FAQ", 60, "error: x"),
+        (r"printf '%s\n' hello ---- It cannot start ----", 60, "It cannot start;"),
+        (r"printf '%s\n' ---- a warning ---- hello killed", 60, "killed;"),
+    ],
 )
 def test_a_broadcast_that_hangs_or_fails_gives_a_warning(
     monkeypatch, capfd, script, seconds, cause
