@@ -5,10 +5,12 @@ second loss, retain_graph=True): they wait for the next update, which invalidate
 Writes go through `.data`, or autograd would refuse a backward through an unchanged mask.
 """
 
+from collections.abc import Iterator
+
 import torch
 
 from mpitrain.utils import flatten, torch_compat
-from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.dtensors import by_sharding, shard_of, sharding_ids
 from mpitrain.utils.protocols import Channel, Work
 
 
@@ -34,7 +36,7 @@ class Buffers:
     def start(self) -> None:
         """Launch the collectives, which supersede any deferred values."""
         self._deferred.clear()
-        for buffers in flatten.buckets(self.tensors()):
+        for buffers in self._buckets():
             flat = flatten.join(buffers)
             if self._mode == "mean":
                 work = self._channel.all_reduce(flat, op="mean", what="buffers")
@@ -69,9 +71,18 @@ class Buffers:
         self.update()
 
     def tensors(self) -> list[torch.Tensor]:
+        return [shard_of(buffer) for buffer in self._unique()]
+
+    def _buckets(self) -> Iterator[list[torch.Tensor]]:
+        buffers = self._unique()
+        ids = sharding_ids(buffers) if self._mode == "mean" else ()
+        for indices in by_sharding(range(len(buffers)), ids):
+            yield from flatten.buckets(shard_of(buffers[index]) for index in indices)
+
+    def _unique(self) -> list[torch.Tensor]:
         unique = {}  # modules may share a buffer
         for module, name in self._names:
             buffer = getattr(module, name, None)
             if buffer is not None and (self._mode != "mean" or buffer.is_floating_point()):
-                unique[id(buffer)] = shard_of(buffer)
+                unique[id(buffer)] = buffer
         return list(unique.values())

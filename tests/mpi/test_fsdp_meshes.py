@@ -192,6 +192,21 @@ def test_copies_stay_equal_beside_uneven_shards(comm, over_gloo, synchronizer, c
 
 
 @NEW_TORCH
+def test_copies_of_a_buffer_stay_equal_beside_a_sharded_one(comm, over_gloo):
+    run = Run("tensor", over_gloo)
+    layer, replica = run.model["0"], over_gloo.get_local_rank("replicate")
+    uneven = distribute_tensor(torch.zeros(3, 100), over_gloo["inner"], [Shard(0)])
+    layer.register_buffer("sharded", uneven)
+    layer.register_buffer("copied", batch(0, 0))
+    run.register(DILOCO)
+    layer.copied.copy_(batch(0, replica))
+    run.method.synchronize()
+    assert_close(layer.copied, sum(batch(0, each) for each in range(4)) / 4)
+    for other in comm.all_gather_object(layer.copied):
+        assert_equal(other, layer.copied)
+
+
+@NEW_TORCH
 @pytest.mark.parametrize(
     "dims", [{"shard": "a", "replicate": "b"}, {"replicate": ("a", "b")}], ids=["hsdp", "no shards"]
 )
