@@ -937,11 +937,12 @@ def seeds_of_test_workers():
 
 
 def wrappers_and_export():
-    """The second start compiles a layer. Both have a scripted one."""
+    """The second start compiles a layer. Both have a scripted one, if torch can script."""
+    script = getattr(torch.jit, "script", lambda layer: layer)  # torch 2.16 cannot
 
     def module(wrap=lambda layer: layer):
         module = Module()
-        module.net[0], module.net[1] = wrap(module.net[0]), torch.jit.script(module.net[1])
+        module.net[0], module.net[1] = wrap(module.net[0]), script(module.net[1])
         return module
 
     fit("wrappers", module(), DILOCO, max_epochs=1)
